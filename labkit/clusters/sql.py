@@ -346,7 +346,11 @@ def read_oldest_wal_lsn(connection: Connection) -> int:
 
 
 def is_replay_paused(connection: Connection) -> bool:
-    return bool(_fetch_row(connection, "SELECT pg_is_wal_replay_paused()")[0])
+    """Return pg_is_wal_replay_paused(), or False on a primary: a promotion can end after the caller read the role."""
+    try:
+        return bool(_fetch_row(connection, "SELECT pg_is_wal_replay_paused()")[0])
+    except psycopg.errors.ObjectNotInPrerequisiteState:
+        return False
 
 
 def ensure_login_role(connection: Connection, name: str, password: str, attributes: LiteralString = "") -> None:

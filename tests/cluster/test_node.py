@@ -96,7 +96,9 @@ def test_lag_grows_while_replay_is_paused_until_resume_or_promotion(
         writer.execute("INSERT INTO filled VALUES (0)")
         written = sql.flush_wal(writer)
         wait_until(lambda: replica.lsn().furthest >= written, 20, "the row to be received", replica)
+        assert sql.is_replay_paused(held)
         held.execute("SELECT pg_promote()")
+        assert not sql.is_replay_paused(held)
         assert held.execute("SELECT count(*) FROM filled").fetchone() == (50001,)
 
 

@@ -140,10 +140,12 @@ class FailoverSteps:
             fenced, certain = self._progress.fenced, self.policy.accept_data_loss
             old_primary.check_primary_has_failed(self.old, fenced=fenced, certain=certain, others=self._surviving_nodes)
         with self._track_step(failover_steps.SURVEY) as details:
-            promoting = self._progress.promoting
-            if promoting and offline_state.has_crashed_during_promotion(self.cluster.node(promoting)):
-                fencing.keep_crashed_candidate_as_replica(self.cluster.node(promoting))
-                self._save_progress(new=None, promoting=None)
+            if self._progress.promoting:
+                candidate = self.cluster.node(self._progress.promoting)
+                surviving_replicas.wait_for_pending_promotion(candidate, self._sessions)
+                if offline_state.has_crashed_during_promotion(candidate):
+                    fencing.keep_crashed_candidate_as_replica(candidate)
+                    self._save_progress(new=None, promoting=None)
             self._survey_nodes()
             self._promoted = self._find_promoted_survivor(self._survivors)
             details["primary_lsn"] = self.primary_lsn

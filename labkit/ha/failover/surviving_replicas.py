@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 
+import psycopg
+
 from labkit.clusters import replay_blockers, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -16,6 +18,7 @@ from labkit.ha.failover.rules import SurveyedReplica
 
 _RECEIVER_EXIT_WAIT_S = 0.1
 _REPLAY_WAIT_S = 0.05
+_PROMOTION_WAIT_S = 5.0
 APPLY_DELAY_SETTING = "recovery_min_apply_delay"
 
 Sessions = dict[str, sql.Connection]
@@ -28,6 +31,19 @@ def connect_to_responsive_nodes(nodes: Sequence[Node], sessions: Sessions) -> No
             sessions.pop(node.name, None)
             with contextlib.suppress(ClusterError):
                 sessions[node.name] = node.connect(connect_timeout=2)
+
+
+def wait_for_pending_promotion(node: Node, sessions: Sessions) -> None:
+    """Give a promotion that an interrupted failover requested a few seconds to complete.
+
+    A server at the end of its promotion still reports that it is in recovery, but already has a new timeline and no
+    standby.signal. The survey and the preflight checks would take it for a damaged replica.
+    """
+    connect_to_responsive_nodes([node], sessions)
+    if node.name in sessions and offline_state.has_begun_promotion(node):
+        # Replay may be blocked, or the server may crash. The failover's later steps handle both cases.
+        with contextlib.suppress(WaitTimeout, psycopg.OperationalError):
+            wait_until(lambda: sql.read_role(sessions[node.name]) == "primary", _PROMOTION_WAIT_S, "the promotion")
 
 
 def stop_wal_receivers(
