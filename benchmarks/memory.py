@@ -51,7 +51,7 @@ def record_synthetic_run(folder: Path, requests: int) -> dict[str, Any]:
                 chunk["start_ns"] = done - chunk["latency_ns"]
                 chunk["rows"], chunk["ended"], chunk["script"] = 1, 0, 0
                 chunk["node"] = rng.integers(0, 3, n)
-                recorder.offset = n * recorder.size
+                recorder.offset = n * recorder.record_size
                 recorder.flush()
         blocks.append(
             LoadBlock(

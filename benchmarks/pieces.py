@@ -63,7 +63,7 @@ def _simulate_segments(rng: np.random.Generator, noise: Noise) -> tuple[Vector, 
         ]
         for segment in segments
     ]
-    return np.transpose(metrics), segments[0].widened_by
+    return np.transpose(metrics), segments[0].widening_factor
 
 
 def simulate_coverage(noise: Noise, recordings: int, seed: int = 0) -> dict[str, float]:

@@ -225,7 +225,7 @@ def open_shop(programs: Path | None = None) -> Iterator[Shop]:
     programs = programs or server_account.ensure_accessible_binaries(binaries.find_binaries(), owner).folder
     version = binaries.read_postgres_version(programs)
     formats = "stderr,csvlog" + ",jsonlog" * (int(version.split(".")[0]) >= 15)
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as temporary, owner.user_name_environment() as variables:
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as temporary, owner.nss_wrapper_environment() as variables:
         folder, (port,) = Path(temporary), local_ports.find_free_ports(1, 0, ["shop"])
         owner.chown(folder)
 

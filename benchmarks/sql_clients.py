@@ -129,7 +129,7 @@ def run_labkit_script(job: Job) -> dict[str, float]:
         result = run_load(
             LoadSpec(
                 workload=ScriptWorkload(
-                    "script", validated.scripts, (1,), tuple(variables.items()), writing=validated.writes
+                    "script", validated.scripts, (1,), tuple(variables.items()), writes_by_script=validated.writes
                 ),
                 targets=(Target("pg1", job.conninfo, job.connections),),
                 arrivals=OpenLoop(job.rate) if job.rate else ClosedLoop(job.users),

@@ -72,7 +72,7 @@ def measure_in_time_slices(clients: Mapping[str, ClientRunner], start_s: float) 
 def _wait_for_idle_server() -> None:
     """Wait for the requests in flight, so that they are charged to the turn that sent them."""
     deadline = time.monotonic() + _MAX_DRAIN_S
-    while procfs.AVAILABLE and procfs.count_runnable_tasks() and time.monotonic() < deadline:
+    while procfs.HAS_PROCFS and procfs.count_runnable_tasks() and time.monotonic() < deadline:
         time.sleep(0.0002)
 
 

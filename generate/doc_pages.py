@@ -70,7 +70,7 @@ def _tabulate_balancers() -> str:
             balancer.title,
             f"`{balancer.name}`",
             f"`{balancer.package}` ({'Python' if balancer.in_package else 'Debian'})",
-            ".".join(map(str, balancer.oldest)),
+            ".".join(map(str, balancer.min_version)),
             ", ".join(f"`{mode}`" for mode in balancer.modes),
         )
         for balancer in BALANCERS.values()

@@ -117,7 +117,7 @@ RENDERERS: Renderers = {
     },
     "primary faults": lambda: _tabulate_faults((fault, _describe_primary_fault(fault)) for fault in FAULTS),
     "managed faults": lambda: _tabulate_faults(
-        (str(ManagedFault.parse(name)), kind.does) for name, kind in FAULT_TYPES.items()
+        (str(ManagedFault.parse(name)), kind.description) for name, kind in FAULT_TYPES.items()
     ),
     "routing faults": lambda: _tabulate_faults((name, _ROUTING_FAULTS[name]) for name in get_args(RouteFault)),
     "read scenarios": lambda: _tabulate_faults((name, _READ_SCENARIOS[name]) for name in get_args(ReadScenario)),

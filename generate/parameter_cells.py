@@ -21,14 +21,14 @@ def render_parameter_cell(lesson: Lesson) -> str:
     lines += [
         _format_assignment(lesson, name, value) for name, value in lesson.cell_values().items() if name != "quick"
     ]
-    first = 1 + len(lesson.shown)
+    first = 1 + len(lesson.main_parameters)
     return "\n".join([*lines[:first], "", "# This lesson needs no change below this line.", *lines[first:]])
 
 
 def _format_assignment(lesson: Lesson, name: str, value: object) -> str:
-    comment = lesson.shown.get(name) or _describe_parameter(lesson.parameters, name)
+    comment = lesson.main_parameters.get(name) or _describe_parameter(lesson.parameters, name)
     if value is None:
-        first, second = ("JupyterLab", "papermill") if name in lesson.in_person else ("short", "full")
+        first, second = ("JupyterLab", "papermill") if name in lesson.interactive_defaults else ("short", "full")
         interactive_value = lesson.interactive_values()[name]
         full_value = lesson.full_values()[name]
         comment = f"[{first}: {_format_literal(interactive_value)}, {second}: {_format_literal(full_value)}] {comment}"

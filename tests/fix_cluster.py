@@ -34,7 +34,7 @@ from labkit.clusters.system import local_ports, processes, server_account_files
 from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.system.server_account import ServerAccount
-from labkit.course.exercises.on_servers.exercise import frozen_server
+from labkit.course.exercises.on_servers.exercise import freeze_temporarily
 
 MakeCluster = Callable[..., Cluster]
 _CREATE, _INITDB, _PUT_LOGIN = EmbeddedProvider._create, creation.run_initdb, sql.ensure_login_role
@@ -152,7 +152,15 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
             return
         server_account_files.make_folder(node.folder, user)
         subprocess.run([*processes.COPY_COMMAND, kept[key], node.data], check=True)
-        single_user = [binaries.program("postgres"), "--single", "-F", "-D", str(node.data), "-c", "exit_on_error=on"]
+        single_user = [
+            binaries.program_path("postgres"),
+            "--single",
+            "-F",
+            "-D",
+            str(node.data),
+            "-c",
+            "exit_on_error=on",
+        ]
         subprocess.run(
             **user.subprocess_arguments([*single_user, "postgres"]),
             input=SQL("ALTER ROLE {} PASSWORD {}\n").format(Identifier(admin), password).as_string().encode(),
@@ -299,7 +307,7 @@ def own_cluster(make_cluster: MakeCluster) -> Cluster:
     return make_cluster()
 
 
-paused = frozen_server
+paused = freeze_temporarily
 
 
 @contextlib.contextmanager

@@ -238,7 +238,7 @@ def _requests(recipe: Recipe, block: LoadBlock, rng: np.random.Generator) -> dic
     latency = rng.gamma(20, mean_s / 20 * SECOND, len(done)).astype(np.int64)
     outcome = np.zeros(len(done), np.int32)
     sqlstate = np.zeros(len(done), np.int32)
-    due, came = block.due_mask(done - latency, latency), block.completed_mask(done - latency, latency)
+    due, came = block.scheduled_mask(done - latency, latency), block.completed_mask(done - latency, latency)
     inside = np.concatenate([np.flatnonzero(due), np.flatnonzero(came & ~due)])
     outcome[inside[: recipe.failures.get(key, 0)]] = OUTCOMES.index("fail")
     sqlstate[inside[: recipe.failures.get(key, 0)]] = 1

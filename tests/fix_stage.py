@@ -24,7 +24,7 @@ def until(stage: PlaygroundEngine, holds: Callable[[Frame], object], deadline_s:
         since, frames = stage.frames(since, 1.0)
         if frames and holds(frames[-1]):
             return frames[-1]
-    raise AssertionError(f"no frame met the condition: {stage.failure or stage.situation}")
+    raise AssertionError(f"no frame met the condition: {stage.failure or stage.cluster_state}")
 
 
 def idle(stage: PlaygroundEngine) -> Frame:
@@ -52,17 +52,19 @@ def buttons(frame: Frame, *, urged: bool = False) -> list[tuple[str, str]]:
 def make_whole(stage: PlaygroundEngine) -> None:
     """Follow the repair hints, then assert that every server has at least the orders that its card shows."""
     for _ in range(12):
-        until(stage, lambda _: stage.situation.is_healthy or narration.suggest_repair_step(stage.situation).click)
-        if (now := stage.situation).is_healthy:
+        until(
+            stage, lambda _: stage.cluster_state.is_healthy or narration.suggest_repair_step(stage.cluster_state).click
+        )
+        if (now := stage.cluster_state).is_healthy:
             break
         if step := narration.suggest_repair_step(now).click:
             stage.act(*step)
             idle(stage)
     frame = until(
-        stage, lambda _: (now := stage.situation).is_healthy and not (now.reckoning and now.reckoning.lost is None)
+        stage, lambda _: (now := stage.cluster_state).is_healthy and not (now.audit and now.audit.lost is None)
     )
-    stage.machines.cluster.wait_for_catchup()
-    for node in stage.machines.cluster.nodes:
+    stage.control.cluster.wait_for_catchup()
+    for node in stage.control.cluster.nodes:
         with node.session() as connection:
             rows = connection.execute(f"SELECT key, payload FROM {shop_workload.TABLE}").fetchall()
         assert all(payload == shop_workload.describe_order(key) for key, payload in rows)
@@ -80,7 +82,7 @@ def walk(stage: PlaygroundEngine, seed: int, steps: int, say: Callable[[str], ob
         rare = [(verb, target) for verb, target in offered if verb.startswith(("promote", "rejoin", "start"))]
         verb, target = rng.choice(rare if rare and rng.random() < 0.6 else offered)
         say(f"{to_plain_text(frame.story)} | {to_plain_text(frame.hint)} -> {verb} {target}")
-        if verb == "promote" and stage.situation.primary.state != "up":
+        if verb == "promote" and stage.cluster_state.primary.state != "up":
             price = settled_price(stage, target)
             click(stage, verb, target)
             assert audited(stage) == price
@@ -98,8 +100,8 @@ def settled_price(stage: PlaygroundEngine, name: str) -> int:
 
 def audited(stage: PlaygroundEngine) -> int:
     """Return the number of orders that the last audit found missing."""
-    until(stage, lambda _: stage.situation.reckoning and stage.situation.reckoning.lost is not None)
-    found = stage.situation.reckoning
+    until(stage, lambda _: stage.cluster_state.audit and stage.cluster_state.audit.lost is not None)
+    found = stage.cluster_state.audit
     assert found is not None
     assert found.lost is not None
     return found.lost

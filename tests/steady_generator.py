@@ -92,7 +92,8 @@ def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved
     engine = interleaving._PausableEngine
     warm_up, take_turn, elapsed_s = engine.warm_up, engine.take_turn, 0.0
     longest_s = (
-        min(interleaving.MAX_TIME_SLICE_S, spec.duration_s / interleaving.BATCHES) / interleaving._REQUESTS_PER_TURN
+        min(interleaving.MAX_TIME_SLICE_S, spec.duration_s / interleaving.BATCHES_PER_ARM)
+        / interleaving._REQUESTS_PER_TURN
     )
 
     def counted_turn(self: Any, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:

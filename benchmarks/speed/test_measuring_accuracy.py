@@ -126,7 +126,7 @@ class Sleeps(GetUserByNumber):
 
 
 def test_comparing_a_server_with_itself_rarely_gives_a_false_positive(lab_data: Path) -> None:
-    """Run 8 comparisons of 5 short pairs with `compare.paired`. One false positive in 20 is expected."""
+    """Run 8 comparisons of 5 short pairs with `compare.compare_paired_blocks`. One false positive in 20 is expected."""
     del lab_data
     p = MeasuringHonestly.build(
         {"cluster": "own-honest", "replicas": 0, "users": 2000, "connections": 8, "vus": 2, "rate": 500}
@@ -138,8 +138,8 @@ def test_comparing_a_server_with_itself_rarely_gives_a_false_positive(lab_data: 
         assert len(same) == 8
         assert same["differs"].sum() <= binomial_upper_quantile(8, surprise=0.001)
     figures = headline(run).set_index("arm")
-    assert figures.loc[findings.OPEN, "p99_ms"] > 350
-    assert figures.loc[findings.CLOSED, "p99_ms"] < 100
+    assert figures.loc[findings.OPEN_LOOP, "p99_ms"] > 350
+    assert figures.loc[findings.CLOSED_LOOP, "p99_ms"] < 100
 
 
 def test_max_throughput_search_finds_a_known_capacity(lab_data: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,7 +77,7 @@ def resolve_legacy_name(module: str, name: str, level: int = 3) -> Any:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     value = getattr(importlib.import_module(home), today)
     if old != (path := f"{PUBLIC.get(home, home)}.{today}"):
-        _warn(old, _suggest_replacement(home, today, value) or path, level)
+        warn_renamed(old, _suggest_replacement(home, today, value) or path, level)
     return value
 
 
@@ -119,7 +119,7 @@ def resolve_legacy_member(owner: object, name: str) -> Any:
     for kind in type(owner).__mro__:
         if known := MEMBERS.get(f"{kind.__name__}.{name}"):
             new, getter = known
-            _warn(f"{kind.__name__}.{name}", new, level=4)
+            warn_renamed(f"{kind.__name__}.{name}", new, level=4)
             return getter(owner)
     raise AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}")
 
@@ -133,10 +133,10 @@ def rename_legacy_arguments(
         if old in found:
             if new in found:
                 raise TypeError(f"{function.__name__}() got both {new} and {old}, which is the same")
-            _warn(f"the argument {old} of {function.__qualname__.removesuffix('.__init__')}", new, level=4)
+            warn_renamed(f"the argument {old} of {function.__qualname__.removesuffix('.__init__')}", new, level=4)
             found[new] = found.pop(old)
     return found
 
 
-def _warn(old: str, new: str, level: int = 3) -> None:
+def warn_renamed(old: str, new: str, level: int = 3) -> None:
     warnings.warn(f"{old} is now {new}", DeprecationWarning, stacklevel=level)

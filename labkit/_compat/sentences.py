@@ -20,7 +20,7 @@ from labkit.analysis.frames import block_stats
 from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS
+from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS
 from labkit.results.checkers.arm_comparisons import CONNECTIONS
 from labkit.results.store import Run
 
@@ -55,7 +55,7 @@ def compared(run: Run) -> Sentences:
         return Sentences([f"{len(found)} comparisons, in each of which one thing differs: they are listed below."])
     return Sentences(
         f"Compared: {format_arm_with_article(pair.against)} → {format_arm_with_article(pair.arm)} "
-        f"({pair.in_words or 'nothing differs'})."
+        f"({pair.differences_text or 'nothing differs'})."
         for pair in found
     )
 
@@ -64,7 +64,8 @@ def confounded(run: Run) -> list[str]:
     """Warn about each pair of compared arms that differ in more than one respect, as in runs of labkit 0.1."""
     return [
         f"{len(pair.differs)} things differ between {format_arm_with_article(pair.arm)} and "
-        f"{format_arm_with_article(pair.against)} ({pair.in_words}), so any of them may be the cause of a difference."
+        f"{format_arm_with_article(pair.against)} ({pair.differences_text}), "
+        "so any of them may be the cause of a difference."
         for pair in compare.comparisons(run)
         if len(pair.differs) > 1
     ]
@@ -119,7 +120,7 @@ def limits(found: pd.DataFrame, where: str = "") -> list[str]:
     for row in iter_rows(found):
         alike.setdefault((row.limit, row.reason), []).append(f"{row.workload} on {format_arm_with_article(row.arm)}")
     return [
-        f"What limited {', '.join(cells)}{where}: {LIMIT_DESCRIPTIONS[limit]}; {reason}."
+        f"What limited {', '.join(cells)}{where}: {BOTTLENECK_DESCRIPTIONS[limit]}; {reason}."
         for (limit, reason), cells in alike.items()
     ]
 

@@ -110,6 +110,28 @@ def make_legacy_property(name: str) -> property:
     return property(lambda owner: _load_aliases().resolve_legacy_member(owner, name))
 
 
+class _RenamedMember:
+    """A descriptor that resolves the old name of a method or property, on the class and on its instances."""
+
+    def __init__(self, old: str, new: str) -> None:
+        self._old, self._new = old, new
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        _load_aliases().warn_renamed(f"{owner.__name__}.{self._old}", f"{owner.__name__}.{self._new}")
+        return getattr(owner if instance is None else instance, self._new)
+
+
+def accept_legacy_members(**renamed: str) -> Callable[[type[R]], type[R]]:
+    """Return a class decorator that keeps old names of methods and properties working, given as `old="new"`."""
+
+    def decorate(cls: type[R]) -> type[R]:
+        for old, new in renamed.items():
+            setattr(cls, old, _RenamedMember(old, new))
+        return cls
+
+    return decorate
+
+
 def accept_legacy_arguments(**renamed: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator that accepts old names of keyword arguments, given as `old="new"`."""
 

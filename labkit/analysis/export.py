@@ -225,9 +225,9 @@ def to_safe_csv(rows: pd.DataFrame, float_format: str) -> str:
 
 
 _TRIAL_TABLES = {
-    "durability-matrix": failover_trials.trials,
-    "managed-failover": managed_trials.trials,
-    "routing": routing_trials.trials,
+    "durability-matrix": failover_trials.tabulate_durability_trials,
+    "managed-failover": managed_trials.tabulate_managed_trials,
+    "routing": routing_trials.tabulate_routing_trials,
 }
 """Experiment name -> the function that builds its table of trials."""
 

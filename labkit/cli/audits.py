@@ -126,7 +126,7 @@ def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
             f"{tally.anomaly} {tally.count:,} of {tally.chances:,}" for tally in anomalies[block.block] if tally.count
         ]
         differs = " (differs from run.json)" if block in mismatched else ""
-        lines.append(f"block {block.block} {block.cell}: {', '.join(descriptions) or 'no anomaly'}{differs}")
+        lines.append(f"block {block.block} {block.conditions_key}: {', '.join(descriptions) or 'no anomaly'}{differs}")
     rows = [{"block": n, "found": [tally.as_json() for tally in counts]} for n, counts in anomalies.items()]
     print_result(as_json, rows, *lines)
     return 1 if mismatched else 0
@@ -155,7 +155,7 @@ def _format_combination_suffix(run: Run, trial: TrialBlock | ManagedFailoverBloc
     """Return a space and the trial's settings, to print after "trial 3"; "" if all trials have the same settings."""
     if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
-    return f" {trial.cell}"
+    return f" {trial.conditions_key}"
 
 
 def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedFailoverBlock], as_json: bool) -> None:

@@ -183,7 +183,9 @@ def down_command(
     if age is not None and not several:
         raise BadInput("--older-than filters several clusters; add --of-runs or --all")
     provider = get_provider(provider_name)
-    existing = [listed for listed in provider.names() if _matches_down_filters(listed, provider.declared, of_runs, age)]
+    existing = [
+        listed for listed in provider.names() if _matches_down_filters(listed, provider.declaration, of_runs, age)
+    ]
     results = []
     failures: dict[str, ClusterError] = {}
     for cluster_id in existing if several else [name or "lab"]:

@@ -95,12 +95,12 @@ def _check_docker() -> DoctorCheckResult:
 
     try:
         engine = Engine()
-        capacity = engine.capacity()
+        capacity = engine.read_capacity()
         compose = compose_cli.read_compose_version(compose_cli.find_compose_command())
     except ProviderUnavailable as error:
         return DoctorCheckResult("docker", "warn", f"provider docker is unavailable: {error.reason}", error.remedies)
     resources = f"{format_quantity(capacity.cpus, 'CPU')}, {format_gib(capacity.memory_bytes)}"
-    return DoctorCheckResult("docker", "ok", f"{engine.described}, Compose {compose}, {resources}")
+    return DoctorCheckResult("docker", "ok", f"{engine.description}, Compose {compose}, {resources}")
 
 
 def _run_check(check: Callable[[], DoctorCheckResult]) -> DoctorCheckResult:
@@ -170,7 +170,7 @@ def _check_binaries() -> DoctorCheckResult:
 def _check_account() -> DoctorCheckResult:
     account = server_account.choose_server_account()
     if not account.switch:
-        with account.user_name_environment() as wrapper_environment:
+        with account.nss_wrapper_environment() as wrapper_environment:
             remark = "; nss_wrapper provides a user name for initdb" if wrapper_environment else ""
         return DoctorCheckResult("account", "ok", f"servers run as {account.name}, the same user as labkit{remark}")
     description = f"labkit runs as root, servers run as {account.name}"

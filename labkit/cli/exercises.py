@@ -62,7 +62,7 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
         return
     if isinstance(task, LiveClusterExercise):
         _set_up_cluster(task, name, discard)
-    click.echo(f"{registry.format_title(task)} ({task.guide.tag})")
+    click.echo(f"{registry.format_title(task)} ({task.guide.effort_label})")
     click.echo(textwrap.fill(task.task, 100))
     option = f" --name {name}"
     if isinstance(task, LiveClusterExercise):
@@ -120,13 +120,16 @@ def check_command(
         submission = Submission(answer, name, run_name)
         submission = _load_last_submission(task, submission) if again else submission
         subject, points = _check_submission(task, submission)
-    solved = all(point.right for point in points)
+    solved = all(point.is_met for point in points)
     lines = [*_format_rubric_feedback(points), f"{'Solved' if solved else 'Not yet'}, says {subject}."]
     if solved and not as_json:
         lines += _format_model_solution(task)
     if solved and isinstance(task, LiveClusterExercise):
         lines.append(f"The servers are still running; `labkit down --name {submission.cluster} --purge` removes them.")
-    rows = [{"what": point.what, "right": point.right, "hint": None if point.right else point.hint} for point in points]
+    rows = [
+        {"what": point.success_text, "right": point.is_met, "hint": None if point.is_met else point.hint}
+        for point in points
+    ]
     print_result(as_json, {"exercise": task.name, "asked": subject, "solved": solved, "points": rows}, *lines)
     if not solved:
         raise SystemExit(1)
@@ -165,7 +168,7 @@ def _check_submission(task: registry.AnyExercise, submission: Submission) -> tup
         task.require_prepared(cluster)
         with reserve_cluster(cluster.provider, name):
             points = task.check(cluster, answer)
-        if all(point.right for point in points):
+        if all(point.is_met for point in points):
             mark_solved(cluster)
         _save_submission(task, submission, points)
         return f"cluster {name}", points
@@ -191,7 +194,7 @@ def _save_submission(task: registry.AnyExercise, submission: Submission, points:
     if not paths.data_folder().is_dir():
         return
     try:
-        submissions.append_submission(task.name, submission, solved=all(point.right for point in points))
+        submissions.append_submission(task.name, submission, solved=all(point.is_met for point in points))
     except (OSError, BadInput) as error:
         # A failure to save does not affect the result of the check.
         click.echo(f"this answer could not be saved for --again: {error}", err=True)
@@ -214,7 +217,7 @@ def _load_last_submission(task: registry.AnyExercise, current: Submission) -> Su
 def _format_rubric_feedback(points: Sequence[RubricPoint]) -> Iterator[str]:
     for point in points:
         yield point.feedback
-        if not point.right:
+        if not point.is_met:
             yield textwrap.indent(textwrap.fill(f"Hint: {point.hint}", 92), " " * 9)
 
 
@@ -227,7 +230,7 @@ def _format_model_solution(task: registry.AnyExercise) -> Iterator[str]:
     yield f"\nA model solution:\n{textwrap.indent(solution, ' ' * 4)}\n"
     solved = submissions.solved_exercises() | {task.name}
     next_task = registry.find_next_unsolved(task, solved)
-    next_hint = f" Next: labkit exercise {next_task.name} ({next_task.guide.tag})" if next_task else ""
+    next_hint = f" Next: labkit exercise {next_task.name} ({next_task.guide.effort_label})" if next_task else ""
     yield f"{registry.format_progress(solved)} solved.{next_hint}"
 
 

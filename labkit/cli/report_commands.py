@@ -116,7 +116,7 @@ def compare_command(
     if is_incomparable and (verdicts := expectations.evaluate(b, a)) is not None:
         print_result(as_json, {"thresholds": verdicts.as_json()}, str(verdicts))
     else:
-        compare.comparable(a, b)  # check first, so that a rejected comparison writes no JUnit file
+        compare.check_comparable(a, b)  # check first, so that a rejected comparison writes no JUnit file
         verdicts = expectations.evaluate(b, a)
         _print_comparison(a, b, verdicts, no_report=no_report, full=full, as_json=as_json)
     if verdicts is not None and not verdicts.passed:
@@ -130,7 +130,7 @@ def _print_comparison(
         _require_measurements(recorded)
     answer = run_comparison.summarize_comparison(a, b)
     if verdicts is not None:
-        answer = run_comparison.apply_threshold_verdict(verdicts.applied_to(answer), verdicts, a, b)
+        answer = run_comparison.apply_threshold_verdict(verdicts.waive_allowed_errors(answer), verdicts, a, b)
     page = None if no_report else _import_renderer().write_comparison(a, b, answer, verdicts)
     report = {"report": format_shortest_path(page)} if page else {}
     if as_json:

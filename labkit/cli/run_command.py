@@ -139,7 +139,7 @@ def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
     values = parameters.as_dict()
     if values.get("run_id"):
         return "Rendering the report of a recorded run; nothing is measured."
-    if outlook := parameters.outlook():
+    if outlook := parameters.describe_expected_duration():
         return outlook
     steps = f"Next: {'set up the servers, ' * (values.get('provider') != 'attach')}measure, write the report."
     if limit_s := values.get("time_limit_s"):

@@ -34,7 +34,7 @@ def print_run_result(
     else:
         answer, findings = catalogue.build_answer(run), catalogue.get_run_kind(run).findings
         if verdicts is not None:
-            answer = verdicts.applied_to(answer)
+            answer = verdicts.waive_allowed_errors(answer)
         # Keep `run` and `report` as the last two lines: users' scripts rely on that.
         footer = {"label": run.label, "note": " ".join(run.record.note.split()), "run": run.id}
         footer["report"] = format_shortest_path(page) if page else ""

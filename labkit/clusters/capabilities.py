@@ -125,7 +125,7 @@ class Network(Protocol):
 class CpuLimitable(Protocol):
     """A node whose CPU usage can be limited."""
 
-    def limit(self, cpus: float | None) -> None:
+    def set_cpu_limit(self, cpus: float | None) -> None:
         """Limit the node to `cpus` CPUs; None removes the limit."""
         ...
 
@@ -168,7 +168,7 @@ class SupportsOfflineFileAccess(Protocol):
         """The path of the data directory, as this node's programs see it."""
         ...
 
-    def put(self, name: str, text: str, *, append: bool = False) -> None:
+    def write_file(self, name: str, text: str, *, append: bool = False) -> None:
         """Write a file of the data directory, as the server's user. Raises ClusterError."""
         ...
 
@@ -184,7 +184,7 @@ class SupportsOfflineFileAccess(Protocol):
         """Read a byte range of a file in the data directory; empty if it is missing. Raises ClusterError."""
         ...
 
-    def program(self, name: str, *arguments: str, password: str = "") -> str:
+    def run_program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user, and return its output.
 
         `password` is for the server that the program connects to. Raises ClusterError with the program's message if it
@@ -213,7 +213,7 @@ class SupportsFileDamage(Protocol):
     """A node whose files can be deliberately damaged for an experiment, whether or not its server is running."""
 
     @property
-    def owner(self) -> int:
+    def owner_uid(self) -> int:
         """The user id that the server's files belong to, as the node sees it."""
         ...
 

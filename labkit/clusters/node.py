@@ -184,7 +184,7 @@ class Node:
             raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
         operation = f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"
         with announce_operation(self, operation):
-            self.control.limit(cpus)
+            self.control.set_cpu_limit(cpus)
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return the connection string for labkit's own connections: that of `conninfo`, with two safeguards.
@@ -192,7 +192,7 @@ class Node:
         The string requires SCRAM, so that a process which has taken a dead server's port gets no password. It also
         overrides the PG* environment variables. The exception is PGOPTIONS for the user `app`, which runs load tests.
         """
-        conninfo, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.get_libpq_defaults()
+        conninfo, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.build_pg_env_overrides()
         if user == "app":
             defaults.pop("options", None)
         return make_conninfo("", **defaults | conninfo_to_dict(conninfo))
@@ -303,7 +303,7 @@ class Node:
         try:
             self.start()
         except ClusterError as error:
-            self.control.put(_AUTO_CONF, old_auto_conf)
+            self.control.write_file(_AUTO_CONF, old_auto_conf)
             self.start()
             error.reason += "; the server is running with its earlier settings again"
             raise

@@ -48,7 +48,7 @@ def find_settings_lower_than_pg_control(control: NodeControl, connection: sql.Co
     if not isinstance(control, SupportsOfflineFileAccess):
         return {}
     try:
-        text = control.program("pg_controldata", f"--pgdata={control.data}")
+        text = control.run_program("pg_controldata", f"--pgdata={control.data}")
     except ClusterError:
         return {}
     recorded = dict(re.findall(r"^(\w+) setting:\s+(\d+)$", text, re.MULTILINE))

@@ -181,7 +181,7 @@ def _hold_guard_lock(provider: ProviderName, cluster: str) -> contextlib.Abstrac
 
 def _tear_down_clusters(provider_name: str, run: str, action: str, *clusters: str) -> None:
     provider = providers.get_provider(provider_name)
-    name = provider.declared.name
+    name = provider.declaration.name
     for cluster in clusters:
         with contextlib.suppress(ClusterError), _hold_guard_lock(name, cluster):
             if find_killed_run_of_cluster(name, cluster) == run:

@@ -37,7 +37,7 @@ _UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "
 """libpq's built-in defaults that PQconndefaults() does not report. These keywords cannot be reset with ""."""
 
 
-def get_libpq_defaults() -> dict[str, str]:
+def build_pg_env_overrides() -> dict[str, str]:
     """Return connection keywords that undo the PG* variables and the PGSERVICE entry, by restoring libpq's defaults.
 
     With PGSSLMODE=require, for example, the result is `{"sslmode": "prefer"}`.

@@ -26,19 +26,19 @@ _END_OF_RECOVERY = (0x90, 0)
 
 @dataclass(frozen=True)
 class TimelineFork:
-    """The LSN (`at`) where a timeline forked from `parent`.
+    """The LSN at which a timeline forked from `parent`.
 
     `checksum` is the CRC of the timeline's first record; None if that WAL has been removed.
     """
 
     parent: int
-    at: int
+    lsn: int
     checksum: int | None
 
     def may_be_same_promotion(self, other: TimelineFork) -> bool:
         """Return whether both forks have the same parent and LSN, and the same checksum if both have one."""
         checksums_match = self.checksum is None or other.checksum in (None, self.checksum)
-        return (self.parent, self.at) == (other.parent, other.at) and checksums_match
+        return (self.parent, self.lsn) == (other.parent, other.lsn) and checksums_match
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class TimelineHistory:
     def conflicts_with(self, other: TimelineHistory) -> bool | None:
         """Return whether the two servers use one ID for different timelines; None if the WAL to compare is gone."""
         pairs = [(fork, other.forks[number]) for number, fork in sorted(self.forks.items()) if number in other.forks]
-        if any((ours.parent, ours.at) != (theirs.parent, theirs.at) for ours, theirs in pairs):
+        if any((ours.parent, ours.lsn) != (theirs.parent, theirs.lsn) for ours, theirs in pairs):
             return True
         if not pairs:
             return False
@@ -70,22 +70,22 @@ class TimelineHistory:
             return 0
         if self.timeline == other.timeline:
             return None
-        return next((fork.at for fork in self.forks.values() if fork.parent == other.timeline), 0)
+        return next((fork.lsn for fork in self.forks.values() if fork.parent == other.timeline), 0)
 
     def find_divergence_lsn(self, other: TimelineHistory) -> int | None:
         """Return the LSN at which the timeline histories of two servers diverge; None if they do not."""
         for ours, theirs in itertools.zip_longest(sorted(self.forks.items()), sorted(other.forks.items())):
             if ours is None or theirs is None or ours[0] != theirs[0] or not ours[1].may_be_same_promotion(theirs[1]):
-                return min(entry[1].at for entry in (ours, theirs) if entry is not None)
+                return min(entry[1].lsn for entry in (ours, theirs) if entry is not None)
         return None
 
 
 def find_common_wal_end(source: sql.Connection, replica: sql.Connection) -> int | None:
     """Return `TimelineHistory.common_wal_end` for two running servers, given superuser connections to them."""
-    return read_from_server(source).common_wal_end(read_from_server(replica))
+    return read_server_history(source).common_wal_end(read_server_history(replica))
 
 
-def read_from_server(connection: sql.Connection) -> TimelineHistory:
+def read_server_history(connection: sql.Connection) -> TimelineHistory:
     """Read a running server's timeline history over a superuser connection."""
 
     def read_server_file(name: str, offset: int, length: int) -> bytes:
@@ -93,12 +93,12 @@ def read_from_server(connection: sql.Connection) -> TimelineHistory:
         return bytes(row[0] or b"") if row else b""
 
     names = [name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()]
-    history = read_from_files(names, read_server_file)
+    history = read_history_from_files(names, read_server_file)
     assert history is not None
     return history
 
 
-def read_from_files(names: Iterable[str], read: FileReader) -> TimelineHistory | None:
+def read_history_from_files(names: Iterable[str], read: FileReader) -> TimelineHistory | None:
     """Read the timeline history from pg_wal, whose file names are `names`. Return None if there is no WAL."""
     first_segments = {int(name[:8], 16): name for name in sorted(filter(wal.is_segment_file_name, names), reverse=True)}
     if not first_segments:

@@ -58,7 +58,7 @@ def lesson_name(notebook: str) -> str:
     return Path(notebook).stem.partition("_")[2]
 
 
-def extra_sections_template(notebook: str) -> Path:
+def find_extra_sections_template(notebook: str) -> Path:
     """Return the path of the Markdown template for the extra tables and plots that `lesson.more()` shows.
 
     An experiment's main lesson uses that experiment's report.md. Other lessons have a template in `lessons/`.

@@ -63,7 +63,7 @@ def _select_loads_to_examine(
     with_most_users: dict[tuple[str, str], ScheduledBlock[ServingNodes]] = {}
     for planned in plan:
         key = planned.cell.workload, planned.cell.arm
-        if key not in with_most_users or _count_users(planned.when) > _count_users(with_most_users[key].when):
+        if key not in with_most_users or _count_users(planned.arrivals) > _count_users(with_most_users[key].arrivals):
             with_most_users[key] = planned
     arms = list(dict.fromkeys(planned.cell.arm for planned in plan))
     ordered = sorted(with_most_users.values(), key=lambda planned: arms.index(planned.cell.arm))
@@ -90,8 +90,8 @@ def _find_measured_blocks(reads: ReadLoad, planned: ScheduledBlock[ServingNodes]
 
     If some of them also have the same number of users, return only those.
     """
-    cell, users = planned.cell, _count_users(planned.when)
-    blocks = [block for block in reads.run.blocks_of(LoadBlock) if block.counts]
+    cell, users = planned.cell, _count_users(planned.arrivals)
+    blocks = [block for block in reads.run.blocks_of(LoadBlock) if block.counts_in_results]
     matching = [block for block in blocks if (block.workload, block.arm) == (cell.workload, cell.arm)]
     return [block for block in matching if block.vus == users] or matching
 
@@ -134,26 +134,26 @@ def _plan_applicable_interventions(
     doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
     if all(count <= query_connection_limit(node, provider) for node, count in doubled.connections_by_node):
         interventions["connections doubled"] = dataclasses.replace(planned, serving=doubled)
-    users = _count_users(planned.when)
+    users = _count_users(planned.arrivals)
     if users >= 2 * reads.generators.shards:
-        interventions["users halved"] = dataclasses.replace(planned, when=planned.when.split(2)[0])
+        interventions["users halved"] = dataclasses.replace(planned, arrivals=planned.arrivals.split(2)[0])
     if larger_pool is not None and _can_be_sharded(planned, larger_pool.shards):
         interventions["one load generator more"] = planned
-    planned.before()
+    planned.prepare_servers()
     if any(get_cpu_limit(node) for node in planned.serving.nodes):
         interventions["CPU limit doubled"] = planned
     return interventions
 
 
 def _can_be_sharded(planned: ScheduledBlock[ServingNodes], generators: int) -> bool:
-    users, serving = _count_users(planned.when), planned.serving
+    users, serving = _count_users(planned.arrivals), planned.serving
     return (users == 0 or users >= generators) and serving.connections >= len(serving.nodes) * generators
 
 
 @contextlib.contextmanager
 def _open_pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool | None]:
     """Yield a process pool with one more load generator; None if the load does not run in labkit's own processes."""
-    if not reads.generators.own or reads.generators.alone:
+    if not reads.generators.is_local or reads.generators.uses_external_generator:
         yield None
         return
     with GeneratorPool(reads.generators.shards + 1) as larger_pool:
@@ -167,14 +167,14 @@ def _double_cpu_limits_temporarily(planned: ScheduledBlock[ServingNodes]) -> Ite
     """Yield a copy of `planned` that runs with its nodes' CPU limits doubled. Restore the limits on exit."""
 
     def apply_doubled_limits() -> None:
-        planned.before()
+        planned.prepare_servers()
         for node, cpus in limits.items():
             node.limit_cpu(min(2 * cpus, float(psutil.cpu_count() or 1)))
 
-    planned.before()
+    planned.prepare_servers()
     limits = {node: cpus for node in planned.serving.nodes if (cpus := get_cpu_limit(node))}
     try:
-        yield dataclasses.replace(planned, before=apply_doubled_limits)
+        yield dataclasses.replace(planned, prepare_servers=apply_doubled_limits)
     finally:
         for node, cpus in limits.items():
             node.limit_cpu(cpus)

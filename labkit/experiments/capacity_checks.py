@@ -62,7 +62,7 @@ def check_resource_limits(p: ServerParameters) -> None:
 
 def resolve_nodes_per_arm(p: ReadLoadParameters, cluster: Cluster) -> Mapping[Arm, ServingNodes]:
     """Return the nodes and connections of each measured arm. Raises BadInput, also if the connections do not fit."""
-    arms = {arm: resolve_arm(arm, cluster, p.connections, p.picked_by) for arm in p.measured}
+    arms = {arm: resolve_arm(arm, cluster, p.connections, p.balancing_policy) for arm in p.measured_arms}
     check_connections(p, arms)
     return arms
 
@@ -74,7 +74,7 @@ def check_connections(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -
     """
     requested, provider = p.connections, p.provider
     per_arm = {arm: (arm_nodes.connections, len(arm_nodes.nodes)) for arm, arm_nodes in arms.items()}
-    problems = find_connection_count_problems(requested, per_arm, p.generators)
+    problems = find_connection_count_problems(requested, per_arm, p.generator_count)
     peak: dict[str, tuple[int, Arm, Node]] = {}
     for arm, arm_nodes in arms.items():
         for node, count in arm_nodes.connections_by_node:
@@ -108,7 +108,7 @@ def query_connection_limit(node: Node, provider: ProviderName) -> int:
 
 def check_session_connection_limit(p: ScriptParameters, cluster: Cluster) -> None:
     """Raise BadInput if the client sessions together need more connections to a node than the node's limit."""
-    sessions, connections, provider = p.asking, p.to_each_node, p.provider
+    sessions, connections, provider = p.session_count, p.session_connections_per_node, p.provider
     node_limits = {node.name: query_connection_limit(node, provider) for node in cluster.nodes}
     name, limit = min(node_limits.items(), key=lambda item: item[1])
     if connections > limit:

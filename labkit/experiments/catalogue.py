@@ -79,12 +79,12 @@ def build_answer(run: Run) -> Answer:
     if no_results := completeness.make_no_results_error(run):
         raise no_results
     kind = get_run_kind(run)
-    return summaries.add_run_warnings(run, kind.findings, _build_with_cache(run, kind.answers.summarize_run))
+    return summaries.add_run_warnings(run, kind.findings, _build_with_cache(run, kind.summary_module.summarize_run))
 
 
 def build_answer_chart(run: Run) -> Chart | None:
     """Return the main chart of a run's summary, or None if there is nothing to plot."""
-    return _build_with_cache(run, get_run_kind(run).answers.build_summary_chart)
+    return _build_with_cache(run, get_run_kind(run).summary_module.build_summary_chart)
 
 
 def _build_with_cache(run: Run, build: Callable[[Run], T]) -> T:

@@ -64,13 +64,13 @@ def choose_connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float
     return min(max(2, generators, math.ceil(_CONNECTIONS_PER_CPU * cpus)), available)
 
 
-def set_connections_per_node(serving: ServingNodes, per_node: int | None) -> ServingNodes:
+def with_connections_per_node(serving: ServingNodes, per_node: int | None) -> ServingNodes:
     return serving if per_node is None else dataclasses.replace(serving, connections=per_node * len(serving.nodes))
 
 
 def explain_quota_unavailable(provider: ProviderName, nodes: int, cpus: float) -> str:
     """Explain why `nodes` nodes cannot each get a quota of `cpus` here, or return an empty string if they can."""
-    if CpuLimitable not in PROVIDER_DECLARATIONS[provider].powers:
+    if CpuLimitable not in PROVIDER_DECLARATIONS[provider].capabilities:
         return "labkit does not limit the CPU of attached servers"
     if provider == EMBEDDED.name and not procfs.can_list_children():
         return "embedded servers can be throttled only on Linux; use Docker"

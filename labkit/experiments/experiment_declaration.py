@@ -49,7 +49,7 @@ class Experiment:
         return cast("Findings", importlib.import_module(f"{self.package}.findings"))
 
     @property
-    def answers(self) -> SummaryModule:
+    def summary_module(self) -> SummaryModule:
         return cast("SummaryModule", importlib.import_module(f"{self.package}.summary"))
 
     @property
@@ -78,7 +78,7 @@ class RunKind:
         return cast("Findings", importlib.import_module(f"labkit.experiments.{self.folder}.findings"))
 
     @property
-    def answers(self) -> SummaryModule:
+    def summary_module(self) -> SummaryModule:
         return cast("SummaryModule", importlib.import_module(f"labkit.experiments.{self.folder}.summary"))
 
 

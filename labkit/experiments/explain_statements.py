@@ -93,7 +93,7 @@ def read_buffer_counts(nodes: Iterable[Node]) -> BufferCounts:
 def find_slowest_replica(run: Run, replicas: Sequence[Node]) -> Node:
     """Return the replica with the highest mean latency in the last blocks, excluding the wait for a connection."""
     names = {node.name for node in replicas}
-    blocks = [block for block in run.blocks_of(LoadBlock) if block.has_figures and names & set(block.nodes)]
+    blocks = [block for block in run.blocks_of(LoadBlock) if block.has_results and names & set(block.nodes)]
     elapsed_ns, responses = defaultdict[str, float](float), defaultdict[str, int](int)
     for block in blocks[-_RECENT_BLOCKS:] if len(names) > 1 else ():
         for _, rows in run.tables.iter_batches_with_location("ops", ("node", "latency_ns", "wait_ns"), block.block):
@@ -129,7 +129,7 @@ def record_server_comparison(
 
 def _choose_cpu_test_session_count(run: Run, primary: Node, replica: Node) -> int:
     """Return the number of concurrent sessions for the CPU test, or 0 if the test is not worth running."""
-    blocks = [block for block in run.blocks_of(LoadBlock) if block.has_figures and block.measured_s > 0]
+    blocks = [block for block in run.blocks_of(LoadBlock) if block.has_results and block.measured_s > 0]
     on_primary = [block for block in blocks if block.nodes == [primary.name]]
     on_replica = [block for block in blocks if replica.name in block.nodes]
     if min(len(on_primary), len(on_replica)) < MIN_ROUNDS:
@@ -182,7 +182,7 @@ def _select_statements_to_explain(
 
     Statements that follow one that changes a setting are skipped, because they would behave differently on their own.
     """
-    writing = load.writing or (False,) * len(load.scripts)
+    writing = load.writes_by_script or (False,) * len(load.scripts)
     by_weight = sorted(zip(load.weights, load.scripts, writing, strict=True), key=lambda entry: -entry[0])
     scripts = [script for weight, script, writes in by_weight if weight and not writes]
     shares = {script.name: weight / sum(load.weights) for weight, script, _ in by_weight}

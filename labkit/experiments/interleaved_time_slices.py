@@ -32,7 +32,7 @@ def compare_arms_per_workload(
     Does nothing unless `p.interleaves`. If the arms cannot be interleaved, the comparison uses the rounds that were
     already measured, and rounds are added if there are too few.
     """
-    if not p.interleaves:
+    if not p.interleaves_arms:
         return
     first_round: dict[str, list[ScheduledBlock[TargetProvider]]] = {}
     for planned in plan:
@@ -48,7 +48,7 @@ def run_arms_in_alternating_time_slices(
 ) -> InterleavedResult:
     """Run one workload with the arms alternating in time slices. Record the result, or why this was not possible."""
     first, run = arms[0], reads.run
-    first.before()
+    first.prepare_servers()
     limits = {
         get_cpu_limit(node) for arm in arms if isinstance(arm.serving, ServingNodes) for node in arm.serving.nodes
     }
@@ -72,7 +72,7 @@ def run_arms_in_alternating_time_slices(
 def _build_load_spec(reads: ReadLoad, arm: ScheduledBlock[TargetProvider]) -> LoadSpec:
     run, targets = reads.run, arm.serving.targets
     load = build_block_spec(
-        run, len(run.blocks), arm.load, targets, arm.when, arm.duration_s, reads.timeout_s, reads.seed
+        run, len(run.blocks), arm.load, targets, arm.arrivals, arm.duration_s, reads.timeout_s, reads.seed
     )
     load = dataclasses.replace(load, warmup_s=reads.warmup_s, checked_share=arm.checked_share)
     return arm.serving.apply_routing(load) if isinstance(arm.serving, RoutingStrategy) else load
@@ -82,10 +82,10 @@ def _explain_why_not_interleavable(
     reads: ReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> str:
     """Explain why these arms cannot be interleaved, or return an empty string if they can."""
-    arrivals, generators = arms[0].when, reads.generators
+    arrivals, generators = arms[0].arrivals, reads.generators
     if not isinstance(arrivals, ClosedLoop) or arrivals.think_s or arrivals.stages:
         return "a load with a rate, a think time or stages cannot be interleaved in time slices"
-    if generators.shards > 1 or generators.alone or not generators.own:
+    if generators.shards > 1 or generators.uses_external_generator or not generators.is_local:
         return "interleaved turns need one local process of labkit's load generator"
     if arms[0].load.writes:
         return "the replicas would replay one arm's writes during the other arm's turns"
@@ -101,7 +101,7 @@ def _add_fallback_rounds(
     reads: ReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
     """Measure extra rounds of all arms, using the time that was reserved for interleaving them."""
-    block_s = max(p.least_s, p.interleaved_duration_s / _FALLBACK_ROUNDS)
+    block_s = max(p.min_block_s, p.interleaved_duration_s / _FALLBACK_ROUNDS)
     first_round = 1 + max(block.round for block in reads.run.record.blocks)
     plan = [
         dataclasses.replace(arm, cell=arm.cell.changed(round=number), duration_s=block_s)

@@ -42,10 +42,18 @@ OBSERVER_CONNECTIONS = 2
 """Connections per node for the observers of read-consistency: extra sessions that only read, to detect anomalies."""
 
 
+@deprecation.accept_legacy_members(
+    named="builtin_workloads",
+    own="script_mix",
+    pace="rate_description",
+    tables_from="table_source",
+    asking="session_count",
+    to_each_node="session_connections_per_node",
+)
 class ScriptParameters(ClusterParameters):
     """Parameters for running the user's own pgbench scripts, on any tables."""
 
-    named: ClassVar[tuple[str, ...]] = ()
+    builtin_workloads: ClassVar[tuple[str, ...]] = ()
     """The built-in workloads that `workload` may name instead of scripts."""
 
     if TYPE_CHECKING:  # each experiment declares these fields itself
@@ -59,54 +67,57 @@ class ScriptParameters(ClusterParameters):
     )
 
     @functools.cached_property
-    def own(self) -> ScriptMix | None:
+    def script_mix(self) -> ScriptMix | None:
         """The user's scripts, or None for a built-in workload. Raises BadInput listing every problem in them."""
-        if self.workload in ("", *self.named):
+        if self.workload in ("", *self.builtin_workloads):
             return None
-        return read_script_mix(self.workload, parse_variable_definitions(self.define), self.named)
+        return read_script_mix(self.workload, parse_variable_definitions(self.define), self.builtin_workloads)
 
     @property
-    def pace(self) -> str:
+    def rate_description(self) -> str:
         """How fast the load sends requests, as a phrase for messages, such as "500 requests per second"."""
         return UNLIMITED_RATE_DESCRIPTION
 
     @property
-    def tables_from(self) -> str:
+    def table_source(self) -> str:
         """The SQL file or pgbench scale that `setup` names, or an empty string if no tables are to be created."""
         return "" if self.setup == "none" else self.setup
 
     @property
-    def asking(self) -> int:
+    def session_count(self) -> int:
         """The number of simulated client sessions. It is 0 in every experiment but read-consistency."""
         return 0
 
     @property
-    def to_each_node(self) -> int:
+    def session_connections_per_node(self) -> int:
         """The number of connections that the simulated client sessions open to each node; 0 without sessions."""
         return 0
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if self.run_id:
             return problems
         if script_problems := self._find_script_problems():
             return problems + script_problems
         problems += [
-            f"workload: {script.name} sleeps {script.sleeps_s:g} s, but a request times out after timeout_s, "
+            f"workload: {script.name} sleeps {script.estimated_sleep_s:g} s, but a request times out after timeout_s, "
             f"{self.timeout_s:g} s"
-            for script in (self.own.scripts if self.own else ())
-            if script.sleeps_s >= self.timeout_s
+            for script in (self.script_mix.scripts if self.script_mix else ())
+            if script.estimated_sleep_s >= self.timeout_s
         ]
-        unused = [] if self.own else [name for name in ("define", "setup") if getattr(self, name)]
+        unused = [] if self.script_mix else [name for name in ("define", "setup") if getattr(self, name)]
         return problems + [f"{name}: applies only when `workload` is a script" for name in unused]
 
     def _find_script_problems(self) -> list[str]:
         """Return the problems in the scripts, their variables and the setup file."""
         define_problems = _collect_input_problems("define", lambda: parse_variable_definitions(self.define))
-        setup_problems = _collect_input_problems("setup", lambda: _check_setup(self.tables_from))
-        return (define_problems or _collect_input_problems("workload", lambda: self.own)) + setup_problems
+        setup_problems = _collect_input_problems("setup", lambda: _check_setup(self.table_source))
+        return (define_problems or _collect_input_problems("workload", lambda: self.script_mix)) + setup_problems
 
 
+@deprecation.accept_legacy_members(
+    asked="workload_names", measured="measured_arms", picked_by="balancing_policy", generators="generator_count"
+)
 class ReadLoadParameters(ClusterParameters):
     """Parameters of a read load on the users table."""
 
@@ -119,31 +130,31 @@ class ReadLoadParameters(ClusterParameters):
     sample_interval_s: float = param(1.0, "seconds between two samples of servers and host", low=0.1, high=60)
 
     @property
-    def seeds(self) -> bool:
+    def seeds_users_table(self) -> bool:
         return True
 
     @property
-    def asked(self) -> tuple[str, ...]:
+    def workload_names(self) -> tuple[str, ...]:
         """The names of the workloads to measure, such as ("get-user", "search-users")."""
         return (GET_USER,)
 
     @property
-    def measured(self) -> tuple[Arm, ...]:
+    def measured_arms(self) -> tuple[Arm, ...]:
         """The arms (configurations under test) that the run measures."""
         return (PRIMARY_ONLY,)
 
     @property
-    def picked_by(self) -> Policy:
+    def balancing_policy(self) -> Policy:
         """The load-balancing policy for arms with several nodes."""
         return "round-robin"
 
     @property
-    def generators(self) -> int:
+    def generator_count(self) -> int:
         """The number of load generators that divide each load and its connections among them."""
         return 1
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts() + find_replica_count_problems(self.replicas, self.measured)
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts() + find_replica_count_problems(self.replicas, self.measured_arms)
         problems += self._find_confounded_arms()
         # Skip the connection checks when reading a recorded run, which opens no connections.
         return problems if self.run_id else problems + self._find_connection_problems()
@@ -152,7 +163,7 @@ class ReadLoadParameters(ClusterParameters):
         """Return a problem for each arm that differs from its baseline arm in more than one factor."""
         roles = {
             arm: ["primary"] * arm.primary + ["replica"] * (arm.nodes(self.replicas) - arm.primary)
-            for arm in self.measured
+            for arm in self.measured_arms
         }
         settings_by_arm: arm_comparisons.SettingsByArm = {
             str(arm): {
@@ -161,11 +172,11 @@ class ReadLoadParameters(ClusterParameters):
                     arm_comparisons.CONNECTIONS: arm.connections(self.connections, self.replicas),
                 }
             }
-            for arm in self.measured
+            for arm in self.measured_arms
         }
         return [
             f"arms: {comparison.arm} differs from {comparison.against} in {len(comparison.differs)} settings "
-            f"({comparison.in_words}), so a difference could not be attributed to one of them; "
+            f"({comparison.differences_text}), so a difference could not be attributed to one of them; "
             "add an intermediate arm"
             for comparison in arm_comparisons.compare_read_arms(settings_by_arm)
             if len(comparison.differs) > 1
@@ -174,11 +185,11 @@ class ReadLoadParameters(ClusterParameters):
     def _find_connection_problems(self) -> list[str]:
         per_arm = {
             arm: (arm.connections(self.connections, self.replicas), arm.nodes(self.replicas))
-            for arm in self.measured
+            for arm in self.measured_arms
             # Skip arms that need more replicas than the cluster has.
             if arm.nodes(self.replicas) and arm.connections(1, self.replicas)
         }
-        problems = find_connection_count_problems(self.connections, per_arm, self.generators)
+        problems = find_connection_count_problems(self.connections, per_arm, self.generator_count)
         per_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in per_arm.items()}
         # For attached servers, `check_connections` queries `max_connections` when the run starts.
         if not per_node or not PROVIDER_DECLARATIONS[self.provider].owns_servers:
@@ -200,7 +211,7 @@ class MultiProcessParameters(ReadLoadParameters):
     processes: int = param(1, "number of load generator processes that share the load", low=1, high=256)
 
     @property
-    def generators(self) -> int:
+    def generator_count(self) -> int:
         return self.processes
 
 
@@ -230,26 +241,26 @@ class InterventionParameters(RepeatDisturbedParameters):
     )
 
     @property
-    def picked_by(self) -> Policy:
+    def balancing_policy(self) -> Policy:
         return self.policy
 
 
 class WorkloadOrScriptParameters(ScriptParameters, ReadLoadParameters):
     """Parameters of a load that is either a built-in read workload or the user's own scripts."""
 
-    named = tuple(READ_WORKLOADS)
+    builtin_workloads = tuple(READ_WORKLOADS)
 
     @property
-    def asked(self) -> tuple[str, ...]:
-        return (self.own.name if self.own else self.workload,)
+    def workload_names(self) -> tuple[str, ...]:
+        return (self.script_mix.name if self.script_mix else self.workload,)
 
     @property
-    def makes_tables(self) -> bool:
-        return self.own is None or bool(self.tables_from)
+    def creates_tables(self) -> bool:
+        return self.script_mix is None or bool(self.table_source)
 
     @property
-    def seeds(self) -> bool:
-        return self.own is None
+    def seeds_users_table(self) -> bool:
+        return self.script_mix is None
 
 
 class SingleWorkloadParameters(WorkloadOrScriptParameters):
@@ -265,8 +276,8 @@ class MultiWorkloadParameters(WorkloadOrScriptParameters, SearchParameters):
     workload: str = param("", f"your own script, which replaces workloads: {SCRIPTS_HELP}")
 
     @property
-    def asked(self) -> tuple[str, ...]:
-        return super().asked if self.workload else self.workloads
+    def workload_names(self) -> tuple[str, ...]:
+        return super().workload_names if self.workload else self.workloads
 
 
 def _collect_input_problems(name: str, read: Callable[[], object]) -> list[str]:

@@ -31,7 +31,7 @@ def plan_rounds(
     for example with another number of users or another CPU quota.
     """
     plan = []
-    for (name, load), number in itertools.product(reads.loads.items(), range(rounds)):
+    for (name, load), number in itertools.product(reads.workloads.items(), range(rounds)):
         for variant in order_in_round(number, variants):
             for arm in order_in_round(number, reads.serving):
                 position = BlockSchedulePosition(workload=name, arm=str(arm), round=number)
@@ -61,7 +61,7 @@ def measure_rounds_incrementally(
         plan += part
         reads.run.update(planned={**already_planned, **Counter(planned.cell.name for planned in plan)})
         for planned in part:
-            key = planned.cell.workload, planned.cell.round, planned.when
+            key = planned.cell.workload, planned.cell.round, planned.arrivals
             rounds.setdefault(key, []).append((planned, run_block(reads, planned).block))
     next_round = 1 + max(planned.cell.round for planned in plan)
     record_host_cpu(reads.run, reads.sampler)

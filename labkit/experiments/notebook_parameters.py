@@ -16,7 +16,7 @@ from labkit.errors import BadInput
 
 _PAPERMILL_HEADER = "# Parameters"
 _V03_PARAMETER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
-RELEASED_DEFAULTS: Mapping[str, Mapping[str, object]] = {
+OLD_NOTEBOOK_DEFAULTS: Mapping[str, Mapping[str, object]] = {
     "failover": {"writers": 4, "before_s": 1.0, "after_s": 0.5},
     "read-scaling": {
         "workload": "select-only",
@@ -43,7 +43,7 @@ class CellParameters:
     injected: frozenset[str]
     stale: frozenset[str]
     """Variables left over from an earlier execution of the parameter cell, whose lines have since been deleted."""
-    is_earlier_copy: bool
+    is_from_old_lesson: bool
     """Whether the parameter cell is from a labkit 0.3 lesson, which hard-codes the values of the quick version."""
 
 

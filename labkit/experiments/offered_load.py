@@ -46,13 +46,13 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
     def can_be_interleaved(self) -> bool:
         return super().can_be_interleaved and not (self.rate or self.think_s or self.stages)
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
-        yield from super().fitting()
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
+        yield from super().adjust_defaults()
         if self.rate:
             yield "vus", 0, "because a rate is set"
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if self.rate and self.vus:
             problems.append(
                 f"rate: {self.rate:g} requests per second and vus: {self.vus} exclude each other; "
@@ -80,8 +80,8 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
         return f"{'up to ' * bool(self.stages)}{peak_rate:g} requests per second"
 
     @property
-    def least_s(self) -> float:
-        return max(super().least_s, self._stages_after_warmup_s)
+    def min_block_s(self) -> float:
+        return max(super().min_block_s, self._stages_after_warmup_s)
 
     @property
     def _stages_after_warmup_s(self) -> float:

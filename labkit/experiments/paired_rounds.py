@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
+from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.load_parameters import RepeatDisturbedParameters
 from labkit.experiments.parameters import DefaultAdjustment, param
@@ -23,6 +24,7 @@ def order_in_round(number: int, items: Iterable[T]) -> list[T]:
     return list(items)[:: -1 if number % 2 else 1]
 
 
+@deprecation.accept_legacy_members(least_s="min_block_s")
 class PairedRoundsParameters(RepeatDisturbedParameters):
     """Parameters of a load whose `duration_s` is divided into `rounds` rounds, each of which measures every arm."""
 
@@ -36,27 +38,27 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
         return self.duration_s / self.rounds
 
     @property
-    def least_s(self) -> float:
+    def min_block_s(self) -> float:
         """The minimum time for which a round must measure each arm, in seconds."""
         return MIN_ROUND_S
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
         """Lengthen rounds that are too short.
 
         First lower `rounds`, but not below 3. If that is not enough, raise `duration_s`. If the user has set
         `duration_s`, lower `rounds` further instead.
         """
-        yield from super().fitting()
-        reason = f"because a round takes at least {self.least_s:g} s"
-        if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.least_s)) < self.rounds:
+        yield from super().adjust_defaults()
+        reason = f"because a round takes at least {self.min_block_s:g} s"
+        if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.min_block_s)) < self.rounds:
             yield "rounds", max_rounds, reason
-        if self.block_s < self.least_s:
+        if self.block_s < self.min_block_s:
             is_given = self.rounds != type(self).model_fields["rounds"].default
-            yield "duration_s", float(math.ceil(self.least_s * (self.rounds if is_given else _MIN_ROUNDS))), reason
-            yield "rounds", max(1, int(self.duration_s / self.least_s)), reason
+            yield "duration_s", float(math.ceil(self.min_block_s * (self.rounds if is_given else _MIN_ROUNDS))), reason
+            yield "rounds", max(1, int(self.duration_s / self.min_block_s)), reason
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if self.block_s < MIN_ROUND_S:
             problems.append(
                 f"rounds: {format_quantity(self.rounds, 'round')} of {self.block_s:.2g} "
@@ -69,7 +71,7 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
 class InterleavingParameters(PairedRoundsParameters):
     """Parameters of a load that is measured in rounds, and then with interleaved arms to compare their throughput."""
 
-    longest_default_turns_s: ClassVar[float] = 5.0
+    max_default_turns_s: ClassVar[float] = 5.0
 
     comparison: Literal["auto", "turns", "rounds"] = param(
         "auto", "how arms are compared; auto: in turns (short alternating time slices), unless you set rounds"
@@ -79,9 +81,9 @@ class InterleavingParameters(PairedRoundsParameters):
     )
 
     @property
-    def interleaves(self) -> bool:
+    def interleaves_arms(self) -> bool:
         """Whether the arms are compared in short alternating time slices (turns)."""
-        if self.comparison == "rounds" or len(self.measured) < 2:
+        if self.comparison == "rounds" or len(self.measured_arms) < 2:
             return False
         has_default_rounds = self.rounds == type(self).model_fields["rounds"].default
         return self.comparison == "turns" or bool(self.turns_s) or (has_default_rounds and self.can_be_interleaved)
@@ -89,33 +91,33 @@ class InterleavingParameters(PairedRoundsParameters):
     @property
     def can_be_interleaved(self) -> bool:
         """Whether this load can be paused and resumed, which alternating the arms in time slices requires."""
-        return self.generators == 1
+        return self.generator_count == 1
 
     @property
     def interleaved_duration_s(self) -> float:
-        return self.turns_s or min(self.duration_s, self.longest_default_turns_s)
+        return self.turns_s or min(self.duration_s, self.max_default_turns_s)
 
     def model_post_init(self, context: object, /) -> None:
         has_only_rounds = self.model_fields_set & {"rounds", "comparison", "turns_s"} == {"rounds"}
-        if has_only_rounds and self.interleaves and not self.run_id:
+        if has_only_rounds and self.interleaves_arms and not self.run_id:
             vars(self)["comparison"] = "rounds"  # the user set `rounds` explicitly, so do not interleave the arms
         super().model_post_init(context)
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
         """Keep interleaving the arms even if the default of `rounds` is lowered to fit a short duration."""
-        interleaves = self.interleaves
-        yield from super().fitting()
-        if interleaves and not self.interleaves:
+        interleaves = self.interleaves_arms
+        yield from super().adjust_defaults()
+        if interleaves and not self.interleaves_arms:
             yield "comparison", "turns", ""
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if 0 < self.turns_s < 1:
             problems.append(f"turns_s: {self.turns_s:g} s yields too few turns; use at least 1")
         return problems
 
-    def adapted(self) -> list[str]:
-        notices = super().adapted()
+    def list_adjustment_notices(self) -> list[str]:
+        notices = super().list_adjustment_notices()
         if self.comparison == "rounds" and self.turns_s and self.rounds < _MIN_ROUNDS:
             notices.append(f"comparison: rounds, but a confidence interval needs {_MIN_ROUNDS} rounds; raise rounds")
         return notices

@@ -60,6 +60,16 @@ def param_with_new_default(other: type[Parameters], name: str, default: Any, *, 
     return param(default, field.description or "", low=minimum if low is None else low, high=maximum)
 
 
+@deprecation.accept_legacy_members(
+    fitting="adjust_defaults",
+    adapted="list_adjustment_notices",
+    gave_way="overridden_defaults",
+    conflicts="find_conflicts",
+    outlook="describe_expected_duration",
+    checked_before="get_notebook_override",
+    in_notebooks="override_notebook_parameters",
+    warn_of_ignored="warn_about_ignored_edits",
+)
 class Parameters(BaseModel):
     """Base of every experiment's parameters; subclasses declare fields with `param`.
 
@@ -96,7 +106,7 @@ class Parameters(BaseModel):
         reads a recorded run, the other parameters are ignored: setting one through papermill is then an error, and
         editing one in the parameter cell gives a warning.
         """
-        if (checked := cls.checked_before()) is not None:
+        if (checked := cls.get_notebook_override()) is not None:
             return checked
         cells = notebook_parameters.read_parameters(namespace, [row["name"] for row in cls.table()])
         values = cells.values
@@ -104,28 +114,28 @@ class Parameters(BaseModel):
         if values.get("fail_if") not in (None, "never") and "fail_if" in cells.injected - cells.in_cell:
             raise BadInput("fail_if: this notebook predates the parameter and would never fail; use a current notebook")
         parameters = cls.model_validate(values, context=cells.injected)
-        parameters.warn_of_ignored(values.keys(), cells.injected)
+        parameters.warn_about_ignored_edits(values.keys(), cells.injected)
         return parameters
 
     @classmethod
-    def checked_before(cls) -> Self | None:
+    def get_notebook_override(cls) -> Self | None:
         """Return the parameters `p` if called inside `with p.in_notebooks()` and `p` is of this class; else None."""
         return checked if isinstance(checked := _NOTEBOOK_PARAMETERS.get(), cls) else None
 
-    def warn_of_ignored(self, names: Set[str], injected: Set[str]) -> None:
+    def warn_about_ignored_edits(self, names: Set[str], injected: Set[str]) -> None:
         """If the notebook reads a recorded run, warn that the values edited in its parameter cell have no effect.
 
         `names` are the parameters that the notebook sets, and `injected` those that papermill set.
         """
         if any(getattr(self, name, "") for name in _RUN_REFERENCES if name not in injected):
             defaults = {(row["name"], row["default"]) for row in self.table()}
-            released = notebook_parameters.RELEASED_DEFAULTS.get(getattr(self, "experiment", ""), {})
+            released = notebook_parameters.OLD_NOTEBOOK_DEFAULTS.get(getattr(self, "experiment", ""), {})
             edited = self.as_dict().items() - defaults - released.items()
             for problem in _find_ignored_value_problems(self, {name for name, _ in edited} & names):
                 notebook_parameters.print_warning(problem)
 
     @contextlib.contextmanager
-    def in_notebooks(self) -> Iterator[None]:
+    def override_notebook_parameters(self) -> Iterator[None]:
         """Within the with-block, make `from_notebook` return these parameters instead of reading a notebook's cells.
 
         This affects only the current thread. `fail_if` is reset to "never", so the caller must apply it.
@@ -136,15 +146,15 @@ class Parameters(BaseModel):
         finally:
             _NOTEBOOK_PARAMETERS.reset(token)
 
-    def conflicts(self) -> list[str]:
+    def find_conflicts(self) -> list[str]:
         """Return one sentence per invalid combination of values. Each value has already been validated on its own."""
         return []
 
-    def outlook(self) -> str:
+    def describe_expected_duration(self) -> str:
         """Return a notice of this run's expected duration for `labkit run`, or an empty string if it is the usual."""
         return ""
 
-    def adapted(self) -> list[str]:
+    def list_adjustment_notices(self) -> list[str]:
         """Return one notice per default that was overridden because it conflicts with a given value."""
         return [
             f"{name}: {_format_value(getattr(self, name))} in place of {_format_value(default)}, {why}"
@@ -152,7 +162,7 @@ class Parameters(BaseModel):
             if why
         ]
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
         """Yield a new value and a reason for each parameter whose default conflicts with the other parameters.
 
         For example, setting `rate` changes `vus` to 0. A new value is applied only if the parameter equals its default,
@@ -161,7 +171,7 @@ class Parameters(BaseModel):
         return iter(())
 
     def model_post_init(self, _context: object, /) -> None:
-        for name, value, why in () if getattr(self, "run_id", "") else self.fitting():
+        for name, value, why in () if getattr(self, "run_id", "") else self.adjust_defaults():
             default = type(self).model_fields[name].default
             if _format_value(getattr(self, name)) == _format_value(default) != _format_value(value):
                 vars(self)[name], self._overridden_defaults[name] = value, (default, why)
@@ -171,7 +181,7 @@ class Parameters(BaseModel):
         return {}
 
     @property
-    def gave_way(self) -> Set[str]:
+    def overridden_defaults(self) -> Set[str]:
         """The parameters whose defaults were overridden because they conflict with a given value."""
         return self._overridden_defaults.keys()
 
@@ -182,8 +192,8 @@ class Parameters(BaseModel):
     def replace(self, **changes: Any) -> Self:
         """Return a validated copy with these changes.
 
-        Defaults that `fitting` had adjusted are computed again from the new values. If `run_id` or `resume` is already
-        set, only the changed values must match the parameters of that recorded run.
+        Defaults that `adjust_defaults` had adjusted are computed again from the new values. If `run_id` or
+        `resume` is already set, only the changed values must match the parameters of that recorded run.
         """
         changes = {name: default for name, (default, _) in self._overridden_defaults.items()} | changes
         unrecorded = {
@@ -250,7 +260,7 @@ class Parameters(BaseModel):
             # Replace invalid values by their defaults, so that the combinations can still be checked.
             parameters = validate({name: value for name, value in values.items() if name not in invalid})
         explicit = parameters.model_fields_set if info.context is None else info.context
-        problems += parameters.conflicts() + _find_ignored_value_problems(parameters, explicit)
+        problems += parameters.find_conflicts() + _find_ignored_value_problems(parameters, explicit)
         if problems:
             raise BadInput(problems)
         return parameters

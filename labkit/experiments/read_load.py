@@ -38,12 +38,12 @@ class ReadLoad(BlockRunner):
     """A prepared read load: each arm's nodes (`serving`), the dataset, the workloads and the metrics sampler."""
 
     serving: Mapping[Arm, ServingNodes]
-    data: dataset.DatasetSpec
-    loads: Mapping[str, Workload]
+    dataset_spec: dataset.DatasetSpec
+    workloads: Mapping[str, Workload]
     sampler: Sampler
     sampled_pids: list[int]
     """The pids of the load generators. Generators that start later are appended."""
-    own: Workload | None = None
+    script_workload: Workload | None = None
     """The user's scripts, or None for a built-in workload."""
     on_start: Callable[[int], None] | None = None
     """A callback that receives the monotonic time at which each block's measured part starts."""
@@ -78,13 +78,13 @@ def prepare_read_load(
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
     scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_nodes_per_arm(p, cluster))
     hit_ratio = p.hit_ratio if isinstance(p, SearchParameters) else 0.0
-    loads = {name: scripts or create_workload(name, data, hit_ratio=hit_ratio) for name in p.asked}
+    loads = {name: scripts or create_workload(name, data, hit_ratio=hit_ratio) for name in p.workload_names}
     if scripts is None and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         primary = cluster.primary().name
         print_notice(f"needs a users table of {p.users:,} rows on {primary}: it is created if missing, and kept")
     with (
         contextlib.nullcontext() if scripts else user_scripts.lock_users_table(p, cluster, data),
-        made() if made else GeneratorPool(p.generators, executor) as generators,
+        made() if made else GeneratorPool(p.generator_count, executor) as generators,
     ):
         if scripts is None:
             with show_step_in_notebook(

@@ -60,7 +60,7 @@ def describe_lost_rows(run: Run) -> list[str]:
     lost = [trial.counts.lost for trial in trials if trial.counts is not None and trial.counts.lost]
     if not lost:
         return []
-    where = f"in {len(lost)} of {len(trials)} trials" if len(trials) > 1 else f"({trials[0].cell})"
+    where = f"in {len(lost)} of {len(trials)} trials" if len(trials) > 1 else f"({trials[0].conditions_key})"
     return [f"{format_quantity(sum(lost), 'acknowledged row is', 'acknowledged rows are')} lost {where}"]
 
 

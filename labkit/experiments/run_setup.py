@@ -52,7 +52,7 @@ _RECORDED_SETTINGS = (
 
 
 def _create_run(p: ServerParameters) -> Run:
-    for message in p.adapted():
+    for message in p.list_adjustment_notices():
         print_notice(message)
     private_folders.create_private_folder(paths.runs_folder())
     return RunStore(paths.runs_folder()).create(p.experiment, p.as_dict(), **host_info.collect_run_environment())
@@ -125,7 +125,7 @@ def run_on_cluster_without_sigterm_handler(
     """
     _check_no_ha_manager_interferes(p)
     check_resource_limits(p)
-    spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.makes_tables, seeds=p.seeds)
+    spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.creates_tables, seeds=p.seeds_users_table)
     with (
         cluster_leases.reserve_clusters(p.provider, p.cluster),
         _manage_run_lifecycle(p) as run,
@@ -141,7 +141,7 @@ def run_on_cluster_without_sigterm_handler(
             _record_cluster(run, p, cluster)
             yield run, cluster
         except LabkitError as error:
-            if isinstance(error, LoadError) or not providers.get_provider(p.provider).declared.owns_servers:
+            if isinstance(error, LoadError) or not providers.get_provider(p.provider).declaration.owns_servers:
                 _mention_stopped_nodes(error, run, cluster)
             raise
         finally:
@@ -155,15 +155,15 @@ def _check_no_ha_manager_interferes(p: ServerParameters) -> None:
 
     Experiments that stop no server can use a managed cluster.
     """
-    cluster = up_down.find(p.cluster, provider=p.provider) if p.needs() else None
+    cluster = up_down.find(p.cluster, provider=p.provider) if p.required_capabilities() else None
     if isinstance(cluster, ManagedCluster):
-        needs = ", ".join(p.needs().values())
+        needs = ", ".join(p.required_capabilities().values())
         reason = f"cluster: {cluster.title} manages {p.cluster} and would react when the run stops servers ({needs})"
         raise BadInput(reason, remedy=make_text_remedy("choose another cluster with the parameter `cluster`"))
 
 
 def _show_startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
-    if not providers.get_provider(p.provider).declared.owns_servers:
+    if not providers.get_provider(p.provider).declaration.owns_servers:
         return show_step_in_notebook("connecting to your servers", about_s=2)
     # The label says "starting" whether the servers are new or were left by an earlier run.
     label = f"starting {format_quantity(servers, 'server')}" if servers else "creating new servers"
@@ -198,7 +198,7 @@ def run_on_fresh_clusters(
     """
     if p.provider == EMBEDDED.name:
         cloner = TemplateCloner(f"{p.cluster}-spare")
-        return run_on_custom_clusters(p, cloner.up, resumed, [cloner.spare])
+        return run_on_custom_clusters(p, cloner.up, resumed, [cloner.template_name])
 
     def start_cluster(name: str, replicas: int) -> Cluster:
         return providers.get_provider(p.provider).up(ClusterSpec(name, replicas))

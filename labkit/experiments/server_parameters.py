@@ -25,6 +25,7 @@ SyncMode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 
 """The synchronous replication mode, as in `synchronous_standby_names`. `synchronous_commit` is a separate parameter."""
 
 
+@deprecation.accept_legacy_members(needs="required_capabilities")
 class ServerParameters(Parameters):
     """Parameters that select a recorded run to read, or the servers for a new run."""
 
@@ -37,20 +38,21 @@ class ServerParameters(Parameters):
     )
     cluster: str = param("lab", "name of the cluster; it is reused if it exists")
 
-    def needs(self) -> Mapping[type, str]:
+    def required_capabilities(self) -> Mapping[type, str]:
         """Return the capabilities that this run requires of its provider, each with the parameter that requires it.
 
         For example: `{CpuLimitable: "budgets: limited"}`.
         """
         return {}
 
-    def conflicts(self) -> list[str]:
+    def find_conflicts(self) -> list[str]:
         name_problems = [
             f"cluster: {problem}" for problem in provider_metadata.find_cluster_name_problems(self.cluster)
         ]
-        return name_problems + describe_missing_capabilities(self.provider, self.needs())
+        return name_problems + describe_missing_capabilities(self.provider, self.required_capabilities())
 
 
+@deprecation.accept_legacy_members(makes_tables="creates_tables", seeds="seeds_users_table")
 class ClusterParameters(ServerParameters):
     """Parameters of an experiment on one cluster, which may already exist and may be kept afterwards."""
 
@@ -67,12 +69,12 @@ class ClusterParameters(ServerParameters):
         return super().build(values)
 
     @property
-    def makes_tables(self) -> bool:
+    def creates_tables(self) -> bool:
         """Whether the run writes to the servers. If so, labkit checks its privileges on attached servers."""
         return True
 
     @property
-    def seeds(self) -> bool:
+    def seeds_users_table(self) -> bool:
         """Whether the run fills the users table."""
         return False
 
@@ -89,7 +91,7 @@ def find_sync_mode_problems(name: str, modes: Iterable[Replication], replicas: i
 
 
 def list_required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
-    """Return the provider capabilities needed to inject `faults`, in the format of `ServerParameters.needs`.
+    """Return the provider capabilities needed to inject `faults`, in the format of `required_capabilities`.
 
     `name` is the parameter that lists the faults. Each capability maps to its first fault, as in "faults: kill".
     """

@@ -104,12 +104,15 @@ def _list_planned_targets(p: ServerParameters) -> list[ThresholdTarget] | None:
     """
     if isinstance(p, ConcurrencySweep):
         return [
-            ThresholdTarget.for_load(name, str(arm), vus) for name in p.asked for arm in p.measured for vus in p.levels
+            ThresholdTarget.for_load(name, str(arm), vus)
+            for name in p.workload_names
+            for arm in p.measured_arms
+            for vus in p.levels
         ]
     if type(p) is ReadScaling:
-        return [ThresholdTarget.for_load(name, str(arm)) for name in p.asked for arm in p.measured]
+        return [ThresholdTarget.for_load(name, str(arm)) for name in p.workload_names for arm in p.measured_arms]
     if isinstance(p, DurabilityMatrix):
-        return [ThresholdTarget((str(mode), mode.level, str(fault))) for mode, fault in p.cells]
+        return [ThresholdTarget((str(mode), mode.level, str(fault))) for mode, fault in p.combinations]
     if isinstance(p, Failover):
         return [ThresholdTarget((str(p.mode), p.level, str(p.fault)))]
     if isinstance(p, ManagedFailover) and "external" not in p.manager:

@@ -61,7 +61,7 @@ def prepare_workload(
     """
     if isinstance(p, WorkloadOrScriptParameters):
         _announce_load(p, cluster)
-        if p.own is not None:
+        if p.script_mix is not None:
             _save_scripts_and_create_tables(p, run, cluster)
             load, serving = validate_and_route_scripts(p, cluster, serving)
             _announce_writes(p, load, cluster)
@@ -85,21 +85,23 @@ def _add_safety_settings(
 ) -> Mapping[Arm, ServingNodes]:
     """Add a statement_timeout to each arm's connections, and make them read-only unless the workload inserts."""
     settings = f"-c statement_timeout={server_limits.choose_statement_timeout_ms(cluster.nodes, p.timeout_s)}"
-    if INSERT not in p.asked:
+    if INSERT not in p.workload_names:
         settings = f"-c default_transaction_read_only=on {settings}"
     return {arm: replace(arm_nodes, settings=settings) for arm, arm_nodes in serving.items()}
 
 
 def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
     if _is_attached(p):
-        print_notice(f"sends the attached servers {p.pace}; Ctrl-C stops all load from this machine within a second")
+        print_notice(
+            f"sends the attached servers {p.rate_description}; Ctrl-C stops all load from this machine within a second"
+        )
         for message in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
             print_notice(message)
 
 
 def _announce_writes(p: ScriptParameters, load: ScriptWorkload, cluster: Cluster) -> None:
     if load.writes and _is_attached(p):
-        writing = (script.name for script, writes in zip(load.scripts, load.writing, strict=True) if writes)
+        writing = (script.name for script, writes in zip(load.scripts, load.writes_by_script, strict=True) if writes)
         print_notice(f"writes on {cluster.primary().name}: {', '.join(writing)}")
 
 
@@ -116,8 +118,8 @@ def prepare_session_scripts(p: ScriptParameters, run: Run, cluster: Cluster) -> 
 
 
 def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Cluster) -> None:
-    assert p.own is not None
-    for name, text in p.own.texts:
+    assert p.script_mix is not None
+    for name, text in p.script_mix.texts:
         save_script(run, name, text)
     if setup := _choose_table_source(p, cluster):
         if _is_attached(p):
@@ -131,9 +133,11 @@ def _choose_table_source(p: ScriptParameters, cluster: Cluster) -> str:
 
     On labkit's own servers, pgbench's built-in scripts get the default scale if their tables do not exist yet.
     """
-    is_built_in = p.own is not None and any(script.name in PGBENCH_BUILTIN_SCRIPTS for script in p.own.scripts)
+    is_built_in = p.script_mix is not None and any(
+        script.name in PGBENCH_BUILTIN_SCRIPTS for script in p.script_mix.scripts
+    )
     if p.setup or not is_built_in or _is_attached(p) or pgbench.read_scale_factor(cluster.primary()) is not None:
-        return p.tables_from
+        return p.table_source
     return str(_DEFAULT_PGBENCH_SCALE)
 
 
@@ -149,7 +153,7 @@ def validate_and_route_scripts(
         node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes if node.name != primary.name
     }
     load, write_messages = _validate_scripts(p, primary, [*replicas.values()])
-    if replicas and all(load.writing):
+    if replicas and all(load.writes_by_script):
         arms = ", ".join(
             str(arm) for arm, arm_nodes in serving.items() if {node.name for node in arm_nodes.nodes} & {*replicas}
         )
@@ -163,7 +167,7 @@ def validate_and_route_scripts(
 def validate_session_scripts(p: ScriptParameters, cluster: Cluster) -> ScriptWorkload:
     """Validate the scripts for client sessions, without writing. Raises BadInput and ClusterError."""
     load, write_messages = _validate_scripts(p, cluster.primary(), cluster.replicas())
-    if all(load.writing):
+    if all(load.writes_by_script):
         remedy = make_text_remedy("add a script that only reads: a read policy does not affect writes")
         raise BadInput(write_messages, remedy=remedy)
     return load
@@ -171,18 +175,18 @@ def validate_session_scripts(p: ScriptParameters, cluster: Cluster) -> ScriptWor
 
 def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Node]) -> tuple[ScriptWorkload, list[str]]:
     """Validate the scripts on the servers; return the workload and a message per writing statement. Raises BadInput."""
-    mix, owned = p.own, not _is_attached(p)
+    mix, owned = p.script_mix, not _is_attached(p)
     assert mix is not None
     variables = {"random_seed": p.seed, "default_seed": p.seed, **parse_variable_definitions(p.define)}
-    if "scale" not in variables and any("scale" in script.uses for script in mix.scripts):
+    if "scale" not in variables and any("scale" in script.used_variables for script in mix.scripts):
         variables["scale"] = pgbench.read_scale_factor(primary) or 1
     timeout_s = server_limits.choose_statement_timeout_ms([primary, *replicas], p.timeout_s) / 1000
     try:
         validated = validation.validate_scripts(mix.scripts, [primary, *replicas], variables, timeout_s)
     except BadInput as error:
-        remedy = _suggest_missing_table_remedy(error.problems, owned=owned) if not p.tables_from else ()
+        remedy = _suggest_missing_table_remedy(error.problems, owned=owned) if not p.table_source else ()
         raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=remedy) from error
-    write_messages = [f"workload: {message}" for messages in validated.refused for message in messages]
+    write_messages = [f"workload: {message}" for messages in validated.write_reasons for message in messages]
     if write_messages and not owned and not p.setup:
         remedy = make_text_remedy("to let the script write to existing tables, set `setup` to none")
         problems = [f"{message}; without `setup` labkit only reads on attached servers" for message in write_messages]
@@ -194,8 +198,8 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
         validated.scripts,
         mix.weights,
         tuple(variables.items()),
-        writing=validated.writes,
-        first=build_connection_setup_statements(primary, timeout_s, writes=owned or bool(write_messages)),
+        writes_by_script=validated.writes,
+        session_statements=build_connection_setup_statements(primary, timeout_s, writes=owned or bool(write_messages)),
     )
     return load, write_messages
 
@@ -231,7 +235,7 @@ def dry_run(p: ScriptParameters) -> str:
     Each statement runs once, in a read-only transaction. None runs if `setup` would have to create tables first. Raises
     BadInput listing every problem, and ClusterError.
     """
-    if p.own is None:
+    if p.script_mix is None:
         raise BadInput(
             "a dry run shows what a script would send, but `workload` is not a script; try -p workload=select-only"
         )
@@ -243,7 +247,7 @@ def dry_run(p: ScriptParameters) -> str:
         check_session_connection_limit(p, cluster)
     if setup := _choose_table_source(p, cluster):
         lines = [f"Before the load, setup {setup} creates tables on {cluster.primary().name}."]
-        scripts = [*([] if setup.isdigit() else [read_setup(setup)]), *p.own.scripts]
+        scripts = [*([] if setup.isdigit() else [read_setup(setup)]), *p.script_mix.scripts]
         lines += [line for script in scripts for line in (f"{script.name}:", *_describe_statements(script))]
         closing_line = "Nothing was sent: the statements are validated once these tables exist."
         return "\n".join([*lines, *_describe_load(p, serving, cluster), closing_line])
@@ -252,16 +256,20 @@ def dry_run(p: ScriptParameters) -> str:
     else:
         load = validate_session_scripts(p, cluster)
     lines = []
-    for script, writes in zip(load.scripts, load.writing, strict=True):
+    for script, writes in zip(load.scripts, load.writes_by_script, strict=True):
         lines += [f"{script.name} {'writes' if writes else 'only reads'}:", *_describe_statements(script)]
-    lines += ["Each connection first runs:", *(f"  {sql}" for sql in load.first)] if load.first else []
+    lines += (
+        ["Each connection first runs:", *(f"  {sql}" for sql in load.session_statements)]
+        if load.session_statements
+        else []
+    )
     closing_line = "Nothing was measured. Each statement was run once, in a read-only transaction."
     return "\n".join([*lines, *_describe_load(p, serving, cluster), closing_line])
 
 
 def _describe_load(p: ScriptParameters, serving: Mapping[Arm, ServingNodes], cluster: Cluster) -> list[str]:
     """Describe the request rate and the connections to each node. `serving` is empty for a load of client sessions."""
-    primary, lines = cluster.primary(), [f"Load: {p.pace}", "Connections:"]
+    primary, lines = cluster.primary(), [f"Load: {p.rate_description}", "Connections:"]
     for arm, arm_nodes in serving.items():
         is_split = isinstance(arm_nodes, ReadWriteSplit) and len(arm_nodes.nodes) > 1
         writes_note = f"; writes go only to {primary.name}" if is_split else ""
@@ -271,7 +279,7 @@ def _describe_load(p: ScriptParameters, serving: Mapping[Arm, ServingNodes], clu
         lines.append(f"  {arm}: {targets}{writes_note}")
     if not serving:
         nodes = ", ".join(f"{node.name} ({node.host}:{node.port})" for node in cluster.nodes)
-        lines.append(f"  up to {p.to_each_node} to each of {nodes}")
+        lines.append(f"  up to {p.session_connections_per_node} to each of {nodes}")
         lines.append(
             f"Sessions also write a table of their own on {primary.name}, {registers.TABLE}; the run drops it."
         )
@@ -291,7 +299,9 @@ def _describe_statements(script: Script) -> list[str]:
 def _require_running_cluster(p: ScriptParameters) -> Cluster:
     """Return the running cluster without starting any server. Raises ClusterError if it is not running."""
     if _is_attached(p):
-        return up_down.up(p.cluster, p.replicas, provider=p.provider, makes_tables=p.makes_tables, seeds=p.seeds)
+        return up_down.up(
+            p.cluster, p.replicas, provider=p.provider, makes_tables=p.creates_tables, seeds=p.seeds_users_table
+        )
     cluster = up_down.find(p.cluster, provider=p.provider)
     if cluster is None or not all(node.control.running() for node in cluster.nodes):
         remedy = Remedy("up", "starts it", name=p.cluster, provider=p.provider, replicas=p.replicas)

@@ -56,7 +56,7 @@ def lease_cluster(
     automatically. Raises the same errors as `Provider.up`.
     """
     cluster_provider, name = providers.get_provider(provider), spec.name
-    if not cluster_provider.declared.owns_servers:
+    if not cluster_provider.declaration.owns_servers:
         yield cluster_provider.up(spec)
         return
     was_running = up_down.was_started_by_user(name, provider)

@@ -66,10 +66,10 @@ def up(
     Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot run servers or lacks the manager.
     """
     cluster_provider, manager_record = providers.get_provider(provider), None
-    if cluster_provider.declared.owns_servers:
+    if cluster_provider.declaration.owns_servers:
         startup_checks.check_spec(ClusterSpec(name, replicas, base_port, settings or {}))
-        private_folders.create_private_folder(cluster_provider.declared.root())
-        cancel_teardown(cluster_provider.declared.name, name)
+        private_folders.create_private_folder(cluster_provider.declaration.root())
+        cancel_teardown(cluster_provider.declaration.name, name)
     if provider == EMBEDDED.name:
         manager_record = record.read(name)
     if manager_record is None and manager is None:
@@ -157,7 +157,7 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
     Raises ClusterError while an experiment is using the cluster.
     """
     cluster_provider = providers.get_provider(provider)
-    provider_name = cluster_provider.declared.name
+    provider_name = cluster_provider.declaration.name
     with reserve_cluster(provider_name, name):
         if not purge and read_marker(provider_name, name, "own") and was_started_by_user(name, provider_name):
             mark_as_user_owned(provider_name, name)
@@ -185,7 +185,7 @@ def read_last_use_time(name: str, provider: ProviderName) -> float:
     modification times of their own files show the last use.
     """
     cluster_provider = providers.get_provider(provider)
-    activity_files = [cluster_provider.declared.root() / f".{name}.lock"]
+    activity_files = [cluster_provider.declaration.root() / f".{name}.lock"]
     if provider == EMBEDDED.name and (cluster_state := state.read_cluster_state(paths.clusters_folder(), name)):
         for node in (node for node in cluster_state.nodes if node.has_data):
             activity_files += [node.data / "global" / "pg_control", *(node.data / "pg_wal").iterdir()]

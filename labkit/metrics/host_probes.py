@@ -40,14 +40,14 @@ class HostProbe(Probe):
     node, name = "host", "host"
 
     def __init__(self) -> None:
-        self.accounts = procfs.AVAILABLE and sum(psutil.cpu_times()) > 0
+        self.has_cpu_accounting = procfs.HAS_PROCFS and sum(psutil.cpu_times()) > 0
         """Whether the kernel provides CPU accounting. Some sandboxes report only zeros."""
         self.not_measured: dict[str, str] = {}
         if not hasattr(psutil.virtual_memory(), "cached"):
             self.not_measured["cached_bytes"] = "this operating system does not report its page cache"
-        if not procfs.AVAILABLE:
+        if not procfs.HAS_PROCFS:
             self.not_measured["runnable"] = "this operating system does not report its runnable tasks"
-        if not self.accounts:
+        if not self.has_cpu_accounting:
             self.not_measured |= dict.fromkeys((BUSY, IDLE, STOLEN), NO_CPU_ACCOUNTING)
         self._cpu_before: tuple[float, float] | None = None
 
@@ -68,7 +68,7 @@ class HostProbe(Probe):
             "received_bytes_total": network.bytes_recv,
             "sent_bytes_total": network.bytes_sent,
         }
-        if procfs.AVAILABLE:
+        if procfs.HAS_PROCFS:
             values["runnable"] = procfs.count_runnable_tasks()
         values |= self._compute_cpu_metrics(psutil.cpu_times())
         if "cached_bytes" not in self.not_measured:
@@ -83,7 +83,7 @@ class HostProbe(Probe):
         # already included in `user` and `nice`.
         busy = sum(getattr(times, field, 0.0) for field in ("user", "nice", "system", "irq", "softirq"))
         total = busy + idle + stolen
-        metrics = {BUSY: busy, IDLE: idle, STOLEN: stolen} if self.accounts else {}
+        metrics = {BUSY: busy, IDLE: idle, STOLEN: stolen} if self.has_cpu_accounting else {}
         if self._cpu_before is not None and total > self._cpu_before[0]:
             total_s, idle_s = total - self._cpu_before[0], idle - self._cpu_before[1]
             metrics["cpu_percent"] = max(100 * (1 - idle_s / total_s), 0.0)
@@ -136,7 +136,7 @@ class ProcessProbe(Probe):
         for pid in self._pids:
             try:
                 used_s, memory = self._read_process_usage(pid)
-                for child in procfs.list_children_of_all_threads(pid) if procfs.AVAILABLE else ():
+                for child in procfs.list_children_of_all_threads(pid) if procfs.HAS_PROCFS else ():
                     # The CPU time of a child that has exited is added to its parent's.
                     with contextlib.suppress(psutil.NoSuchProcess):
                         child_s, child_memory = self._read_process_usage(child)
@@ -218,7 +218,7 @@ class KernelThreadProbe(Probe):
     def is_available(cls) -> bool:
         """Return whether kernel threads are visible. They are hidden inside a container, and without /proc."""
         try:
-            return procfs.AVAILABLE and procfs.read_stat(cls._KTHREADD_PID)[0] == "kthreadd"
+            return procfs.HAS_PROCFS and procfs.read_stat(cls._KTHREADD_PID)[0] == "kthreadd"
         except OSError:
             return False
 

@@ -141,7 +141,7 @@ class Sampler:
         groups = dict(pids or {})
         self._every_tick: list[Probe] = [host, CpuSpeedProbe()]
         self._every_tick += [ProcessProbe(name, members) for name, members in groups.items()]
-        if host.accounts:
+        if host.has_cpu_accounting:
             self._every_tick.append(LabkitCpuProbe(list(groups.values())))
             self._every_tick += [KernelThreadProbe()] if KernelThreadProbe.is_available() else []
         if proxies := find_docker_proxies({node.port for node in nodes}):

@@ -20,7 +20,7 @@ _DECLARED_TYPES = {
 def map_kinds_to_event_classes() -> dict[str, type[Event]]:
     """Return the class of every known event kind."""
     failures = {step.failure_event_kind: trial_events.StepFailed for step in failover_steps.TRIAL}
-    step_events = {event.default_kind(): event for event in failover_steps.list_event_classes() if not event.fact}
+    step_events = {event.default_kind(): event for event in failover_steps.list_event_classes() if not event.time_field}
     return {**_DECLARED_TYPES, **failures, **step_events}
 
 

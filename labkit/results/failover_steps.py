@@ -26,7 +26,7 @@ class StepDefinition:
 
     name: str
     does: str
-    moments: tuple[type[events.StepEvent], ...]
+    event_classes: tuple[type[events.StepEvent], ...]
     needs: tuple[StepDefinition, ...] = ()
 
     @property
@@ -119,4 +119,4 @@ TRIAL = (WRITE, LOSE_PRIMARY, *FAILOVER, STOP_WRITING, READ_BACK, REJOIN)
 
 def list_event_classes() -> list[type[events.StepEvent]]:
     """Return the event classes of all steps of a trial, in order."""
-    return [event_class for step in TRIAL for event_class in step.moments]
+    return [event_class for step in TRIAL for event_class in step.event_classes]

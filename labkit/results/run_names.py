@@ -55,10 +55,10 @@ def _matches_exactly(run_id: str, text: str) -> bool:
 
 def infer_experiment(name: str, experiment: str | None = None) -> str | None:
     """Return `experiment` if given, else the experiment that the run name starts with, else None."""
-    from labkit.results.schema import BLOCKS  # imported late: it loads pydantic, which `labkit runs` avoids
+    from labkit.results.schema import BLOCK_CLASSES  # imported late: it loads pydantic, which `labkit runs` avoids
 
     prefix = name.split("/")[0]
-    return experiment or (prefix if prefix in BLOCKS else None)
+    return experiment or (prefix if prefix in BLOCK_CLASSES else None)
 
 
 def make_run_not_found_error(

@@ -38,7 +38,7 @@ def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -
     for run_id in newest_first:
         with contextlib.suppress(RunUnreadable):
             run = read_run((user_runs.root / run_id).resolve())
-            if any(block.has_figures for block in run.blocks):
+            if any(block.has_results for block in run.blocks):
                 if run_id != newest_first[0]:
                     log.warning("%s has no results, so %s is %s", newest_first[0], name, run.id)
                 return run

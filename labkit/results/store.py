@@ -31,7 +31,7 @@ from labkit.results.json_files import EventLog, P, RunRecordWriter
 from labkit.results.layout import Table, View
 from labkit.results.parquet import PartWriter, Tables
 from labkit.results.schema import (
-    BLOCKS,
+    BLOCK_CLASSES,
     SCHEMA_VERSION,
     STATUSES,
     Block,
@@ -102,7 +102,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
 
     def blocks_of(self, kind: type[B]) -> list[B]:
         """Return the blocks, typed as `kind`. Raises RunUnreadable if this experiment's blocks have another type."""
-        block_type = BLOCKS.get(self.experiment, Block)
+        block_type = BLOCK_CLASSES.get(self.experiment, Block)
         if not issubclass(block_type, kind):
             what = kind.__name__.removesuffix("Block").lower()
             raise RunUnreadable(f"{self.id} is a run of {self.experiment}, which has no {what} blocks")
@@ -141,14 +141,19 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         Raises TypeError if one is not a block of this experiment, or has a field that its type does not declare.
         """
         for block in blocks:
-            if not isinstance(block, BLOCKS.get(self.experiment, Block)):
+            if not isinstance(block, BLOCK_CLASSES.get(self.experiment, Block)):
                 raise TypeError(f"{type(block).__name__} is not a block of {self.experiment}")
             if block.model_extra:
                 raise TypeError(f"{type(block).__name__} has no {', '.join(block.model_extra)}")
             recorded = self.record.blocks
             index = next((i for i, other in enumerate(recorded) if other.block == block.block), len(recorded))
             if index == len(recorded):
-                log.info("%s: block %d has ended%s", self.experiment, block.block, block.cell and f": {block.cell}")
+                log.info(
+                    "%s: block %d has ended%s",
+                    self.experiment,
+                    block.block,
+                    block.conditions_key and f": {block.conditions_key}",
+                )
             recorded[index : index + 1] = [block]
         self._update_digests()
         self._write_record()

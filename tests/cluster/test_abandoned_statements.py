@@ -93,7 +93,8 @@ def test_blocked_commits_do_not_accumulate_and_are_never_acknowledged(
 ) -> None:
     if script:
         writes = replace(
-            writes, workload=ScriptWorkload("mine", (parse_script(script, "a.sql", {}),), (1,), (), writing=(True,))
+            writes,
+            workload=ScriptWorkload("mine", (parse_script(script, "a.sql", {}),), (1,), (), writes_by_script=(True,)),
         )
     seen: set[int] = set()
 

@@ -16,7 +16,7 @@ from fix_load import SteadyGenerator
 
 import labkit
 from labkit.analysis import frames
-from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS
+from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.system import procfs
 from labkit.experiments import bottleneck_interventions
@@ -26,7 +26,7 @@ from labkit.results.schema import LoadBlock
 from labkit.results.schema import blocks as schema
 from labkit.results.store import Run
 
-pytestmark = pytest.mark.skipif(not procfs.AVAILABLE, reason="per-process CPU accounting needs /proc")
+pytestmark = pytest.mark.skipif(not procfs.HAS_PROCFS, reason="per-process CPU accounting needs /proc")
 BUSY_FOR_S = 90
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 16, "connections": 4}
 SHORT |= {"workloads": "get-user", "arms": "primary-only,replicas-round-robin", "rounds": 2, "duration_s": 1.2}
@@ -125,5 +125,5 @@ def test_bottleneck_probing_rounds_are_recorded_but_excluded_from_the_results(
     changes = labkit.interventions(run).set_index("intervention")
     assert set(changes.loc[["connections doubled", "users halved"], "n"]) <= {MIN_ROUNDS, ROUNDS}
     assert changes.loc[["connections doubled", "users halved"], "low"].notna().all()
-    assert set(labkit.bottleneck(run)["limit"]) <= LIMIT_DESCRIPTIONS.keys()
+    assert set(labkit.bottleneck(run)["limit"]) <= BOTTLENECK_DESCRIPTIONS.keys()
     assert frames.littles_law(run)["vus"].tolist() == [16, 16]

@@ -55,7 +55,7 @@ def recycle_wal(node: Node) -> None:
         for _ in range(3):
             connection.execute("SELECT pg_logical_emit_message(true, 'filler', 'x'), pg_switch_wal()")
             connection.execute("CHECKPOINT")
-        assert timeline_history.read_from_server(connection).forks[2].checksum is None
+        assert timeline_history.read_server_history(connection).forks[2].checksum is None
 
 
 @pytest.mark.parametrize("same_lsn", [True, False])
@@ -63,7 +63,7 @@ def test_node_on_a_diverged_timeline_is_not_promoted_despite_more_wal(own_cluste
     _, pg2, pg3 = own_cluster.nodes
     fork_timeline_twice(own_cluster, same_lsn=same_lsn)
     one, other = (offline_state.read_timeline_history(node).forks[2] for node in (pg2, pg3))
-    assert (one.at == other.at, one.checksum == other.checksum) == (same_lsn, False)
+    assert (one.lsn == other.lsn, one.checksum == other.checksum) == (same_lsn, False)
     assert run_json("failover", "--old", "pg2")["lost"] is not None
     start(pg2)
     insert(pg3, 5)

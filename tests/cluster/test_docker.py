@@ -73,7 +73,7 @@ def test_cpu_limit_throttles_a_container_and_shows_in_its_usage(containers: Clus
     primary = containers.node("pg1")
     assert isinstance(primary.control, CpuLimitable)
     control = server(containers, "pg1")
-    primary.control.limit(0.1)
+    primary.control.set_cpu_limit(0.1)
     try:
         before = control.usage()
         with primary.connect() as connection:
@@ -81,10 +81,10 @@ def test_cpu_limit_throttles_a_container_and_shows_in_its_usage(containers: Clus
         wait_until(lambda: control.usage().throttled_s > before.throttled_s, 30, "the throttling to be counted")
         assert control.usage().cpu_limit == 0.1
         with pytest.raises(ClusterError, match="cannot be limited"):
-            primary.control.limit(10_000)
+            primary.control.set_cpu_limit(10_000)
     finally:
-        primary.control.limit(None)
-    assert control.usage().cpu_limit == control._engine.capacity().cpus
+        primary.control.set_cpu_limit(None)
+    assert control.usage().cpu_limit == control._engine.read_capacity().cpus
 
 
 def test_containers_bind_to_loopback_and_drop_all_capabilities(containers: Cluster) -> None:

@@ -102,10 +102,10 @@ def test_docker_context_variable_selects_the_engine_unless_docker_host_is_set(
 ) -> None:
     context("create", "lab-context", "--docker", f"host=unix://{relay.path}")
     monkeypatch.setenv("DOCKER_CONTEXT", "lab-context")
-    assert Engine().described.endswith(f"at unix://{relay.path} (context lab-context)")
+    assert Engine().description.endswith(f"at unix://{relay.path} (context lab-context)")
     assert relay.agents
     monkeypatch.setenv("DOCKER_HOST", f"unix://{ENGINE_SOCKET}")
-    assert Engine().described.endswith(f"at unix://{ENGINE_SOCKET} (DOCKER_HOST)"), "as for the docker command"
+    assert Engine().description.endswith(f"at unix://{ENGINE_SOCKET} (DOCKER_HOST)"), "as for the docker command"
 
 
 @pytest.mark.usefixtures("contexts")

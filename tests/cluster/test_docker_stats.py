@@ -70,13 +70,13 @@ def busy(node: Node, control: ContainerServer) -> Iterator[None]:
             while not ending.is_set():
                 connection.execute("SELECT count(*) FROM generate_series(1, 200000)")
 
-    control.limit(CPUS)
+    control.set_cpu_limit(CPUS)
     thread = threading.Thread(target=work)
     thread.start()
     yield
     ending.set()
     thread.join()
-    control.limit(None)
+    control.set_cpu_limit(None)
 
 
 @pytest.mark.usefixtures("busy")

@@ -45,7 +45,7 @@ def drill(provider: EmbeddedProvider) -> Iterator[FailoverDrill]:
     assert NAME not in provider.names()
     made = FailoverDrill(labkit.Failover.build(SMALL))
     yield made
-    made.leave()
+    made.abort()
 
 
 def running(name: str = NAME) -> list[str]:
@@ -57,7 +57,7 @@ def take_step(drill: FailoverDrill, verb: str) -> StepSummary:
     """Run one step, and check that its summary renders as text and HTML."""
     step = getattr(drill, verb)()
     assert len(step.lines) > 0, verb
-    assert all(line.words in str(step) for line in step)
+    assert all(line.description in str(step) for line in step)
     assert "<table" in step._repr_html_()
     return step
 
@@ -80,7 +80,7 @@ def test_manual_drill_enforces_step_order_and_summarizes_every_step(drill: Failo
     take_step(drill, "preflight")
     take_step(drill, "fence")
     promoted = take_step(drill, "promote")
-    assert "is the primary" in promoted.lines[-1].words
+    assert "is the primary" in promoted.lines[-1].description
     assert str(drill.promote()) == str(promoted), "repeating a step only shows its summary"
     take_step(drill, "repair")
     take_step(drill, "route")
@@ -93,7 +93,7 @@ def test_manual_drill_enforces_step_order_and_summarizes_every_step(drill: Failo
     assert drill.close().status == "complete"
     assert running() == []
     assert findings.table(drill.run).shape[1] == 3
-    assert drill.run.blocks[0].host_cpu is not None or not procfs.AVAILABLE
+    assert drill.run.blocks[0].host_cpu is not None or not procfs.HAS_PROCFS
     assert "by hand" in [doubt.tag for doubt in drill.run.answer.doubts]
 
     shown = FailoverDrill(labkit.Failover.build({"run_id": drill.run.id, "by_hand": True}))
@@ -120,15 +120,15 @@ def test_lagging_replica_is_refused_until_data_loss_is_accepted(provider: Embedd
         for verb in ("preflight", "fence", "promote", "repair", "route", "repoint"):
             take_step(drill, verb)
         assert f"{right} cannot follow it" in str(drill.look())
-        drill.take_all()
+        drill.run_remaining_steps()
         assert drill.cluster is not None
         assert drill.cluster.roles() == {"pg1": "replica", right: "replica", wrong: "primary"}
     lost = len(findings.audit_all_servers(drill.run)["promoted"].lost)
-    _, better, other = (question.find(drill.run) for question in LESSON.questions)
+    _, better, other = (question.compute_answer(drill.run) for question in LESSON.questions)
     assert lost > 0
     assert not drill.run.answer.problems, "a loss that was accepted is a finding"
     assert (better.value, other.value) == (0, lost)
-    assert f"{right} had received more" in other.says
+    assert f"{right} had received more" in other.explanation
 
 
 def test_second_failover_drill_aborts_the_first_and_can_override_a_quorum_refusal(drill: FailoverDrill) -> None:
@@ -238,7 +238,7 @@ def test_drill_restores_the_sync_replication_setting_of_an_existing_cluster(prov
     try:
         cluster.synchronous("FIRST", 2, "remote_write", deadline_s=20)
         with FailoverDrill(labkit.Failover.build(SMALL | {"by_hand": False, "mode": "ANY 1"})) as drill:
-            drill.take_all()
+            drill.run_remaining_steps()
         with cluster.primary().session() as connection:
             found = sync_replication.read_sync_setting(connection)
         assert (str(found), found.level) == ("FIRST 2", "remote_write")

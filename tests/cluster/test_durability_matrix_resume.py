@@ -55,7 +55,7 @@ def test_interrupted_durability_matrix_resumes_after_the_last_finished_trial(
     assert (run.status, run.id, half_written.exists()) == ("complete", interrupted.id, False)
     assert run.blocks[0] == interrupted.blocks[0], "a finished trial is not run again"
     assert len({block.seed for block in run.blocks}) == 2
-    for used in [block.host_cpu for block in run.blocks] if procfs.AVAILABLE else []:
+    for used in [block.host_cpu for block in run.blocks] if procfs.HAS_PROCFS else []:
         assert used is not None
         assert used.servers is not None
         assert used.servers["pg1"] > 0, "the CPU time of the killed primary is recorded"

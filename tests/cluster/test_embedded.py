@@ -225,7 +225,7 @@ def test_purge_leaves_neither_files_nor_processes(make_cluster: MakeCluster, pro
     servers = Path(json.loads((paths.clusters_folder() / "own" / "cluster.json").read_text("utf-8"))["servers"])
     before = pids(made)
     shared = {file for pid in before if pid for file in shared_memory(pid)}
-    assert shared or not procfs.AVAILABLE
+    assert shared or not procfs.HAS_PROCFS
     for node in made.nodes:
         server(made, node.name).kill()
     provider.down("own", purge=True)
@@ -236,7 +236,7 @@ def test_purge_leaves_neither_files_nor_processes(make_cluster: MakeCluster, pro
     assert provider.find("own") is None
 
 
-@pytest.mark.skipif(not procfs.AVAILABLE, reason="elsewhere shared memory is not distinguished from private memory")
+@pytest.mark.skipif(not procfs.HAS_PROCFS, reason="elsewhere shared memory is not distinguished from private memory")
 def test_memory_usage_includes_shared_buffers_filled_by_closed_connections(make_cluster: MakeCluster) -> None:
     node = make_cluster(replicas=0).primary()
     assert isinstance(node.control, SupportsUsageMetrics)

@@ -105,7 +105,7 @@ def test_a_failover_reads_the_files_of_frozen_and_killed_containers(containers: 
     old.kill()
     fault_injection.inject_fault(requested, "pause")
     assert isinstance(requested.control, SupportsOfflineFileAccess)
-    requested.control.put("promote", "")
+    requested.control.write_file("promote", "")
     done = invoke("failover", *options)
     assert done.exit_code == 0, done.output
     assert not requested.control.running()

@@ -101,7 +101,7 @@ def test_commits_made_before_a_restart_enabled_sync_replication_count_as_lost(pa
     pg2.stop()
     for value, rows_to_commit in (("", 5), ("ANY 1 (pg2)", 0)):
         pg1.stop()
-        pg1.control.put("postgresql.auto.conf", f"{NAMES} = '{value}'\n", append=True)
+        pg1.control.write_file("postgresql.auto.conf", f"{NAMES} = '{value}'\n", append=True)
         pg1.start()
         commit(pg1, rows_to_commit)
     pg1.kill()

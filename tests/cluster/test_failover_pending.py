@@ -24,7 +24,7 @@ def files(node: Node) -> SupportsOfflineFileAccess:
 def hang_with_promote_request(node: Node) -> None:
     """Pause the node and leave the `promote` file that `pg_ctl promote` would write."""
     fault_injection.inject_fault(node, "pause")
-    files(node).put("promote", "")
+    files(node).write_file("promote", "")
 
 
 def test_failover_kills_a_hung_replica_that_has_a_promote_request(own_cluster: Cluster) -> None:

@@ -102,5 +102,5 @@ def test_invalid_failover_parameters_are_rejected(values: dict[str, str], messag
 def test_durability_matrix_rejects_a_mode_that_needs_more_replicas() -> None:
     with pytest.raises(BadInput, match=r"ANY 2 .*1 replica"):
         DurabilityMatrix.build({"replicas": 1, "modes": "async,ANY 2"})
-    assert len(DurabilityMatrix().cells) == 32
+    assert len(DurabilityMatrix().combinations) == 32
     assert Replication.parse("ANY 2").k == 2

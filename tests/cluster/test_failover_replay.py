@@ -27,7 +27,7 @@ SMALL = {"cluster": "replayed", "writers": 4, "before_s": 0.6, "behind_s": 0.4, 
 def test_replayed_potential_loss_at_promotion_matches_the_audit(mode: str, fault: str) -> None:
     run = labkit.run_failover(labkit.Failover.build(SMALL | {"mode": mode, "fault": fault, "accept_data_loss": True}))
     assert run.damaged() == []
-    (trial,), (shown,) = run.blocks_of(TrialBlock), replay(run).reels
+    (trial,), (shown,) = run.blocks_of(TrialBlock), replay(run).clips
     assert (trial.counts.lost > 0) == (mode == "async")
     assert trial.other_lost
     audited = {seen.node: trial.counts.lost if seen.node == trial.new else trial.other_lost for seen in trial.decision}
@@ -38,13 +38,13 @@ def test_replayed_potential_loss_at_promotion_matches_the_audit(mode: str, fault
 
     record = run_reader.read_failover(run, trial)
     assert record is not None
-    unaudited = LossEstimator(dataclasses.replace(record, missed={}, lost=None)).potential_losses(
+    unaudited = LossEstimator(dataclasses.replace(record, missing_rows={}, lost=None)).potential_losses(
         trial.times["survey_ns"]
     )
     for node, rows in audited.items():
-        least, most = unaudited[node].least, unaudited[node].most
+        least, most = unaudited[node].low, unaudited[node].high
         assert most is not None
-        assert least <= rows <= most < record.confirmed[trial.old].count_until(trial.promoted_ns), (
+        assert least <= rows <= most < record.acknowledged[trial.old].count_until(trial.promoted_ns), (
             "bounds from WAL positions and the ledger, without the audit"
         )
 

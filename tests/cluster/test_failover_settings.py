@@ -52,7 +52,7 @@ def test_stopped_replica_is_detached_unless_a_config_file_sets_primary_conninfo(
     pg2.control.stop("fast")
     assert explain_why_not_following_primary(pg2, []) is not None
     assert isinstance(pg2.control, EmbeddedServer)
-    pg2.control.put("../experiment.conf", f"primary_conninfo = 'host={pg1.host} port={pg1.port}'\n")
+    pg2.control.write_file("../experiment.conf", f"primary_conninfo = 'host={pg1.host} port={pg1.port}'\n")
     assert explain_why_not_following_primary(pg2, []) is None
 
 
@@ -133,7 +133,7 @@ def test_max_connections_increase_in_unreplayed_wal_is_detected_before_fencing(
         lose_disk(pg1)
     with monkeypatch.context() as patch:
         if then == "WAL unreadable":
-            patch.setattr(EmbeddedServer, "program", without_waldump_of(pg2))
+            patch.setattr(EmbeddedServer, "run_program", without_waldump_of(pg2))
         refused = on_own("failover", "--accept-data-loss")
     assert refused.exit_code == 2, refused.output
     assert "ALTER SYSTEM SET max_connections = 310 on pg2" in refused.stderr
@@ -149,7 +149,7 @@ def test_max_connections_increase_in_unreplayed_wal_is_detected_before_fencing(
 
 
 def without_waldump_of(node: Node) -> Callable[..., str]:
-    program = EmbeddedServer.program
+    program = EmbeddedServer.run_program
 
     def failing(server: EmbeddedServer, name: str, *arguments: str, password: str = "") -> str:
         if (server.state.name, name) == (node.name, "pg_waldump"):

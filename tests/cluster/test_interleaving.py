@@ -40,7 +40,7 @@ def test_interleaved_time_slices_detect_a_known_difference_that_all_reports_then
     (result,) = run.record.interleaved
     row, table = run.answer.rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
     assert result.turn_s >= 8 * 0.02, "the slower arm sets the length of a turn"
-    assert (row.interleaved, row.shows) == (True, "worse")
+    assert (row.interleaved, row.significant_direction) == (True, "worse")
     assert [table["relative_low"], table["relative_high"]] == pytest.approx([row.low, row.high])
     assert [row.before, row.value] == pytest.approx(run.table()["requests_per_s"].tolist())
     assert labkit.frames.interleaved(run).groupby("arm")["batch"].nunique().tolist() == [10, 10]

@@ -99,6 +99,6 @@ def test_clean_shutdown_sends_all_wal_only_to_connected_replicas(own_cluster) ->
     fault_injection.stop_wal_receiver(away)
     insert(primary, 5)
     primary.control.stop("fast")
-    control_data = primary.control.program("pg_controldata", primary.control.data)
+    control_data = primary.control.run_program("pg_controldata", primary.control.data)
     checkpoint = parse_lsn(re.search(r"Latest checkpoint location: +(\S+)", control_data)[1])
     assert away.lsn().furthest < checkpoint < connected.lsn().furthest

@@ -40,7 +40,7 @@ def test_users_beyond_the_pool_size_queue_and_an_idle_demo_stops() -> None:
     runner = DemoRunner(demo, student)
 
     def users_queue() -> bool:
-        step = demo.steps.get((16, 4)) if student.sight else None
+        step = demo.measurements.get((16, 4)) if student.sight else None
         return step is not None and step.wait_ms > 2 * step.query_ms
 
     try:
@@ -61,9 +61,11 @@ def test_round_robin_fails_more_reads_than_health_checks_after_a_replica_dies() 
     with demo.running():
         demo.current_view().press("Kill pg3")
         wait_until(
-            lambda: demo.failed_reads()[ROUND_ROBIN] > demo.failed_reads()[HEALTH_CHECKED] + 20, 30, "reads to fail"
+            lambda: demo.count_failed_reads()[ROUND_ROBIN] > demo.count_failed_reads()[HEALTH_CHECKED] + 20,
+            30,
+            "reads to fail",
         )
-        assert [button.words for button in demo.current_view().verbs] == ["Start pg3 again"]
+        assert [button.label for button in demo.current_view().buttons] == ["Start pg3 again"]
 
 
 def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,16 +77,16 @@ def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypa
     demo = ExplainComparisonDemo()
     with demo.running():
         demo.current_view().press(EXPLAIN)
-        assert demo.found is not None
-        primary, replica = demo.found.measured.primary, demo.found.measured.replica
+        assert demo.explanation is not None
+        primary, replica = demo.explanation.measured.primary, demo.explanation.measured.replica
         assert primary.plan == replica.plan == ("Aggregate", "  Seq Scan on orders")
         assert primary.hit + primary.read == replica.hit + replica.read > 1000
         assert primary.all_visible_rows == 300_000
         for writes in ("DELETE FROM orders", "CREATE TABLE more AS SELECT 1", "SELECT 1; DROP TABLE orders"):
-            demo.typed = writes
+            demo.editable_text = writes
             with pytest.raises(BadInput, match="pg2 rejects"):
                 demo.current_view().press(EXPLAIN)
-        demo.typed = ExplainComparisonDemo.typed
+        demo.editable_text = ExplainComparisonDemo.editable_text
         demo.current_view().press("Add an index on region")
-        assert "Index Only Scan" in demo.found.measured.replica.plan[-1]
-        assert demo.found.measured.primary.all_visible_rows == 0
+        assert "Index Only Scan" in demo.explanation.measured.replica.plan[-1]
+        assert demo.explanation.measured.primary.all_visible_rows == 0

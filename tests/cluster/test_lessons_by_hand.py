@@ -25,7 +25,7 @@ def after(drill: FailoverDrill, *verbs: str) -> Frame:
 @pytest.mark.usefixtures("provider")
 def test_animation_frame_after_each_drill_step_agrees_with_the_audit() -> None:
     small = {"cluster": "looked-at", "writers": 4, "before_s": 0.1, "behind_s": 1, "after_s": 0.1, "rejoin": False}
-    with FailoverDrill(labkit.Failover.build({**LESSON.in_person, **small})) as drill:
+    with FailoverDrill(labkit.Failover.build({**LESSON.interactive_defaults, **small})) as drill:
         lost = after(drill, "write", "lose_primary")
         assert [server.state for server in lost.servers] == ["dead", "up", "up"]
         better, other = sorted(lost.servers[1:], key=lambda server: server.lacks)
@@ -37,7 +37,7 @@ def test_animation_frame_after_each_drill_step_agrees_with_the_audit() -> None:
         checked = after(drill, "stop_writing", "read_back")
         assert [server.lacks for server in checked.servers if server.role == "primary"] == [None, 0]
     assert drill.look().frame is None
-    steps_ms, with_better, with_other = (question.find(drill.run).value for question in LESSON.questions)
+    steps_ms, with_better, with_other = (question.compute_answer(drill.run).value for question in LESSON.questions)
     assert (with_better, with_other) == (0, other.lacks)
     assert other.lacks > 0
     assert steps_ms < drill.run.blocks[0].rto_ms - 1000, "the time between the steps is left out"
@@ -48,10 +48,10 @@ def test_promotion_crash_demo_crashes_the_replica_shows_its_log_and_recovers() -
     with scene.running():
         scene.current_view().press("rm standby.signal")
         scene.current_view().press("SELECT pg_promote()")
-        assert "crashed" in scene.current_view().says
+        assert "crashed" in scene.current_view().status
         assert "could not remove" not in scene.current_view().chart.html()
         scene.current_view().press("Read the server's log")
         assert "could not remove" in scene.current_view().chart.html()
         scene.current_view().press("Put the file back, and start")
         scene.current_view().press("SELECT pg_promote()")
-        assert scene.current_view().says.endswith("a primary.")
+        assert scene.current_view().status.endswith("a primary.")

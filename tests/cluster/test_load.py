@@ -145,7 +145,7 @@ def test_requests_over_max_in_flight_are_dropped_and_counted(load: LoadSpec) -> 
         running.wait_for(20, ok=False)
         running.wait_for(6)
     ops = running.ops
-    dropped = ops["sqlstate"] == records.DROPPED
+    dropped = ops["sqlstate"] == records.SQLSTATE_DROPPED
     assert running.result.dropped == dropped.sum() >= 20
     assert np.allclose(np.diff(np.sort(ops["start_ns"])), 5e6, atol=10), "every arrival has a record"
     assert most_connections(ops[~dropped]) == 3

@@ -42,7 +42,7 @@ def test_partitioned_primary_without_fencing_causes_split_brain(
     (shown,) = tables.tabulate_split_brains(run).to_dict("records")
     assert shown["two acknowledged rows"] == "1 of 1"
     assert "Two primaries" in run.answer.heading
-    assert findings.trials(run)["writable_ms"].item() > 0
+    assert findings.tabulate_managed_trials(run)["writable_ms"].item() > 0
     assert "divided" not in provider.names()
 
 

@@ -112,7 +112,7 @@ def test_manual_failover_is_observed_and_audited(
     assert {claim.node for claim in block.claims} == {old.name, new.name}
     wait_until(lambda: not tables(external), 30, "the table to be dropped")
     assert "own manager" in findings.headline(run)["arm"].iloc[0]
-    (replayed,) = labkit.replay(run).reels
+    (replayed,) = labkit.replay(run).clips
     before = next(frame for frame in replayed.frames if frame.time_s == replayed.start_s)
     assert [each.price for each in before.servers if each.name == new.name] == [PotentialLoss(block.counts.lost)]
 
@@ -133,7 +133,7 @@ def test_split_brain_rows_are_attributed_to_the_primary_that_acknowledged_them(
     assert block.counts is not None
     assert block.counts.lost >= block.split_brain.acknowledged[old.name]
     assert block.views == ["promoted", "old"]
-    last = labkit.replay(run).reels[0].frames[-1]
+    last = labkit.replay(run).clips[0].frames[-1]
     assert {each.name: each.alone for each in last.servers}[old.name] == block.counts.lost
     assert set(run.table("survivors", block=0, view="old")["node"]) == {old.name}
     wait_until(lambda: not tables(external), 30, "the table to be dropped")

@@ -60,7 +60,9 @@ def test_coordinated_omission_experiment_records_a_stall_and_same_server_compari
     run = measuring_honestly(p)
     for metric in ("requests_per_s", "p50_ms"):
         assert len(findings.compare_server_with_itself(run, metric)) == 2
-    assert findings.count_slower_than(run, findings.OPEN, 250) > findings.count_slower_than(run, findings.CLOSED, 250)
+    assert findings.count_slower_than(run, findings.OPEN_LOOP, 250) > findings.count_slower_than(
+        run, findings.CLOSED_LOOP, 250
+    )
 
 
 @pytest.mark.usefixtures("lab_data", "steady")

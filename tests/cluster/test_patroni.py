@@ -379,7 +379,7 @@ def test_interrupted_adoption_by_patroni_restores_the_last_writable_server_as_pr
             connection.execute("CREATE TABLE latest AS SELECT 1")
         for node in made.nodes:
             node.control.stop()
-            get_embedded_server(node).put("standby.signal", "")
+            get_embedded_server(node).write_file("standby.signal", "")
         raise KeyboardInterrupt
 
     monkeypatch.setattr(PatroniManager, "adopt", interrupted)

@@ -25,14 +25,14 @@ def stage() -> Iterator[PlaygroundEngine]:
         with PlaygroundEngine(PlaygroundSettings.from_options(QUESTS)) as live:
             yield live
             live.act("kill", "pg2")  # shut down while an action is in progress
-        assert not live.machines.links.folder.exists()
+        assert not live.control.links.folder.exists()
         assert "not run" in live.act("start", "pg2")
 
 
 def missing_on(stage: PlaygroundEngine, name: str) -> set[int]:
     """Return the acknowledged orders that a node lacks, using only the ledger file and the table."""
-    written, _ = client_write_log.read_ledger_columns(stage.machines.links.folder / "customers.ledger")
-    present, _ = readback.read_primary_rows(stage.machines.cluster.node(name), shop_workload.TABLE)
+    written, _ = client_write_log.read_ledger_columns(stage.control.links.folder / "customers.ledger")
+    present, _ = readback.read_primary_rows(stage.control.cluster.node(name), shop_workload.TABLE)
     return set(np.setdiff1d(written["key"][written["outcome"][0] == client_write_log.OK], present).tolist())
 
 
@@ -46,7 +46,7 @@ def follow_hints(stage: PlaygroundEngine, quest: str) -> Frame:
         if quest in done(frame):
             return frame
         stage.act(*buttons(frame, urged=True)[0])
-    raise AssertionError(f"the hints do not lead to {quest}: {stage.situation}")
+    raise AssertionError(f"the hints do not lead to {quest}: {stage.cluster_state}")
 
 
 def test_promotion_loses_as_many_rows_as_the_promote_button_predicted(stage: PlaygroundEngine) -> None:
@@ -76,16 +76,16 @@ def test_promotion_loses_as_many_rows_as_the_promote_button_predicted(stage: Pla
 def test_following_the_hints_completes_the_playground_tasks_and_every_lost_row_is_reported(
     stage: PlaygroundEngine,
 ) -> None:
-    before = missing_on(stage, stage.situation.primary.name)
+    before = missing_on(stage, stage.cluster_state.primary.name)
     follow_hints(stage, "keep")
-    assert missing_on(stage, stage.situation.primary.name) == before
+    assert missing_on(stage, stage.cluster_state.primary.name) == before
 
     waiting = follow_hints(stage, "wait").writers
     assert waiting is not None
     assert (waiting.waiting, waiting.per_s) == (10, 0)
 
     frame = follow_hints(stage, "split")
-    old, new = (each.name for each in stage.situation.primaries)
+    old, new = (each.name for each in stage.cluster_state.primaries)
     for listing, other in zip(frame.audit, (new, old), strict=True):
         assert listing.rows
         assert set(listing.rows) <= {shop_workload.describe_order(key) for key in missing_on(stage, other)}
@@ -95,7 +95,7 @@ def test_following_the_hints_completes_the_playground_tasks_and_every_lost_row_i
 
 
 def test_synchronous_mode_acknowledges_no_commit_without_a_replica(stage: PlaygroundEngine) -> None:
-    old, (ahead, behind) = stage.situation.primary.name, (each.name for each in stage.situation.replicas)
+    old, (ahead, behind) = stage.cluster_state.primary.name, (each.name for each in stage.cluster_state.replicas)
 
     def acknowledged_once_stalled(story_text: str) -> int:
         frame = until(
@@ -134,16 +134,16 @@ def test_orders_table_stays_bounded_while_a_replica_is_partitioned(
 ) -> None:
     for switch, value in (("confirm", "primary"), ("distance", "room"), ("readers", "copies")):
         click(stage, switch, value)
-    primary, copy = stage.machines.cluster.node(stage.situation.primary.name), stage.situation.replicas[0].name
+    primary, copy = stage.control.cluster.node(stage.cluster_state.primary.name), stage.cluster_state.replicas[0].name
     monkeypatch.setattr(monitor, "KEPT_ORDERS", 50)
     until(stage, lambda _: len(readback.read_primary_rows(primary, shop_workload.TABLE)[0]) < 200)
     monkeypatch.setattr(monitor, "MAX_ORDERS", 450)
     click(stage, "cut", copy)
-    frame = until(stage, lambda each: stage.situation.full and each.writers and not each.writers.per_s)
+    frame = until(stage, lambda each: stage.cluster_state.is_table_full and each.writers and not each.writers.per_s)
     assert buttons(frame, urged=True) == [("reconnect", copy)]
     assert frame.readers is not None
     assert frame.readers.stale_share
     click(stage, "reconnect", copy)
-    frame = until(stage, lambda _: stage.situation.is_healthy)
+    frame = until(stage, lambda _: stage.cluster_state.is_healthy)
     assert (shown(frame, primary.name).has or 0) > 450
     assert {"behind", "past", "mend"} <= done(frame)

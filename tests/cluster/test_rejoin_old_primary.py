@@ -59,7 +59,7 @@ def test_unreplicated_commits_of_the_old_primary_are_found_counted_and_kept(
         failover.run()
 
     with new.session() as connection:
-        forked_at = timeline_history.read_from_server(connection).forks[2].at
+        forked_at = timeline_history.read_server_history(connection).forks[2].lsn
     found = unreplicated_rows.find_unreplicated_rows(
         old, unreplicated_rows.read_old_primary_rows(old), readback.read_primary_rows(new)[0], forked_at
     )

@@ -26,7 +26,9 @@ from labkit.experiments.failover import figures, findings
 RELEASES = sorted(file.parent for file in lists.FOLDER.glob("*/cluster.tar.xz"))
 FIGURES: Mapping[str, Callable[[Run], Figure]] = {
     "read-scaling": lambda run: labkit.plots.headline(labkit.rounds(run), labkit.reference(run)),
-    "failover": lambda run: figures.plot_outage(findings.acknowledged_write_rate(run), findings.load_step_times(run)),
+    "failover": lambda run: figures.plot_outage(
+        findings.compute_acknowledged_write_rate(run), findings.load_step_times(run)
+    ),
 }
 RUNS = [run for release in RELEASES for run in sorted(release.glob("runs/*/*"))]
 

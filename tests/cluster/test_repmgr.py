@@ -140,7 +140,7 @@ def test_repmgr_promotes_the_replica_that_labkit_predicts(cluster: RepmgrCluster
     assert choose_candidate(found, Replication("off"), last).choices["repmgr"] == new.name
     assert "late" in seen(new), "repmgr resumes the replay"
     assert isinstance(old.control, SupportsOfflineFileAccess)
-    old.control.put("global/pg_control", "")  # pg_rewind now fails, which forces a base backup
+    old.control.write_file("global/pg_control", "")  # pg_rewind now fails, which forces a base backup
     again = MANAGER.up(SPEC)
     assert again.leader() == new.name
     assert "late" in seen(again.node(old.name))

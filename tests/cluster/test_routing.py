@@ -13,7 +13,7 @@ from fix_load import SteadyGenerator
 from fix_programs import needs
 
 from labkit._internal import paths
-from labkit.analysis.frames.routing_trials import trials
+from labkit.analysis.frames.routing_trials import tabulate_routing_trials
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
@@ -89,7 +89,7 @@ def test_every_routing_method_is_measured_in_steady_state_and_under_each_failure
     assert (normal["requests_per_s"] > 0).all()
     assert normal["unfit"]["behind", "round-robin"] == pytest.approx(0.5, abs=0.1)
     assert normal["unfit"]["behind", "least-in-flight-watched"] < 0.1
-    every, trouble = trials(run), summarize_failure_trials(run).set_index(["trouble", "route"])
+    every, trouble = tabulate_routing_trials(run), summarize_failure_trials(run).set_index(["trouble", "route"])
     failovers = {"failover", "patroni-failover"}
     assert set(trouble.index.get_level_values("trouble")) == {
         *("killed", "paused", "behind", *failovers),

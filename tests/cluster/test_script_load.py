@@ -50,7 +50,7 @@ def accounts(cluster: Cluster) -> Iterator[Node]:
 def load(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> LoadSpec:
     """Build a spec in which four users run the scripts for half a second."""
     scripts = tuple(parse_script(text, f"{i}.sql", KNOWN) for i, text in enumerate(texts, 1))
-    mix = ScriptWorkload("mine", scripts, weights, tuple(KNOWN.items()), writing=(True,) * len(scripts))
+    mix = ScriptWorkload("mine", scripts, weights, tuple(KNOWN.items()), writes_by_script=(True,) * len(scripts))
     return a_spec(mix, targets([node]), ClosedLoop(4, think_s=0.002), tmp_path / "run", duration_s=0.4, warmup_s=0.1)
 
 
@@ -96,7 +96,7 @@ END;
 def test_scripts_are_chosen_by_weight_and_recorded_per_request(accounts: Node, tmp_path: Path, one_row: str) -> None:
     """Covers each of the generator's execution paths, and failed requests too."""
     spec = load(tmp_path, accounts, one_row, "SELECT 1 UNION ALL SELECT 2;", "SELECT 1 / 0;", weights=(5, 2, 1))
-    result, ops = drive_until(replace(spec, beside=tmp_path / "run" / "scripts" / "part.parquet"), 400)
+    result, ops = drive_until(replace(spec, extra_table_file=tmp_path / "run" / "scripts" / "part.parquet"), 400)
     scripts = Tables(tmp_path / "run").table("scripts")
     assert {*result.problems} == {"22012"}
     assert (ops["rows"] == 2).mean() == pytest.approx(1 / 4, abs=0.1)
@@ -143,7 +143,7 @@ def test_variables_give_the_same_results_as_in_pgbench_simple_mode(
 
     defined = parse_variable_definitions("low=9,share=0.5")
     found = validation.validate_scripts([parse_script(text, "1.sql", defined)], [accounts], defined, 5.0)
-    workload = ScriptWorkload("mine", found.scripts, (1,), tuple(defined.items()), writing=(True,))
+    workload = ScriptWorkload("mine", found.scripts, (1,), tuple(defined.items()), writes_by_script=(True,))
     spec = load(tmp_path, accounts, "SELECT 1")
     result, _ = drive(replace(spec, workload=workload, arrivals=ClosedLoop(4), duration_s=0.1, timeout_s=30))
     assert not result.problems
@@ -299,7 +299,7 @@ def count_sleeping(node: Node) -> int:
 def test_stopping_a_load_ends_its_running_statements(accounts: Node, tmp_path: Path) -> None:
     spec = load(tmp_path, accounts, "SELECT pg_sleep(60);")
     protected = replace(
-        spec.workload, first=user_scripts.build_connection_setup_statements(accounts, 60.0, writes=False)
+        spec.workload, session_statements=user_scripts.build_connection_setup_statements(accounts, 60.0, writes=False)
     )
     stop = tmp_path / "stop"
     ended = in_background(replace(spec, workload=protected, duration_s=60, timeout_s=60, stop_file=stop))
@@ -355,7 +355,9 @@ SELECT 1 FROM towns WHERE name = :name AND name = {known};
             found = validation.validate_scripts([parse_script(script, "1.sql")], [node], {}, 5.0)
             spec = load(tmp_path, node, script)
             first = user_scripts.build_connection_setup_statements(node, 5.0, writes=False)
-            result, ops = drive(replace(spec, workload=replace(spec.workload, scripts=found.scripts, first=first)))
+            result, ops = drive(
+                replace(spec, workload=replace(spec.workload, scripts=found.scripts, session_statements=first))
+            )
         finally:
             connection.execute("DROP DATABASE other WITH (FORCE)")
     assert not result.problems

@@ -132,7 +132,7 @@ def test_servers_run_as_labkit_pg_user(private_checkout: Path, monkeypatch: pyte
 
 
 @root
-@pytest.mark.skipif(not procfs.AVAILABLE, reason="only Linux has setpriv")
+@pytest.mark.skipif(not procfs.HAS_PROCFS, reason="only Linux has setpriv")
 def test_program_has_the_same_privileges_with_and_without_setpriv(monkeypatch: pytest.MonkeyPatch) -> None:
     def privileges() -> list[str]:
         status = processes.run_as_server_account(

@@ -17,7 +17,10 @@ from labkit.results.parquet import Tables
 def test_two_generator_processes_get_correct_responses_and_consistent_timings(service: Service, tmp_path: Path) -> None:
     spec = load_on(service.url, GetUser(DATA), tmp_path, users=8, checked_share=1)
     search = replace(
-        spec, workload=SearchUsers(DATA, hit_ratio=0.5), part=tmp_path / "ops" / "searches.parquet", beside=None
+        spec,
+        workload=SearchUsers(DATA, hit_ratio=0.5),
+        part=tmp_path / "ops" / "searches.parquet",
+        extra_table_file=None,
     )
     with GeneratorPool(processes=2) as generators:
         users = generators.run_sharded_load(spec)

@@ -70,7 +70,7 @@ def darwin_ipcs(*command: str) -> SimpleNamespace:
 def system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Present this kernel's real segments in the formats of macOS, and turn off the branches that read /proc."""
     if request.param == "as-macos":
-        monkeypatch.setattr(procfs, "AVAILABLE", False)
+        monkeypatch.setattr(procfs, "HAS_PROCFS", False)
         monkeypatch.setattr(shared_memory, "sys", SimpleNamespace(platform="darwin"))
         monkeypatch.setattr(shared_memory, "external_commands", SimpleNamespace(run_and_capture=darwin_ipcs))
         monkeypatch.setattr(shared_memory._LIBC, "shmctl", darwin_shmctl)

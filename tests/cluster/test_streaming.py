@@ -29,7 +29,7 @@ def lesson(each_provider: Provider) -> Run:
 def test_streaming_replication_run_is_valid_and_every_replica_streams_afterwards(lesson: Run) -> None:
     assert lesson.status == "complete"
     assert replication.validity(lesson) == []
-    assert all(block.host_cpu is not None for block in lesson.blocks) or not procfs.AVAILABLE
+    assert all(block.host_cpu is not None for block in lesson.blocks) or not procfs.HAS_PROCFS
     after = replication.tabulate_node_states(lesson, when="after")
     replicas = 1 if lesson.record.provider == "docker" else 2
     assert list(after["role"]) == ["primary", *["replica"] * replicas]

@@ -73,7 +73,7 @@ def fallbacks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def odd_spec(conninfo: str, first: int, last: int, when: Arrivals, folder: Path) -> LoadSpec:
     script = parse_script(f"\\set n random({first}, {last})\nSELECT odd(:n);\n-- expect rows>0\n", "odd.sql")
     script = replace(script, steps=(script.steps[0], replace(script.steps[1], binary=True)))
-    load = ScriptWorkload("odd", (script,), (1,), first=("LISTEN news",))
+    load = ScriptWorkload("odd", (script,), (1,), session_statements=("LISTEN news",))
     return a_spec(load, [Target("pg1", conninfo, 1)], when, folder, duration_s=60, timeout_s=30)
 
 

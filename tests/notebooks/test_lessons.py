@@ -185,5 +185,5 @@ def test_sample_run_of_each_lesson_answers_the_first_quiz_question(notebook: str
     lesson, samples = load_lesson(notebook), RunStore(paths.sample_runs_folder())
     name = [name for name in samples.ids(lesson.experiment) if lesson.sample in name][-1]
     first = lesson.questions[0]
-    seen = first.find(labkit.open_run(samples.root / name))
+    seen = first.compute_answer(labkit.open_run(samples.root / name))
     assert seen.value in first.choices if first.choices else isinstance(seen.value, int | float)

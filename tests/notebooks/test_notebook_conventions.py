@@ -47,7 +47,7 @@ def tagged(notebook: nbformat.NotebookNode, *tags: str) -> list[nbformat.Noteboo
 
 def cells_with_extra_sections(path: Path) -> list[nbformat.NotebookNode]:
     """Return the cells of a lesson, followed by those of its optional sections."""
-    more = read_cells(outline.extra_sections_template(path.name))
+    more = read_cells(outline.find_extra_sections_template(path.name))
     return [*nbformat.read(path, as_version=4).cells, *map(nbformat.from_dict, more)]
 
 

@@ -76,7 +76,7 @@ def test_button_switches_trial_and_a_cell_can_embed_a_second_replay(browser: Bro
     page = export_report(run, tmp_path, labkit.replay(run, trial=3).html())
     assert page.read_text(encoding="utf-8").count("globalThis.labkitPicture =") == 1
     browser.open(page, 1200)
-    first, second, *_ = labkit.replay(run).reels
+    first, second, *_ = labkit.replay(run).clips
     wait_for_text(browser, first.note)
     browser.drag(at := point(browser, ".reels button:nth-child(2)"), at)
     wait_for_text(browser, second.note)

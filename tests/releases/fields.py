@@ -12,7 +12,7 @@ from labkit.clusters.providers.embedded import state
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.results import event_types, layout
 from labkit.results.parquet import SCHEMAS
-from labkit.results.schema import BLOCKS, RunRecord, Summary
+from labkit.results.schema import BLOCK_CLASSES, RunRecord, Summary
 
 
 def parameters() -> Mapping[str, str]:
@@ -38,7 +38,7 @@ def lost(before: str, now: str) -> Iterator[str]:
 def stored() -> Mapping[str, str]:
     """Return the fields of run.json, its blocks, events, tables, summary.json and cluster.json, by path."""
     found = dict(_fields(RunRecord, "run.json"))
-    for experiment, block in BLOCKS.items():
+    for experiment, block in BLOCK_CLASSES.items():
         found |= _fields(block, f"run.json blocks {experiment}")
     for kind, event in event_types.map_kinds_to_event_classes().items():
         found |= _fields(event, f"events.jsonl {kind}")

@@ -31,8 +31,8 @@ def test_defaults_adapt_to_explicit_parameters(
 ) -> None:
     defaults, p = kind().as_dict(), kind.build(given)
     assert p.as_dict() == defaults | given | adapted
-    assert {line.partition(":")[0] for line in p.adapted()} == adapted.keys() - {"comparison"}
-    assert kind().adapted() == []
+    assert {line.partition(":")[0] for line in p.list_adjustment_notices()} == adapted.keys() - {"comparison"}
+    assert kind().list_adjustment_notices() == []
     assert kind.from_notebook(defaults | given) == p, "a notebook spells out the defaults"
     assert kind.build(p.as_dict()) == p, "recorded parameters can be run again"
     assert p.replace(**{name: defaults[name] for name in given}) == kind()
@@ -40,9 +40,9 @@ def test_defaults_adapt_to_explicit_parameters(
 
 def test_in_process_notebook_receives_the_validated_parameters() -> None:
     p = ReadScaling.build({"rate": 5, "fail_if": "invalid"})
-    with p.in_notebooks():
+    with p.override_notebook_parameters():
         handed = ReadScaling.from_notebook(p.as_dict())
-    assert (handed.adapted(), handed.fail_if) == (p.adapted(), "never")
+    assert (handed.list_adjustment_notices(), handed.fail_if) == (p.list_adjustment_notices(), "never")
     assert ReadScaling.from_notebook({"vus": 7}).vus == 7
 
 

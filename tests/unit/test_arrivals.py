@@ -78,13 +78,13 @@ def test_schedule_mean_matches_numerical_integration(
     n = 2000
     readings = [schedule.value_at(begin + length * (i + 0.5) / n) for i in range(n)]
     # A sample next to a step may fall on the wrong side of it.
-    assert schedule.mean(begin, begin + length) == pytest.approx(np.mean(readings), abs=1000 * 6 / n + 1)
+    assert schedule.mean_between(begin, begin + length) == pytest.approx(np.mean(readings), abs=1000 * 6 / n + 1)
 
 
 @given(rate=st.floats(0.1, 1e6), begin=st.floats(0, 100), length=st.floats(1e-3, 1000))
 def test_mean_of_a_constant_rate_is_exact(rate: float, begin: float, length: float) -> None:
     """Trials are grouped by this value, so it must have no rounding error."""
-    assert RampSchedule(rate).mean(begin, begin + length) == rate
+    assert RampSchedule(rate).mean_between(begin, begin + length) == rate
 
 
 @given(users=counts, stages=st.lists(st.tuples(counts, st.floats(0, 9)), max_size=4), n=shards)
@@ -134,5 +134,5 @@ def test_merged_constant_arrivals_of_shards_equal_the_unsharded_arrivals(rate: f
 def test_arrival_count_matches_the_integral_of_any_schedule(start: float, stages: list[tuple[float, float]]) -> None:
     arrivals = OpenLoop(start, "constant", stages=(*stages, (0, 0)))
     end = sum(seconds for _, seconds in stages)
-    area = arrivals.schedule().mean(0, end) * end if end else 0
+    area = arrivals.schedule().mean_between(0, end) * end if end else 0
     assert abs(len(list(arrivals.arrival_times(np.random.default_rng(0)))) - area) <= 1 + 1e-6

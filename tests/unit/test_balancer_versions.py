@@ -24,6 +24,6 @@ def test_pgpool_socket_setting_name_matches_the_pgpool_version(tmp_path, version
         folder=tmp_path,
         ask=list,
     )
-    (program,) = BALANCERS["pgpool"].programs(plan)
+    (program,) = BALANCERS["pgpool"].build_processes(plan)
     named = {line.split(" = ")[0] for line in program.files["pgpool.conf"].splitlines()}
     assert named & {"socket_dir", "unix_socket_directories"} == {setting}

@@ -114,7 +114,7 @@ def test_run_comparison_treats_each_run_as_one_sample(sides: list[list[Run]]) ->
     assert found.says.startswith("B has ")
     assert "% higher throughput" in found.says
     for row, rate in zip(found.rows, compared["relative"], strict=False):
-        assert row.shows == "better"
+        assert row.significant_direction == "better"
         assert row.change == pytest.approx(rate) == row.value / row.before - 1
     assert not found.doubts
     assert found.next[0].answer.startswith("No parameter differs")
@@ -130,7 +130,7 @@ def test_noise_between_runs_is_reported_as_inconclusive(runs_at: RunsAt) -> None
     found = run_comparison.summarize_comparison(
         runs_at((500.0, 325.0, 450.0), 3, 0), runs_at((350.0, 500.0, 400.0), 3, 10)
     )
-    assert (found.says, {row.shows for row in found.rows}) == ("Inconclusive.", {"nothing"})
+    assert (found.says, {row.significant_direction for row in found.rows}) == ("Inconclusive.", {"nothing"})
     assert "is between" in found.adds
 
 
@@ -196,19 +196,19 @@ def test_parameter_differences_between_and_within_comparison_groups_are_reported
 def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
     a, b = make_run(**SHORT), make_run(**SHORT | {"workloads": ("search-users",)}, seed=2)
     with pytest.raises(BadInput, match="in common"):
-        compare.comparable([a], [b])
+        compare.check_comparable([a], [b])
     with pytest.raises(BadInput, match="named twice"):
-        compare.comparable([a, make_run(**SHORT, seed=2)], [a])
+        compare.check_comparable([a, make_run(**SHORT, seed=2)], [a])
     moved = Run(a.path.with_name("elsewhere"), a.record)
     again = Run(a.path.with_name("edited"), a.record.model_copy(update={"epoch": b.record.epoch}))
     for copy in (moved, again):
         with pytest.raises(BadInput, match="copies") as refused:
-            compare.comparable([a, make_run(**SHORT, seed=2)], [copy])
+            compare.check_comparable([a, make_run(**SHORT, seed=2)], [copy])
         assert f"{a.path} and {copy.path}" in str(refused.value)
     with pytest.raises(BadInput, match="a baseline and a candidate"):
-        compare.comparable([], [a])
+        compare.check_comparable([], [a])
     with pytest.raises(BadInput, match="different experiments"):
-        compare.comparable([a], [as_if_asked(b, "failover")])
+        compare.check_comparable([a], [as_if_asked(b, "failover")])
 
 
 def test_comparing_a_run_with_itself_is_reported_as_the_same_run(make_run: MakeRun) -> None:
@@ -236,8 +236,14 @@ def test_runs_in_one_comparison_group_concatenate_time_series_and_pool_latencies
     assert joined["second"].is_monotonic_increasing
     assert list(joined["round"].unique()) == [0, 1, 2, 3]
     assert joined["second"].max() == pytest.approx(2 * seconds.loc[seconds["run"] == "B", "second"].max(), abs=0.51)
-    curve = compare.latencies(a, b).query("workload == 'get-user' and arm == 'primary-only' and run == 'A'")
-    pooled = compare.pooled(a, b).set_index(["side", "workload", "arm"]).loc[("A", "get-user", "primary-only")]
+    curve = compare.tabulate_latency_ecdfs(a, b).query(
+        "workload == 'get-user' and arm == 'primary-only' and run == 'A'"
+    )
+    pooled = (
+        compare.tabulate_pooled_stats(a, b)
+        .set_index(["side", "workload", "arm"])
+        .loc[("A", "get-user", "primary-only")]
+    )
     assert curve.set_index("share").loc[0.99, "latency_ms"] == pytest.approx(pooled["p99_ms"])
 
 

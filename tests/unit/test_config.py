@@ -120,10 +120,10 @@ def test_valid_parameter_combinations_are_accepted(values: dict[str, object]) ->
 )
 def test_arms_are_adapted_to_the_parameters_with_one_notice(kind, values, arms, rounds) -> None:
     p = kind.build(values)
-    assert (",".join(p.measured), p.rounds) == (arms, rounds)
+    assert (",".join(p.measured_arms), p.rounds) == (arms, rounds)
     assert p.block_s * rounds == pytest.approx(p.duration_s)
-    assert len(p.adapted()) == 1
-    assert kind().adapted() == []
+    assert len(p.list_adjustment_notices()) == 1
+    assert kind().list_adjustment_notices() == []
 
 
 def test_attached_primary_without_replicas_is_refused_with_a_labkit_attach_hint() -> None:

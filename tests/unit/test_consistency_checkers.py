@@ -105,7 +105,7 @@ def test_session_checkers_match_brute_force_definitions(
             expected[place] = (newest - read.version, read.start_ns - min(each.end_ns for each in missed))
     result = checker(SessionOperations(rows(*history)))
     assert result.chances == chances
-    by_read = zip(result.versions.tolist(), result.for_ns.tolist(), strict=True)
+    by_read = zip(result.versions.tolist(), result.stale_for_ns.tolist(), strict=True)
     assert dict(zip(result.reads.tolist(), by_read, strict=True)) == expected
 
 

@@ -49,7 +49,9 @@ def test_glossary_links_resolve_in_jupyterlab_and_other_renderers() -> None:
     headings = {heading.replace(" ", "-") for heading in re.findall(r"(?m)^## (.+)$", page)}
     named = headings | set(re.findall(r'<a id="(.+?)"></a>', page))
     texts = [cell.source for notebook in outline.LESSONS for cell in cells(notebook)]
-    texts += [outline.extra_sections_template(notebook).read_text(encoding="utf-8") for notebook in outline.LESSONS]
+    texts += [
+        outline.find_extra_sections_template(notebook).read_text(encoding="utf-8") for notebook in outline.LESSONS
+    ]
     used = {found for text in texts for found in re.findall(r"glossary\.md#([^)]+)\)", text)}
     assert len(used) > 10
     assert used <= named & sections.read_glossary().keys()

@@ -45,8 +45,8 @@ def test_summary_claims_a_speedup_per_cpu_budget_only_if_its_interval_supports_i
         patch.setattr(paired_changes, "build_arm_comparison_rows", lambda *_: rows)
         said = summarize_run(sample)
     for sentence, row in zip((said.adds, said.says), rows, strict=True):
-        assert ("times as many" in sentence) == (row.shows == "better")
-        assert ("fewer" in sentence) == (row.shows == "worse")
+        assert ("times as many" in sentence) == (row.significant_direction == "better")
+        assert ("fewer" in sentence) == (row.significant_direction == "worse")
         assert "no significant gain" not in sentence or (
             row.high is not None and row.high < paired_changes.INCONCLUSIVE_GAIN
         )

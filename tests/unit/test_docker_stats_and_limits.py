@@ -74,7 +74,7 @@ def test_missing_block_io_counters_are_unknown_not_zero(blkio: Any) -> None:
 def test_stopped_container_has_no_statistics() -> None:
     ended = {"cpu_stats": {"cpu_usage": {"total_usage": 0}}}
     with pytest.raises(ClusterError, match="not running"):
-        stats.StatsStream(lambda: ended, lambda: (each for each in [])).newest()
+        stats.StatsStream(lambda: ended, lambda: (each for each in [])).newest_reading()
 
 
 def test_all_invalid_resource_limits_are_reported_together() -> None:

@@ -43,7 +43,7 @@ def checked(run: Run) -> Answer:
         if row.change is not None and row.low is not None and row.high is not None:
             assert row.low <= row.change <= row.high
     if re.search(r"% (more|fewer|higher|lower|longer)|times as many", answer.says):
-        assert {row.shows for row in answer.rows} - {"nothing"}, answer.says
+        assert {row.significant_direction for row in answer.rows} - {"nothing"}, answer.says
     return answer
 
 
@@ -68,7 +68,7 @@ def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path)
         *(paths.notebooks_folder() / name for name in ALSO_SHOWN_IN.get(run.experiment, ())),
     ):
         texts = [cell.source for cell in nbformat.read(lesson, as_version=4).cells]
-        texts.append(outline.extra_sections_template(lesson.name).read_text(encoding="utf-8"))
+        texts.append(outline.find_extra_sections_template(lesson.name).read_text(encoding="utf-8"))
         headings = set(re.findall(r"(?m)^## (.+)$", "\n".join(texts)))
         assert {each.section for each in answer.next if each.section} <= headings, lesson.name
     shown = run._repr_mimebundle_()

@@ -81,10 +81,10 @@ def test_exercise_widget_offers_no_check_when_the_run_lacks_the_data_to_grade_it
 def test_every_exercise_starts_its_experiment_with_valid_parameters() -> None:
     for task in RUN_EXERCISES.values():
         filled = {
-            blank.parameter: task.guide.solution if blank.parameter == "workload" else blank.first or "2"
-            for blank in task.blanks
+            blank.parameter: task.guide.solution if blank.parameter == "workload" else blank.initial_text or "2"
+            for blank in task.parameter_fields
             if blank.parameter
-        } | {blank.parameter: blank.choices[0] for blank in task.blanks if blank.choices}
+        } | {blank.parameter: blank.choices[0] for blank in task.parameter_fields if blank.choices}
         with experiment_subprocess.prepare_run_parameters(task, filled) as values:
             assert values.keys() >= filled.keys()
 

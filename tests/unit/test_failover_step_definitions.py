@@ -23,7 +23,7 @@ from labkit.results.store import Run, RunStore
 def test_each_step_depends_only_on_earlier_steps_and_has_a_completion_event() -> None:
     for place, step in enumerate(failover_steps.FAILOVER):
         assert set(step.needs) <= set(failover_steps.FAILOVER[:place])
-        assert step.name in [moment.default_kind() for moment in step.moments]
+        assert step.name in [moment.default_kind() for moment in step.event_classes]
     kinds = [moment.default_kind() for moment in failover_steps.list_event_classes()]
     assert len(set(kinds)) == len(kinds)
 
@@ -65,7 +65,7 @@ def test_failover_repair_step_reports_the_current_settings_when_it_changes_none(
         (findings.tabulate_writes_by_outcome, "read_back"),
         (findings.table, "read_back"),
         (findings.list_lost_rows, "read_back"),
-        (findings.acknowledged_write_rate, "read_back"),
+        (findings.compute_acknowledged_write_rate, "read_back"),
         (findings.headline, "read_back"),
         (findings.validity, "read_back"),
         (summarize_run, "read_back"),

@@ -46,7 +46,7 @@ def answer_text(run: Run) -> str:
 
 
 def picture_html(run: Run) -> str:
-    picture = catalogue.get_experiment(run.experiment).answers.build_summary_chart(run)
+    picture = catalogue.get_experiment(run.experiment).summary_module.build_summary_chart(run)
     return picture.html() if picture else ""
 
 
@@ -120,7 +120,7 @@ def test_durability_matrix_with_four_faults_has_two_summary_rows_and_renders_eac
 
 def test_synchronous_commit_costs_have_intervals_and_match_the_heading() -> None:
     found = sample(QUORUM).answer
-    assert {row.shows for row in found.rows} == {"worse"}
+    assert {row.significant_direction for row in found.rows} == {"worse"}
     assert re.findall(r"\d+", found.says) == [f"{100 * (found.rows[i].change or 0):.0f}" for i in (0, -1)]
     assert " … " in found.next[0].answer
 
@@ -153,7 +153,9 @@ def test_commit_times_on_macos_warn_of_the_drive_cache(
 
 def test_insignificant_commit_slowdown_is_not_reported_as_a_cost() -> None:
     local = [
-        b for b in sample(QUORUM).blocks_of(QuorumCommitBlock) if b.cell == quorum.BASELINE_SETTING and b.round < 3
+        b
+        for b in sample(QUORUM).blocks_of(QuorumCommitBlock)
+        if b.conditions_key == quorum.BASELINE_SETTING and b.round < 3
     ]
     times = (1.0, 1.1, 0.9)
     waits = [
@@ -179,7 +181,7 @@ def test_commit_cost_is_inconclusive_after_two_rounds() -> None:
 
 
 def test_synchronous_commit_cost_is_unknown_without_a_local_baseline() -> None:
-    run = sample(QUORUM, [block for block in sample(QUORUM).blocks if block.cell != quorum.BASELINE_SETTING])
+    run = sample(QUORUM, [block for block in sample(QUORUM).blocks if block.conditions_key != quorum.BASELINE_SETTING])
     assert "unknown" in run.answer.adds
     assert "%" not in run.answer.heading
 
@@ -205,7 +207,7 @@ def test_sync_commit_slowdown_is_claimed_only_when_its_interval_excludes_zero(
         for by, noise in settings
     ]
     says, adds, _ = describe_sync_commit_cost(rows)
-    slower = [row for row in rows if row.shows == "worse"]
+    slower = [row for row in rows if row.significant_direction == "worse"]
     assert ("longer" in says) == (bool(slower) and all(row.low is not None for row in rows))
     if says.endswith("longer."):
         assert slower == rows

@@ -136,7 +136,7 @@ def test_tiny_decrease_of_a_host_counter_is_not_treated_as_a_reset(metric: str) 
 )
 def test_host_busy_counter_is_constant_while_the_host_is_idle(busy: list[float], idle: list[float]) -> None:
     probe = HostProbe()
-    probe.accounts = True
+    probe.has_cpu_accounting = True
     fields = dict(zip(("user", "nice", "system", "irq", "softirq"), busy, strict=True))
     read = [
         probe._compute_cpu_metrics(SimpleNamespace(**fields, idle=idle_s, iowait=0.25, steal=0.5)) for idle_s in idle
@@ -216,7 +216,7 @@ def test_average_cpu_usage_is_weighted_by_duration() -> None:
 
 
 def test_host_cpu_is_reported_as_unmeasured_without_procfs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(procfs, "AVAILABLE", False)
+    monkeypatch.setattr(procfs, "HAS_PROCFS", False)
     probe = HostProbe()
     assert {BUSY, IDLE, STOLEN} <= probe.not_measured.keys()
     assert "other programs" in probe.not_measured[BUSY]
@@ -232,7 +232,7 @@ def start_cpu_burner() -> subprocess.Popen[bytes]:
     return child
 
 
-@pytest.mark.skipif(not procfs.AVAILABLE, reason="needs /proc")
+@pytest.mark.skipif(not procfs.HAS_PROCFS, reason="needs /proc")
 def test_labkit_cpu_includes_child_processes_and_survives_their_exit() -> None:
     generators: list[int] = []
     lab, generator = LabkitCpuProbe([generators]), ProcessProbe("generator", generators)

@@ -41,7 +41,7 @@ class Wire:
 
 def http(target: Target) -> HttpConnection:
     spec = LoadSpec(Echo(), (target,), ClosedLoop(1), 1, 0, 1, seed=1, part=Path("none"), checked_share=0)
-    slot = HttpTransport(spec, Echo()).slots(target)[0]
+    slot = HttpTransport(spec, Echo()).create_connections(target)[0]
     assert isinstance(slot, HttpConnection)
     return slot
 

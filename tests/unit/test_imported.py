@@ -105,7 +105,7 @@ def test_drifting_recording_is_split_into_rounds_and_gets_wider_intervals() -> N
     p50 = next(row for row in run.answer.rows if row.measure == "p50, ms")
     assert len(rounds) == 6
     assert high < 1
-    assert p50.shows == "nothing"
+    assert p50.significant_direction == "nothing"
     assert p50.low is not None
     assert p50.low < low - 1
     assert {"pieces", "not in turns"} <= {doubt.tag for doubt in run.answer.doubts}
@@ -276,7 +276,7 @@ def test_failed_transactions_are_errors_without_latency_and_retries_are_not_lag(
     assert sorted(labkit.frames.errors(run)["sqlstate"]) == ["40P01", "LK002", "LK007"]
     assert run.requests()["latency_ms"].isna().sum() == 3
     assert not run.passed
-    assert not read_log("pgbench", log("retried", more=" 1")).tests[0].paced
+    assert not read_log("pgbench", log("retried", more=" 1")).tests[0].is_fixed_rate
 
 
 def test_invalid_logs_are_refused_together_with_one_cause_each() -> None:

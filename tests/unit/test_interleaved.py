@@ -36,10 +36,10 @@ from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, ArmTimeSlices, Interl
 )
 def test_parameters_select_interleaving_and_the_choice_survives_a_round_trip(given, interleaves):
     p = labkit.ReadScaling.build(quick_preset.apply_preset(labkit.ReadScaling, given))
-    assert p.interleaves == interleaves
-    assert labkit.ReadScaling.build(p.as_dict()).interleaves == interleaves
-    assert p.replace(seed=1).interleaves == interleaves
-    assert not any("comparison" in line for line in p.adapted())
+    assert p.interleaves_arms == interleaves
+    assert labkit.ReadScaling.build(p.as_dict()).interleaves_arms == interleaves
+    assert p.replace(seed=1).interleaves_arms == interleaves
+    assert not any("comparison" in line for line in p.list_adjustment_notices())
 
 
 def with_turns(run, factor, **failures):

@@ -109,7 +109,9 @@ def test_intervals_computed_from_raw_requests_have_95_percent_coverage() -> None
     inside = dict.fromkeys(truth, 0)
     for _ in range(200):
         round_effects = np.exp(0.2 * rng.normal(size=3))
-        for row in compare.paired(blocks(rng, 1.0, round_effects), blocks(rng, 1.05, round_effects), list(truth)):
+        for row in compare.compare_paired_blocks(
+            blocks(rng, 1.0, round_effects), blocks(rng, 1.05, round_effects), list(truth)
+        ):
             inside[row["metric"]] += row["relative_low"] <= truth[row["metric"]] - 1 <= row["relative_high"]
     assert all(0.907 <= count / 200 <= 0.993 for count in inside.values()), inside
 

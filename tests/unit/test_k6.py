@@ -20,7 +20,7 @@ from labkit.analysis.frames.percentile_algorithms import percentiles_from_summar
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
 from labkit.results import k6_summary
-from labkit.results.schema import UNEXPLAINED, GeneratorSummary
+from labkit.results.schema import SQLSTATE_UNEXPLAINED, GeneratorSummary
 from labkit.results.store import Run
 
 TIMES = {"avg": 12.5, "min": 0.5, "med": 11.0, "max": 90.0, "p(90)": 20.0, "p(95)": 25.5}
@@ -176,7 +176,7 @@ def test_block_with_only_a_generator_summary_appears_in_the_tables(make_run: Cal
     assert (head.requests, head.errors, head.requests_per_s) == (2000, 20, pytest.approx(1980 / 4))
     assert head.p99_ms == pytest.approx(np.percentile(latencies, 99), rel=1e-6)
     assert np.isnan(head.service_p50_ms)
-    assert frames.errors(run)["sqlstate"].tolist() == [UNEXPLAINED]
+    assert frames.errors(run)["sqlstate"].tolist() == [SQLSTATE_UNEXPLAINED]
     assert frames.littles_law(run)["in_flight"].tolist() == pytest.approx([50])
     assert frames.per_second(run).empty
 

@@ -29,15 +29,15 @@ def test_question_on_lost_rows_has_no_answer_without_losses_or_with_one_commit_m
     kept: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run, losers = labkit.open_run("9ba61c"), durability_matrix.LESSON.questions[0]
-    assert re.search("only.*no replica", losers.find(run).value)
+    assert re.search("only.*no replica", losers.compute_answer(run).value)
     some = findings.summarize_by_mode_level_and_fault(run).query(kept)
     assert some["judged"].any()
     monkeypatch.setattr(findings, "summarize_by_mode_level_and_fault", lambda _: some)
-    assert losers.find(run).value is None
+    assert losers.compute_answer(run).value is None
 
 
 def test_lesson_derives_299_trials_from_the_rule_of_three() -> None:
-    assert "takes 299." in durability_matrix.LESSON.questions[2].find(labkit.open_run("9ba61c")).says
+    assert "takes 299." in durability_matrix.LESSON.questions[2].compute_answer(labkit.open_run("9ba61c")).explanation
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_fresh_reads_task_is_completed_only_by_settings_that_guarantee_fresh_rea
     replicas = (
         ServerState(name, "up" if name in ask else "dead", follows="pg1", streams=True) for name in ("pg2", "pg3")
     )
-    servers, board = (ServerState("pg1", "up", leads=True), *replicas), QuestBoard(["fresh"], managed=False)
+    servers, board = (ServerState("pg1", "up", has_primary_role=True), *replicas), QuestBoard(["fresh"], managed=False)
     for time_s in (0, 5):
         board.update(
             ClusterState(
@@ -67,4 +67,4 @@ def test_fresh_reads_task_is_completed_only_by_settings_that_guarantee_fresh_rea
                 ReaderStats(ask, 0),
             )
         )
-    assert board.shown[0].done == done
+    assert board.quests[0].done == done

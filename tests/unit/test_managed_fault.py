@@ -19,7 +19,7 @@ def test_fault_round_trips_through_text(text: str) -> None:
 @pytest.mark.parametrize("name", FAULT_TYPES)
 def test_fault_parsed_without_a_numeric_argument_gets_the_default_value(name: str) -> None:
     fault = ManagedFault.parse(name)
-    assert fault == ManagedFault(name, FAULT_TYPES[name].usual) == ManagedFault.parse(str(fault))
+    assert fault == ManagedFault(name, FAULT_TYPES[name].default_amount) == ManagedFault.parse(str(fault))
 
 
 @pytest.mark.parametrize(

@@ -110,7 +110,7 @@ def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings(ma
     assert (
         "unknown"
         in figures.plot_outages(
-            findings.trials(unknown), findings.summarize_by_manager_and_fault(unknown), fatal=False
+            findings.tabulate_managed_trials(unknown), findings.summarize_by_manager_and_fault(unknown), fatal=False
         ).alt
     )
     assert re.search("unknown.*No row.*lost", unknown.answer.heading)
@@ -231,7 +231,7 @@ def test_restarts_and_promotions_are_tabulated_separately_with_their_losses(mana
     assert tables.tabulate_failover_phases(run)["first write"].tolist() == ["8"]
     assert (
         len(
-            figures.plot_outages(findings.trials(run), findings.summarize_by_manager_and_fault(run))
+            figures.plot_outages(findings.tabulate_managed_trials(run), findings.summarize_by_manager_and_fault(run))
             .axes[0]
             .get_yticks()
         )
@@ -256,7 +256,7 @@ def test_outage_of_the_builtin_failover_is_listed_last_as_a_lower_bound(managed_
     assert "unknown" in untimed.answer.says
     assert managed_run([a_managed(0.3, manager="labkit")]).answer.tag == "no manager"
     for sheet in (
-        figures.plot_outages(findings.trials(run), findings.summarize_by_manager_and_fault(run)),
+        figures.plot_outages(findings.tabulate_managed_trials(run), findings.summarize_by_manager_and_fault(run)),
         figures.plot_failover_tradeoffs(findings.summarize_by_manager_preset(run)),
     ):
         assert sheet.axes[0].get_yticklabels()[-1].get_text().endswith("(lower bound)")
@@ -336,7 +336,7 @@ def test_failover_summary_agrees_with_the_tables(managed_run: MakeRun, seed: int
 
 def test_figures_are_legible_and_not_clipped(managed_run: MakeRun) -> None:
     run = managed_run(any_trials(random.Random(1)))
-    trials, cells = findings.trials(run), findings.summarize_by_manager_and_fault(run)
+    trials, cells = findings.tabulate_managed_trials(run), findings.summarize_by_manager_and_fault(run)
     for sheet in (
         figures.plot_outages(trials, cells),
         figures.plot_outages(trials, cells, fatal=False),

@@ -29,7 +29,7 @@ def test_each_manager_gets_only_the_presets_modes_and_faults_it_supports() -> No
         modes="FIRST 1,ANY 1",
         faults="node-killed,store-gone",
     )
-    tried = {(cell.manager, cell.preset, str(cell.replication), str(cell.fault)) for cell in p.cells}
+    tried = {(cell.manager, cell.preset, str(cell.replication), str(cell.fault)) for cell in p.combinations}
     assert ("patroni", "pigsty-fast", "FIRST 1", "store-gone") in tried
     assert len([cell for cell in tried if cell[0] == "patroni"]) == 2 * 2 * 2
     assert {cell for cell in tried if cell[0] == "repmgr"} == {
@@ -38,7 +38,7 @@ def test_each_manager_gets_only_the_presets_modes_and_faults_it_supports() -> No
     assert {cell for cell in tried if cell[0] == "pg_auto_failover"} == {
         ("pg_auto_failover", "fastest", "ANY 1", fault) for fault in ("node-killed", "store-gone")
     }
-    assert [each.what for each in p.left_out] == [
+    assert [each.what for each in p.skipped_cases] == [
         "repmgr pigsty-fast",
         "store-gone of repmgr",
         "pg_auto_failover pigsty-fast",
@@ -48,13 +48,17 @@ def test_each_manager_gets_only_the_presets_modes_and_faults_it_supports() -> No
 
 def test_preset_with_fencing_applies_to_repmgr_without_skipping_other_managers() -> None:
     p = build(manager="patroni,repmgr", presets="fastest,fastest-fenced")
-    assert [preset for _, preset in sorted({cell.arm for cell in p.cells})] == ["fastest", "fastest", "fastest-fenced"]
-    assert p.left_out == []
-    assert len(build(manager="patroni,repmgr", presets="fastest-fenced").left_out) == 1
+    assert [preset for _, preset in sorted({cell.arm for cell in p.combinations})] == [
+        "fastest",
+        "fastest",
+        "fastest-fenced",
+    ]
+    assert p.skipped_cases == []
+    assert len(build(manager="patroni,repmgr", presets="fastest-fenced").skipped_cases) == 1
 
 
 def test_trials_of_one_arm_are_consecutive() -> None:
-    arms = [cell.arm for cell in build(presets="default,fastest").cells]
+    arms = [cell.arm for cell in build(presets="default,fastest").combinations]
     assert arms == sorted(arms, key=arms.index)
 
 
@@ -72,8 +76,8 @@ def test_parameters_that_leave_no_supported_trial_are_refused_with_the_reason() 
 
 
 def test_external_manager_needs_attached_servers_excludes_other_managers_and_is_watched_longer() -> None:
-    assert build(manager="external", provider="attach").watched_s > build().watched_s
-    assert build(manager="external", provider="attach", watch_s=7).watched_s == 7
+    assert build(manager="external", provider="attach").effective_watch_s > build().effective_watch_s
+    assert build(manager="external", provider="attach", watch_s=7).effective_watch_s == 7
     combined, provider = refused(manager="external,repmgr")
     assert re.search("^manager: external .*alone", combined)
     assert re.search("^manager: external .*provider attach", provider)

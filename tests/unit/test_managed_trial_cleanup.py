@@ -47,7 +47,7 @@ def test_failed_cluster_setup_is_retried_unless_its_parallel_worker_has_ended(
     lane, recreate = a_lane(), FailingRecreate()
     lane.ended = ended
     with pytest.raises(ClusterError, match="to be healthy"):
-        runner._run_trial(P, 0, P.cells[0], run, lane, recreate)
+        runner._run_trial(P, 0, P.combinations[0], run, lane, recreate)
     assert recreate.asked == attempts
     assert len(run.events_of(events.TrialSetupFailed)) == attempts - 1
 

@@ -70,7 +70,7 @@ def test_summary_claims_coordinated_omission_only_when_the_closed_loop_hid_the_s
     honest: Run, monkeypatch: pytest.MonkeyPatch, closed: float, opened: float, says: str
 ) -> None:
     figures = frames.headline(honest)
-    figures["p99_ms"] = figures["arm"].map({findings.CLOSED: closed, findings.OPEN: opened})
+    figures["p99_ms"] = figures["arm"].map({findings.CLOSED_LOOP: closed, findings.OPEN_LOOP: opened})
     monkeypatch.setattr(frames, "headline", lambda _: figures)
     assert honest.answer.says.startswith(says)
 

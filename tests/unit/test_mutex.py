@@ -37,7 +37,9 @@ def test_fast_mutex_cannot_explain_the_slowdown_in_the_reference_report(run: Run
     run.note(timed("round-robin-locked", 100))
     run.note(timed("round-robin-locked", 200, threads=4))
     (note,) = mutex_cost.build_mutex_cost_notes(run)
-    assert mutex_cost.read_reference_report_rates().needed_ns == pytest.approx(1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01)
+    assert mutex_cost.read_reference_report_rates().implied_overhead_ns == pytest.approx(
+        1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01
+    )
     assert "explains at most 0.87 %" in note
     assert str(
         mutex_cost.tabulate_replica_selection_cost(run).loc["round-robin-locked", "a pick alone, ns"]

@@ -27,7 +27,7 @@ def test_every_plot_panel_has_a_metric_definition() -> None:
 
 def test_each_metric_has_a_chart_or_a_note_and_unmeasured_is_not_shown_as_zero(recorded_run: Run) -> None:
     chart = labkit.over_time(recorded_run)
-    notes = {title: line for line in chart.lines for title in line.partition(": ")[0].split(" · ")}
+    notes = {title: line for line in chart.footnotes for title in line.partition(": ")[0].split(" · ")}
     for metric in METRICS:
         assert metric.optional or (metric.name in chart.views) != (metric.title in notes), metric.name
     assert UNMEASURED in notes["Network received by the servers"]
@@ -40,7 +40,7 @@ def test_arms_are_shown_side_by_side_on_one_scale(make_run: Callable[..., Run]) 
     (row,) = BeautifulSoup(chart.html(), "html.parser").select(".in-line")
     assert [plot["data-name"] for plot in row.select(".plot")] == ["primary alone", "replicas"]
     assert len({(area["data-x"], area["data-y"]) for area in row.select(".area")}) == 1
-    assert chart.lines == ["Errors: 0 throughout."]
+    assert chart.footnotes == ["Errors: 0 throughout."]
     alone = labkit.over_time(run, arms=["primary-only"], metrics=["throughput"])
     ((plot,),) = alone.views["throughput"].rows.values()
     assert np.mean(plot.series[0].y) == pytest.approx(200, rel=0.1)
@@ -49,7 +49,7 @@ def test_arms_are_shown_side_by_side_on_one_scale(make_run: Callable[..., Run]) 
 def test_run_without_a_load_has_only_notes_and_an_unknown_metric_is_refused(recorded_run: Run) -> None:
     chart = labkit.over_time(labkit.open_run("failover/latest"))
     assert not chart.views
-    assert chart.lines
+    assert chart.footnotes
     with pytest.raises(BadInput, match="there are: throughput"):
         labkit.over_time(recorded_run, metrics=["speed"])
 

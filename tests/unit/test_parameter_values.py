@@ -113,7 +113,7 @@ def test_text_parameters_are_parsed_into_typed_values() -> None:
     assert lost.replication == Replication("FIRST", 2, "remote_apply")
     assert lost.fault == PrimaryFault("kill", "one")
     matrix = DurabilityMatrix.build({"modes": "ANY 1", "levels": "local,on", "faults": "pause"})
-    assert matrix.cells == [(Replication("ANY", 1, level), PrimaryFault("pause")) for level in ("local", "on")]
+    assert matrix.combinations == [(Replication("ANY", 1, level), PrimaryFault("pause")) for level in ("local", "on")]
 
 
 @pytest.mark.parametrize("name", KINDS)
@@ -136,7 +136,7 @@ def test_replication_settings_with_different_levels_are_unequal() -> None:
 
 
 def test_async_mode_is_measured_only_with_synchronous_commit_off_and_local() -> None:
-    arms = QuorumCommit().arms
+    arms = QuorumCommit().replication_settings
     assert [arm.level for arm in arms if arm.mode == "off"] == ["off", "local"]
     assert [arm.level for arm in arms if arm == Replication("ANY", 1, arm.level)] == list(LEVELS[2:])
     assert len(arms) == len(set(arms)) == 2 + 3 * 3
@@ -191,5 +191,8 @@ def test_semicolon_lists_are_accepted_and_localized_numbers_are_refused():
 
 
 def test_load_description_reports_the_highest_rate_of_the_stages() -> None:
-    assert ReadScaling.build({"rate": 50, "vus": 0}).pace == "50 requests per second"
-    assert ReadScaling.build({"rate": 50, "vus": 0, "stages": "400:1,0:0.5"}).pace == "up to 400 requests per second"
+    assert ReadScaling.build({"rate": 50, "vus": 0}).rate_description == "50 requests per second"
+    assert (
+        ReadScaling.build({"rate": 50, "vus": 0, "stages": "400:1,0:0.5"}).rate_description
+        == "up to 400 requests per second"
+    )

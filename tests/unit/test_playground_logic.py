@@ -104,10 +104,12 @@ def test_hint_mentions_the_leader_lease_only_while_patroni_waits_for_it_to_expir
     def after(old: ServerState, vacant_s: float = 0.0) -> ClusterState:
         servers = (old, ServerState("pg2", "up", follows="pg1"), ServerState("pg3", "up", follows="pg1"))
         switches, readers = PlaygroundSettings().switches, ReaderStats((), 0)
-        return ClusterState(0, servers, servers[:1], switches, WriterStats(9, 0), readers, "Patroni", vacant_s=vacant_s)
+        return ClusterState(
+            0, servers, servers[:1], switches, WriterStats(9, 0), readers, "Patroni", leaderless_s=vacant_s
+        )
 
     killed, unplugged, cut = (
-        ServerState("pg1", "dead", leads=True),
+        ServerState("pg1", "dead", has_primary_role=True),
         ServerState("pg1", "dead", True, True),
         ServerState("pg1", "up", True, True),
     )

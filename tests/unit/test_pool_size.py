@@ -29,7 +29,7 @@ Sweep = Callable[..., Run]
 
 def a_pool(crowding: float = 0.0) -> dict[int, float]:
     """Return requests/s by pool size for a model of two nodes that saturates at 200."""
-    pool = queueing.PoolModel(5e-3, 15e-3, crowding, intervals={}, missed={}, scatter=0.0)
+    pool = queueing.PoolModel(5e-3, 15e-3, crowding, intervals={}, relative_errors={}, noise_margin=0.0)
     return {size: float(pool.rates(2 * size)[-1]) for size in SIZES}
 
 
@@ -80,7 +80,9 @@ def test_throughput_loss_of_an_oversized_pool_is_reported(sweep: Sweep) -> None:
 
 def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> None:
     run = sweep(a_pool(), noise=0.2)
-    assert pool_size.find_sufficient_size(pool_size.tabulate_throughput_by_round_and_size(run)).shown is None
+    assert (
+        pool_size.find_sufficient_size(pool_size.tabulate_throughput_by_round_and_size(run)).smallest_confirmed is None
+    )
     assert build_pool_size_follow_up(run).answer.startswith("Inconclusive after 4 rounds")
     (fits,) = theory_of(run)
     assert fits.startswith("unknown")
@@ -88,7 +90,9 @@ def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> Non
 
 def test_largest_tried_size_is_reported_only_as_a_lower_bound(sweep: Sweep) -> None:
     run = sweep({size: 20.0 * size for size in (1, 2, 4, 8)})
-    assert pool_size.find_sufficient_size(pool_size.tabulate_throughput_by_round_and_size(run)).shown is None
+    assert (
+        pool_size.find_sufficient_size(pool_size.tabulate_throughput_by_round_and_size(run)).smallest_confirmed is None
+    )
     assert build_pool_size_follow_up(run).answer.startswith("At least 8")
 
 
@@ -96,7 +100,9 @@ def test_too_small_a_pool_is_rarely_reported_as_sufficient() -> None:
     """Worst case: every other size gives a tenth less throughput than size 16."""
     rng, truth = np.random.default_rng(1), np.where(np.array(SIZES) == 16, 1 + 1.01 * pool_size.MIN_GAIN, 1.0)
     drawn = (truth * np.exp(rng.normal(0, 0.03, (ROUNDS, len(SIZES)))) for _ in range(60))
-    found = [pool_size.find_sufficient_size(pd.DataFrame(rates, columns=list(SIZES))).shown for rates in drawn]
+    found = [
+        pool_size.find_sufficient_size(pd.DataFrame(rates, columns=list(SIZES))).smallest_confirmed for rates in drawn
+    ]
     assert sum(shown not in (16, None) for shown in found) <= intervals.binomial_upper_quantile(60)
     assert found.count(16) > 45
 

@@ -41,7 +41,7 @@ def test_candidate_choice_counts_wal_on_disk() -> None:
 
 def test_a_restarted_replica_whose_wal_cannot_be_read_proves_no_quorum() -> None:
     """This happens without pg_waldump. The replica may be the one that acknowledged the last commit."""
-    other, unread = SurveyedReplica("pg2", received=100), FailedPrimaryEvidence(is_end=False)
+    other, unread = SurveyedReplica("pg2", received=100), FailedPrimaryEvidence(is_wal_end_known=False)
     behind, ahead = (SurveyedReplica("pg3", replayed=lsn, may_have_more=True) for lsn in (90, 110))
     assert "on pg3" in choose_candidate([other, behind], ANY_1, evidence=unread).refusals[0]
     assert not choose_candidate([other, behind], ANY_2, evidence=unread).refusals
@@ -54,8 +54,12 @@ def test_quorum_proof_uses_the_weakest_synchronous_setting() -> None:
         SurveyedReplica("pg3", received=100),
         SurveyedReplica("pg4", answers=False),
     ]
-    assert not choose_candidate(survivors, ANY_2, evidence=FailedPrimaryEvidence([ANY_2], is_end=False)).refusals
-    assert choose_candidate(survivors, ANY_2, evidence=FailedPrimaryEvidence([ANY_2, ANY_1], is_end=False)).refusals
+    assert not choose_candidate(
+        survivors, ANY_2, evidence=FailedPrimaryEvidence([ANY_2], is_wal_end_known=False)
+    ).refusals
+    assert choose_candidate(
+        survivors, ANY_2, evidence=FailedPrimaryEvidence([ANY_2, ANY_1], is_wal_end_known=False)
+    ).refusals
     assert not choose_candidate(survivors, ANY_2, 100, evidence=FailedPrimaryEvidence([ANY_2, ANY_1])).refusals, (
         "the candidate has all of the primary's WAL"
     )
@@ -65,7 +69,7 @@ def test_wal_without_a_commit_is_no_loss() -> None:
     """Examples are a checkpoint and an unfinished transaction."""
     survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", answers=False)]
     for commits, refused in ((0, False), (1, True), (None, True)):
-        evidence = FailedPrimaryEvidence(lacks=lambda _, commits=commits: UnreplicatedWal(20, commits))  # type: ignore[misc]
+        evidence = FailedPrimaryEvidence(measure_loss=lambda _, commits=commits: UnreplicatedWal(20, commits))  # type: ignore[misc]
         assert bool(choose_candidate(survivors, ANY_1, 120, evidence=evidence).refusals) == refused
 
 
@@ -86,7 +90,7 @@ def test_accepted_promotion_loses_no_acknowledged_commit(
         choose_strictest_setting(promised),
         end if is_read else None,
         0,
-        FailedPrimaryEvidence(promised, is_end=is_read),
+        FailedPrimaryEvidence(promised, is_wal_end_known=is_read),
     )
     if decision.chosen is not None and not decision.refusals:
         assert decision.chosen.has >= acknowledged

@@ -50,12 +50,12 @@ def test_declared_capabilities_match_the_node_control_of_each_provider(name: Pro
     declared = PROVIDER_DECLARATIONS[name]
     assert {
         capability for capability in NODE_CAPABILITIES if isinstance(control(name), capability)
-    } == declared.powers & set(NODE_CAPABILITIES)
+    } == declared.capabilities & set(NODE_CAPABILITIES)
     assert issubclass(ALL[name], capabilities.SupportsReplicaRebuild) == (
-        capabilities.SupportsReplicaRebuild in declared.powers
+        capabilities.SupportsReplicaRebuild in declared.capabilities
     )
     assert isinstance(control(name), capabilities.NodeControl)
-    assert declared.powers <= {*NODE_CAPABILITIES, capabilities.SupportsReplicaRebuild, SupportsServerControl}
+    assert declared.capabilities <= {*NODE_CAPABILITIES, capabilities.SupportsReplicaRebuild, SupportsServerControl}
 
 
 def test_clusters_of_the_same_name_have_a_separate_folder_per_provider(
@@ -96,8 +96,8 @@ def test_missing_capability_error_names_the_providers_that_have_it() -> None:
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_every_capability_an_experiment_needs_is_offered_by_some_provider(name: str) -> None:
     parameters = EXPERIMENTS[name].parameters()
-    assert {capability for each in PROVIDER_DECLARATIONS.values() for capability in each.powers} >= {
-        *parameters.needs(),
+    assert {capability for each in PROVIDER_DECLARATIONS.values() for capability in each.capabilities} >= {
+        *parameters.required_capabilities(),
         *REQUIRED_CAPABILITY.values(),
     }
-    assert not parameters.conflicts(), "the defaults can be run"
+    assert not parameters.find_conflicts(), "the defaults can be run"

@@ -179,7 +179,7 @@ CONNECTIONS = np.repeat([1, 2, 4, 8, 16, 32, 64], 3)
 
 
 def test_pool_model_intervals_cover_the_true_parameters() -> None:
-    truth = queueing.PoolModel(150e-6, 600e-6, 0.002, intervals={}, missed={}, scatter=0.0).rates(64)
+    truth = queueing.PoolModel(150e-6, 600e-6, 0.002, intervals={}, relative_errors={}, noise_margin=0.0).rates(64)
     noise = np.random.default_rng(2).normal(1, 0.02, len(CONNECTIONS))
     found = queueing.fit_pool_model(CONNECTIONS.tolist(), (truth[CONNECTIONS - 1] * noise).tolist())
     assert found.fits

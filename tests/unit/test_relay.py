@@ -82,7 +82,7 @@ def test_reset_does_not_overtake_data_in_flight_on_a_delayed_link(backend: socke
                 *front.accept(),
                 closed=lambda _: None,
             )
-            connection.known, connection.between = True, frozenset({"pg1", "pg2"})
+            connection.is_client_identified, connection.linked_nodes = True, frozenset({"pg1", "pg2"})
             connection.apply_rules(TrafficRules(delay_ms={"pg2": 50}))
             with (await loop.sock_accept(backend))[0] as server:
                 await loop.sock_sendall(near, b"start")

@@ -42,7 +42,7 @@ class FakeLab:
         self.shard_counts: list[int] = []
         self.seconds = 0.0
         bar = SimpleNamespace(add_to_total=lambda _: None)
-        self.generators = SimpleNamespace(shards=1, own=True, alone=False)
+        self.generators = SimpleNamespace(shards=1, is_local=True, uses_external_generator=False)
         nothing = lambda: None  # noqa: E731
         sampler = SimpleNamespace(sample_now=nothing, sample_between_loads=nothing, cpu_counters=lambda: self)
         self.reads = ReadLoad(self.run, self.generators, bar, 0.0, 1.0, 0, None, {}, None, {}, sampler, [])
@@ -53,8 +53,8 @@ class FakeLab:
         return BUSY if self.disturbed(block) else QUIET
 
     def run_block(self, reads: ReadLoad, planned: ScheduledBlock[ServingNodes]) -> LoadBlock:
-        cell, when = planned.cell, planned.when
-        planned.before()
+        cell, when = planned.cell, planned.arrivals
+        planned.prepare_servers()
         if self.refused(cell):
             raise LoadError("a shard of the load began late")
         self.asked.append((cell, planned.serving, when))
@@ -77,7 +77,7 @@ class Node:
         self.control: Any = object() if cpus is None else Limited(cpus)
 
     def limit_cpu(self, cpus: float | None) -> None:
-        self.control.limit(cpus)
+        self.control.set_cpu_limit(cpus)
 
     def settings(self, names: list[str]) -> dict[str, str]:
         return dict.fromkeys(names, str(self._allows))
@@ -87,7 +87,7 @@ class Limited:
     def __init__(self, cpus: float) -> None:
         self.cpus, self.was = cpus, [cpus]
 
-    def limit(self, cpus: float | None) -> None:
+    def set_cpu_limit(self, cpus: float | None) -> None:
         assert cpus is not None
         self.cpus = cpus
         self.was.append(cpus)
@@ -195,7 +195,7 @@ def test_each_bottleneck_probing_round_changes_one_factor(lab: FakeLab) -> None:
     assert order[:4] == order[4:][::-1], "in alternating order"
     assert lab.reads.sampled_pids == [4711]
     assert {b.phase for b in blocks} == {"intervention"}
-    assert not any(b.counts for b in blocks)
+    assert not any(b.counts_in_results for b in blocks)
 
 
 @pytest.mark.parametrize(("seconds", "cells"), [(5, 1), (20, 2), (40, 4), (400, 4)])

@@ -76,7 +76,7 @@ def simulate_failover(
             "harm": FaultEffect(""),
         },
         **{"from_ns": 0, "fault_ns": 1000 * NS_PER_MS, "to_ns": 1000 * NS_PER_MS},
-        confirmed={"pg1": AcknowledgedRows(to_int_array(sent[order]), to_int_array(done[order]))},
+        acknowledged={"pg1": AcknowledgedRows(to_int_array(sent[order]), to_int_array(done[order]))},
         samples={node: [sample(node, at_ns) for at_ns in range(0, 1001 * NS_PER_MS, 50 * NS_PER_MS)] for node in nodes},
         replication=Replication("ANY" if waits else "off"),
     )
@@ -118,7 +118,7 @@ def test_potential_loss_includes_commits_that_only_an_unresponsive_replica_may_h
 @pytest.mark.parametrize("folder", [*SAMPLES, *WITHOUT_POSITIONS], ids=lambda folder: folder.name[-6:])
 def test_run_without_wal_positions_gives_lower_bounds_and_ends_with_the_audit(folder: Path) -> None:
     run = read_run(folder)
-    (shown,), (trial,) = replay(run).reels, run.blocks_of(TrialBlock)
+    (shown,), (trial,) = replay(run).clips, run.blocks_of(TrialBlock)
     assert "lower bound" in shown.note
     assert all(price is not None and price.at_least for price in potential_losses(shown.frames[0]).values())
     at_promotion = potential_losses(opening_frame(shown))
@@ -132,11 +132,11 @@ def test_failover_animation_offers_a_few_trials_and_accepts_any_trial_number(exp
     run = sample_of(experiment)
     lost = {trial.block: trial.counts.lost for trial in run.blocks_of(AuditedBlock) if trial.counts}
     worst, offered = max(lost, key=lost.__getitem__), replay(run)
-    assert 3 <= len(offered.reels) <= 6
-    assert any(each.note.startswith(f"Trial {worst}:") for each in offered.reels)
+    assert 3 <= len(offered.clips) <= 6
+    assert any(each.note.startswith(f"Trial {worst}:") for each in offered.clips)
     assert len(offered.html(with_script=False)) < 120_000
     for number in list(lost)[::23]:
-        (shown,) = replay(run, number).reels
+        (shown,) = replay(run, number).clips
         assert shown.note.startswith(f"Trial {number}:")
         assert all(b.time_s - a.time_s > 0.00099 for a, b in zip(shown.frames, shown.frames[1:], strict=False))
     with pytest.raises(BadInput, match=f"trial: 999 .* 0, 1, 2, …, {len(lost) - 1}"):
@@ -144,14 +144,14 @@ def test_failover_animation_offers_a_few_trials_and_accepts_any_trial_number(exp
 
 
 def test_split_brain_animation_shows_the_rows_unique_to_each_primary() -> None:
-    shown = next(each for each in replay(sample_of("managed-failover")).reels if each.label == "Two primaries")
+    shown = next(each for each in replay(sample_of("managed-failover")).clips if each.label == "Two primaries")
     assert [server.role for server in opening_frame(shown).servers if server.alone] == ["primary", "primary"]
 
 
 def test_animation_claims_no_loss_without_evidence_and_is_empty_without_a_failover(tmp_path) -> None:
     sample = sample_of("routing").path
     copy = shutil.copytree(sample, tmp_path / "routing" / sample.name, ignore=shutil.ignore_patterns("positions"))
-    frames = [frame for shown in replay(open_run(copy)).reels for frame in shown.frames]
+    frames = [frame for shown in replay(open_run(copy)).clips for frame in shown.frames]
     assert re.search("lost.*not known", to_plain_text(frames[-1].story))
     assert not any(server.price for frame in frames for server in frame.servers)
     assert "has no failover" in replay(sample_of("read-scaling")).html()

@@ -48,14 +48,14 @@ def test_records_round_trip_regardless_of_flush_points(
     )
     assert back == [(*row[:5], NODES[row[5]], OUTCOMES[row[6]]) for row in rows]
     assert set(frame["block"]) == {7}
-    assert recorder.rows == len(rows)
+    assert recorder.flushed_rows == len(rows)
 
 
 def test_full_buffer_flushes_automatically_and_counts_the_measured_window(tmp_path: Path) -> None:
     with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = records.RequestRecorder(writer, block=0, nodes=NODES)
         recorder.window = (1000, 2000)
-        n = recorder.limit // recorder.size
+        n = recorder.limit // recorder.record_size
         for i in range(n):
             recorder.add(i, 1, 3, 1, "", 0, records.OK)  # answered at i + 3, busy for 2
         assert recorder.offset == 0

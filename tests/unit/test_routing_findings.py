@@ -103,7 +103,7 @@ def test_slower_balancer_is_reported_as_worse_with_its_cpu_cost(run_of: RunOf) -
     assert found["relative"][BALANCED] == pytest.approx(-0.2, abs=0.01)
     assert found["balancer_us"]["round-robin"] == 0
     assert found["balancer_us"][BALANCED] == pytest.approx(0.1e6 / 800, rel=0.02)
-    assert [row.shows for row in run.answer.rows] == ["worse"]
+    assert [row.significant_direction for row in run.answer.rows] == ["worse"]
     assert f"20 % fewer reads with {BALANCED}" in run.answer.says
     differs = next(each for each in compare.comparisons(run) if each.arm == BALANCED)
     assert [str(each) for each in differs.differs] == [f"route: round-robin → {BALANCED}"]
@@ -114,7 +114,7 @@ def test_slower_balancer_is_reported_as_worse_with_its_cpu_cost(run_of: RunOf) -
 def test_summary_claims_only_significant_differences_between_balancers(run_of: RunOf, rates: tuple[int, ...]) -> None:
     others = dict(zip((BALANCED, "envoy-leastconn", "libpq"), rates, strict=True))
     found = run_of({"round-robin": 1000} | others).answer
-    shows = {row.label: row.shows for row in found.rows if row.label != "libpq"}
+    shows = {row.label: row.significant_direction for row in found.rows if row.label != "libpq"}
     assert ("more reads" in found.says) == ("better" in shows.values())
     assert ("fewer reads" in found.says) == ("worse" in shows.values())
     if len(set(shows.values())) > 1:

@@ -138,7 +138,9 @@ def test_pool_size_answer_is_graded_against_the_measured_sweep(monkeypatch: pyte
     monkeypatch.setattr(
         pool_size,
         "find_sufficient_size",
-        lambda _: pool_size.SufficientPoolSize(shown=8, possible=4, tried=(1, 2, 4, 8, 16)),
+        lambda _: pool_size.SufficientPoolSize(
+            smallest_confirmed=8, smallest_possible=4, measured_sizes=(1, 2, 4, 8, 16)
+        ),
     )
     assert judged("size-the-pool", "1", *run) == [False, True]
     assert judged("size-the-pool", "16", *run) == [True, False]
@@ -149,7 +151,9 @@ def test_pool_size_answer_is_graded_against_the_measured_sweep(monkeypatch: pyte
     monkeypatch.setattr(
         pool_size,
         "find_sufficient_size",
-        lambda _: pool_size.SufficientPoolSize(shown=None, possible=4, tried=(1, 2, 4, 8, 16)),
+        lambda _: pool_size.SufficientPoolSize(
+            smallest_confirmed=None, smallest_possible=4, measured_sizes=(1, 2, 4, 8, 16)
+        ),
     )
     unknown = invoke("check", "size-the-pool", "16", *run)
     assert unknown.exit_code == 2
@@ -234,7 +238,7 @@ def test_capacity_exercise_requires_a_rate_that_is_sustainable_and_not_too_low()
 
 def test_plateau_exercise_requires_the_user_count_where_throughput_levels_off(monkeypatch: pytest.MonkeyPatch) -> None:
     curve = pd.DataFrame({"arm": "primary-only", "vus": [1, 4, 16, 64, 256], "requests_per_s": [10, 38, 99, 100, 97]})
-    monkeypatch.setattr(sweep, "stats_by_user_count", lambda _: curve)
+    monkeypatch.setattr(sweep, "compute_stats_by_user_count", lambda _: curve)
     where = ("--run", sample("concurrency-sweep"))
     assert judged("find-the-plateau", "4", *where) == [False, True]
     assert judged("find-the-plateau", "256", *where) == [True, False]
@@ -302,9 +306,9 @@ def test_exercise_on_the_longest_failover_phase_is_graded_for_the_named_manager(
     cells = [{"manager": "patroni", "stopped": True, **ends}, {"manager": "repmgr", "stopped": False, **ends}]
     monkeypatch.setattr(managed, "summarize_by_manager_and_fault", lambda _: pd.DataFrame(cells))
     run, judge = open_run(sample("failover")), RUN_EXERCISES["find-the-longest-phase"].check
-    assert [point.right for point in judge(run, ["patroni", "notice"])] == [True]
+    assert [point.is_met for point in judge(run, ["patroni", "notice"])] == [True]
     for shorter in ("choose", "promote", "reconnect"):
-        assert [point.right for point in judge(run, ["patroni", shorter])] == [False]
+        assert [point.is_met for point in judge(run, ["patroni", shorter])] == [False]
     with pytest.raises(BadInput, match="not one of patroni"):
         judge(run, ["repmgr", "notice"])
 

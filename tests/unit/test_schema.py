@@ -24,7 +24,7 @@ from labkit.experiments.experiment_declaration import RUN_KINDS
 from labkit.experiments.quorum_commit import findings as quorum_commit
 from labkit.results import event_types
 from labkit.results.schema import (
-    BLOCKS,
+    BLOCK_CLASSES,
     Event,
     PromotionAttemptBlock,
     RunRecord,
@@ -272,7 +272,7 @@ def test_blocks_are_not_revalidated_on_append_or_read(run: Run) -> None:
 
 
 def test_every_experiment_has_a_block_type() -> None:
-    assert BLOCKS.keys() == {*catalogue.EXPERIMENTS, *RUN_KINDS}
+    assert BLOCK_CLASSES.keys() == {*catalogue.EXPERIMENTS, *RUN_KINDS}
 
 
 def fields(kind: type[StoredModel]) -> set[str]:
@@ -285,7 +285,7 @@ def commented_fields(kind: type[StoredModel]) -> set[str]:
     return {*re.findall(r"(?m)^    (\w+): .*  # ", source), *re.findall(r"(?m)^    # .*\n    (\w+): ", source)}
 
 
-@pytest.mark.parametrize("kind", dict.fromkeys([RunRecord, *BLOCKS.values()]), ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", dict.fromkeys([RunRecord, *BLOCK_CLASSES.values()]), ids=lambda kind: kind.__name__)
 def test_every_field_is_documented_in_the_manual_or_in_its_class(kind: type[StoredModel]) -> None:
     named = set(re.findall(r"`(\w+)`", RUN_FORMAT.read_text(encoding="utf-8")))
     assert fields(kind) - named - commented_fields(kind) == set()

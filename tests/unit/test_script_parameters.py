@@ -29,13 +29,13 @@ def problems(**values: object) -> list[str]:
 def test_script_replaces_the_default_workloads(script: str) -> None:
     asked = {"define": "low=5", "timeout_s": 60}
     p = ReadScaling.build(asked | {"workload": f"{script}@3,select-only"})
-    assert p.asked == ("mine.sql@3,select-only@1",)
-    assert p.own is not None
-    assert p.own.weights == (3, 1)
-    assert ConcurrencySweep.build(asked | {"workload": script}).asked == ("mine.sql",)
-    assert ReadScaling().asked == ("get-user", "search-users")
-    assert ReadScaling.build({"workload": "search-users"}).asked == ("search-users",)
-    assert ConcurrencySweep().asked == ("get-user",)
+    assert p.workload_names == ("mine.sql@3,select-only@1",)
+    assert p.script_mix is not None
+    assert p.script_mix.weights == (3, 1)
+    assert ConcurrencySweep.build(asked | {"workload": script}).workload_names == ("mine.sql",)
+    assert ReadScaling().workload_names == ("get-user", "search-users")
+    assert ReadScaling.build({"workload": "search-users"}).workload_names == ("search-users",)
+    assert ConcurrencySweep().workload_names == ("get-user",)
 
 
 def test_script_weight_is_the_number_after_the_last_at_sign(tmp_path: Path) -> None:
@@ -43,16 +43,16 @@ def test_script_weight_is_the_number_after_the_last_at_sign(tmp_path: Path) -> N
     (folder / "mine.sql").write_text("SELECT 1;", encoding="utf-8")
     for named, weight in {"mine.sql": 1, "mine.sql@3": 3}.items():
         p = ReadScaling.build({"workload": f"{folder}/{named}"})
-        assert p.own is not None
-        assert p.own.weights == (weight,)
-        assert p.own.scripts[0].statements[0].sql == "SELECT 1"
+        assert p.script_mix is not None
+        assert p.script_mix.weights == (weight,)
+        assert p.script_mix.scripts[0].statements[0].sql == "SELECT 1"
 
 
 def test_default_arms_adapt_to_a_single_replica() -> None:
     p = ReadScaling.build({"replicas": 1})
-    assert [str(arm) for arm in p.measured] == ["primary-only", "replicas-round-robin"]
-    assert len(ReadScaling().measured) == 3
-    assert len(ReadScaling.build({"provider": "attach"}).measured) == 2
+    assert [str(arm) for arm in p.measured_arms] == ["primary-only", "replicas-round-robin"]
+    assert len(ReadScaling().measured_arms) == 3
+    assert len(ReadScaling.build({"provider": "attach"}).measured_arms) == 2
     assert "needs 2 replicas" in problems(replicas=1, arms="primary-only,primary-only-more-connections")[0]
 
 
@@ -87,7 +87,7 @@ def test_all_script_problems_are_reported_together(script: str) -> None:
 def test_scripts_with_windows_encodings_and_line_endings_are_read(tmp_path: Path, encoding: str) -> None:
     (file := tmp_path / "mine.sql").write_text("SELECT 'Z\u00fcrich\n';\n-- writes\n", encoding, newline="\r\n")
     (script,) = read_script_mix(str(file)).scripts
-    assert script.is_marked
+    assert script.is_marked_as_writing
     assert script.statements[0].sql == read_setup(str(file)).statements[0].sql == "SELECT 'Z\u00fcrich\n'"
 
 

@@ -70,7 +70,7 @@ def test_script_is_parsed_into_steps() -> None:
 def test_directive_comments_are_recognized_in_variant_spellings() -> None:
     script = parse_script("SELECT 1;\n-- Expected: rows=1\n-- expected to be quick\n-- writes", "a.sql")
     assert script.statements[0].expects == (ExpectedRows("=", 1),)
-    assert script.is_marked
+    assert script.is_marked_as_writing
 
 
 def test_server_error_positions_map_back_to_the_script() -> None:
@@ -121,8 +121,8 @@ def test_setup_file_is_parsed_without_variables_or_directives() -> None:
 
 def test_script_sleep_time_is_estimated_from_its_sleep_commands() -> None:
     rest = "\\sleep 2\n\\if :client_id\n\\sleep 9\n\\endif\n\\sleep 3\nSELECT 1"
-    assert parse_script(rest, "a.sql").sleeps_s == 9
-    assert parse_script(rest.replace("9", "4"), "a.sql").sleeps_s == 5
+    assert parse_script(rest, "a.sql").estimated_sleep_s == 9
+    assert parse_script(rest.replace("9", "4"), "a.sql").estimated_sleep_s == 5
 
 
 def test_built_in_scripts_parse() -> None:

@@ -43,7 +43,7 @@ def make_service_run(tmp_path: Path) -> Callable[..., Run]:
 
 def test_summary_covers_replica_gain_latency_breakdown_and_pool_size(service_run: Run) -> None:
     found = service_run.answer
-    assert found.rows[0].shows != "better"
+    assert found.rows[0].significant_direction != "better"
     assert found.says.startswith("No")
     assert re.search("50 %.*way to", found.adds)
     limit, connections = (asked.answer for asked in found.next)
@@ -158,8 +158,8 @@ def test_single_service_process_is_the_bottleneck_only_if_several_processes_are_
 @pytest.mark.parametrize("values", [{"connections": 2}, {"connections": 140, "step_s": 0}, {"vus": 1}])
 def test_service_uses_one_process_when_parameters_leave_no_room_for_more(values: dict[str, Any]) -> None:
     p = ThroughAService.build(values)
-    assert not p.tries_several
-    assert "service_processes: skipping the multi-process service" in p.adapted()[-1]
+    assert not p.includes_multi_process
+    assert "service_processes: skipping the multi-process service" in p.list_adjustment_notices()[-1]
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from labkit._internal import paths
 from labkit.analysis import frames
 from labkit.experiments import metrics_sampling
 from labkit.metrics import Sampler
-from labkit.results.schema import BLOCKS, Block, HostCpu
+from labkit.results.schema import BLOCK_CLASSES, Block, HostCpu
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run, RunStore, read_run
 
@@ -95,7 +95,7 @@ def _sampler(used: Callable[[int, int], HostCpu]) -> Any:
 RECORDED = {path.name for path in paths.sample_runs_folder().iterdir()}
 
 
-@pytest.mark.parametrize("experiment", sorted((BLOCKS.keys() & RECORDED) - {"promotion-crash"}))
+@pytest.mark.parametrize("experiment", sorted((BLOCK_CLASSES.keys() & RECORDED) - {"promotion-crash"}))
 def test_host_cpu_is_recorded_once_for_the_blocks_of_every_timed_experiment(experiment: str, tmp_path: Path) -> None:
     asked = []
 

@@ -22,7 +22,7 @@ from labkit.experiments.load_parameters import ReadLoadParameters
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE
-from labkit.results.checkers.arm_comparisons import CLOSED, OPEN, SELF_COMPARISON, list_comparisons
+from labkit.results.checkers.arm_comparisons import CLOSED_LOOP, OPEN_LOOP, SELF_COMPARISON, list_comparisons
 from labkit.results.schema import Block, LoadBlock, QuorumCommitBlock, SettingDifference
 from labkit.results.store import RunStore, read_run
 
@@ -33,7 +33,7 @@ def planned(p: ReadLoadParameters, rounds: int = 2) -> list[LoadBlock]:
     """Return the blocks that these parameters would record, with connections split by `ServingNodes`."""
     pg = [f"pg{i + 1}" for i in range(p.replicas + 1)]
     blocks: list[LoadBlock] = []
-    for turn, arm in itertools.product(range(rounds), p.measured):
+    for turn, arm in itertools.product(range(rounds), p.measured_arms):
         last = 1 + (p.replicas if arm.replicas == "all" else arm.replicas)
         names = pg[0 if arm.primary else 1 : last]
         serving = ServingNodes(names, arm.connections(p.connections, p.replicas))  # type: ignore[arg-type]
@@ -45,7 +45,10 @@ def planned(p: ReadLoadParameters, rounds: int = 2) -> list[LoadBlock]:
 def costs(p: QuorumCommit) -> list[Block]:
     facts: dict[str, Any] = {"round": 0, "sync_states": {}, "from_ns": 0, "to_ns": 1, "transactions": {}}
     facts |= {"rate_per_s": 1.0, "commit_p50_ms": 1.0, "commit_p99_ms": 1.0}
-    return [QuorumCommitBlock(block=i, mode=str(arm), level=arm.level, **facts) for i, arm in enumerate(p.arms)]
+    return [
+        QuorumCommitBlock(block=i, mode=str(arm), level=arm.level, **facts)
+        for i, arm in enumerate(p.replication_settings)
+    ]
 
 
 @pytest.mark.parametrize("kind", EXPERIMENTS.values(), ids=lambda kind: kind.name)
@@ -72,7 +75,7 @@ def test_service_is_compared_with_direct_access_at_equal_nodes_and_connections()
         blocks.append(a_load(arm=names.direct_arm_name(arm), connections=pool, **asked))
     for policy in ("round-robin", "round-robin-locked"):
         blocks.append(a_load(arm=policy, nodes=["pg2", "pg3"], pools=pools[names.REPLICAS], policy=policy))
-    found = {(pair.against, pair.arm): pair.in_words for pair in list_comparisons("service", blocks)}
+    found = {(pair.against, pair.arm): pair.differences_text for pair in list_comparisons("service", blocks)}
     assert {pair: difference.rpartition(": ")[2] for pair, difference in found.items()} == {
         (names.PRIMARY_ONLY, names.REPLICAS): "pg1 → pg2, pg3",
         (names.direct_arm_name(names.PRIMARY_ONLY), names.direct_arm_name(names.REPLICAS)): "pg1 → pg2, pg3",
@@ -173,7 +176,7 @@ def test_legacy_difference_string_is_parsed_into_fields(tmp_path: Path) -> None:
     edit(run, lambda content: content.update(comparisons=[pair]), without=("seal",))
     (found,) = compare.comparisons(read_run(run.path))
     assert found.differs == [SettingDifference(thing="connections", before="1", after="2 or 4")]
-    assert found.in_words == "connections: 1 → 2 or 4"
+    assert found.differences_text == "connections: 1 → 2 or 4"
     edit(run, lambda content: content["comparisons"][0].update(differs=["fewer"]))
     with pytest.raises(RunUnreadable, match=r"comparisons.0.differs.0.*'fewer'"):
         read_run(run.path)
@@ -217,7 +220,7 @@ def test_sweep_blocks_are_paired_at_the_same_concurrency_level() -> None:
 
 def test_coordinated_omission_run_pairs_closed_with_open_loop_and_a_server_with_itself() -> None:
     closed, opened = {"vus": 16.0, "think_s": 0.01}, {"vus": None, "offered_per_s": 1500.0, "arrival": "constant"}
-    blocks = [a_load(arm=CLOSED, **closed), a_load(block=1, arm=OPEN, **opened)]
+    blocks = [a_load(arm=CLOSED_LOOP, **closed), a_load(block=1, arm=OPEN_LOOP, **opened)]
     blocks += [a_load(block=2 + i, arm=arm, vus=16.0) for i, arm in enumerate(SELF_COMPARISON)]
     first, second = list_comparisons("measuring-honestly", blocks)
     assert [*map(str, first.differs)] == ["load: 1,500 requests/s, constant → 16 users who think 10 ms"]
@@ -234,4 +237,4 @@ def test_quorum_commit_experiment_omits_comparisons_that_change_two_factors() ->
         pair for pair in list_comparisons("quorum-commit", costs(QuorumCommit())) if pair.arm == "ANY 1/remote_write"
     ]
     assert local.against == "async/local"
-    assert local.in_words.partition(": ")[2] == "async → ANY 1"
+    assert local.differences_text.partition(": ")[2] == "async → ANY 1"

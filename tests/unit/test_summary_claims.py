@@ -57,16 +57,16 @@ def test_gain_verdict_agrees_with_all_confidence_intervals(rows):
     gains = [(row.low, row.high) if row.better == "more" else (-row.high, -row.low) for row in rows]
     least, most = 100 * min(low for low, _ in gains), 100 * max(high for _, high in gains)
     said = paired_changes.assess_gain(rows)
-    assert said.says.startswith("Yes") == (least > 0)
-    assert said.says.startswith("No:") == (most < 0)
-    assert said.says.startswith("In part") == (least <= 0 and any(low > 0 for low, _ in gains))
-    assert bool(re.search("fewer|higher", said.says + said.adds)) == any(high < 0 for _, high in gains)
-    if "at least" in said.adds:
-        assert numbers(said.adds)[0] <= min(abs(least), abs(most)) + 1e-6
-    if "under" in said.adds:
-        assert most <= numbers(said.adds)[0] + 1e-6 <= 100 * paired_changes.INCONCLUSIVE_GAIN + 1e-6
-    if said.shown == "some gain":
-        named = set(said.says.removesuffix(".").split()) & set("abc")
+    assert said.headline.startswith("Yes") == (least > 0)
+    assert said.headline.startswith("No:") == (most < 0)
+    assert said.headline.startswith("In part") == (least <= 0 and any(low > 0 for low, _ in gains))
+    assert bool(re.search("fewer|higher", said.headline + said.detail)) == any(high < 0 for _, high in gains)
+    if "at least" in said.detail:
+        assert numbers(said.detail)[0] <= min(abs(least), abs(most)) + 1e-6
+    if "under" in said.detail:
+        assert most <= numbers(said.detail)[0] + 1e-6 <= 100 * paired_changes.INCONCLUSIVE_GAIN + 1e-6
+    if said.outcome == "some gain":
+        named = set(said.headline.removesuffix(".").split()) & set("abc")
         assert named == {row.label for row, (low, _) in zip(rows, gains, strict=True) if low > 0}
 
 
@@ -91,9 +91,9 @@ def test_false_gains_and_wrong_upper_bounds_occur_in_at_most_5_percent_of_runs()
             )
             for side in (noise[1], 1.05 * noise[2])
         )
-        claimed += same.shown == "gain"
-        bounded += better.shown in ("no gain", "loss")
-        held += better.shown == "no gain" and numbers(better.adds)[0] >= 5
+        claimed += same.outcome == "gain"
+        bounded += better.outcome in ("no gain", "loss")
+        held += better.outcome == "no gain" and numbers(better.detail)[0] >= 5
     assert claimed <= 0.05 * 400
     assert bounded - held <= 0.05 * 400
 
@@ -102,7 +102,7 @@ def test_false_gains_and_wrong_upper_bounds_occur_in_at_most_5_percent_of_runs()
 def test_baseline_and_candidate_values_agree_with_their_relative_change(rounds):
     row = paired_changes.build_paired_row("a", "m", "more", [a for a, _ in rounds], [b for _, b in rounds])
     if len(rounds) < 3:
-        assert (row.change, row.low, paired_changes.assess_gain([row]).says) == (None, None, "Inconclusive.")
+        assert (row.change, row.low, paired_changes.assess_gain([row]).headline) == (None, None, "Inconclusive.")
     elif row.change is not None:
         assert row.value / row.before == pytest.approx(1 + row.change)
 
@@ -170,7 +170,7 @@ def test_open_loop_summary_asks_what_limited_the_throughput_of_the_primary_only_
 def test_failover_summary_counts_lost_rows_and_phases_sum_to_the_outage():
     run = labkit.open_run("3c6e03")
     assert re.search("7,448.*lost.*87 ms", run.answer.heading)
-    plot, phases = catalogue.get_experiment("failover").answers.build_summary_chart(run).charts
+    plot, phases = catalogue.get_experiment("failover").summary_module.build_summary_chart(run).charts
     assert sum(part.value for part in phases.parts) == pytest.approx(run.blocks[0].rto_ms)
     lost, kept, _ = (np.array(series.y) for series in plot.series)
     step = plot.series[0].x[1] - plot.series[0].x[0]

@@ -39,7 +39,7 @@ def measured(make_run: MakeRun, monkeypatch: pytest.MonkeyPatch) -> Callable[[di
         levels = blocks.groupby(["arm", "vus"], as_index=False)[["requests_per_s"]].mean().assign(p99_ms=1.0)
         monkeypatch.setattr(sweep, "blocks", lambda _: blocks)
         monkeypatch.setattr("labkit.experiments.concurrency_sweep.summary.blocks", lambda _: blocks)
-        monkeypatch.setattr(sweep, "stats_by_user_count", lambda _: levels)
+        monkeypatch.setattr(sweep, "compute_stats_by_user_count", lambda _: levels)
         return as_if_asked(make_run(rounds=1, workloads=("get-user",)), "concurrency-sweep", up_to_nodes=8)
 
     return make
@@ -52,13 +52,15 @@ def test_only_measured_values_are_reported_when_the_scalability_law_does_not_fit
     assert result.rows[0].remark == "with 20 users"
     assert re.search("lower.*500 users", result.adds), "the rounds show a fall, but no fit locates its start"
     assert re.search("Not estimated.*not fit", result.next[-1].answer)
-    table = sweep.scalability_table(run)["primary alone"]
+    table = sweep.tabulate_usl_fits(run)["primary alone"]
     assert table["highest requests/s measured"].endswith("at 20 users")
     assert table["the law fits"] == "no"
     assert re.fullmatch(r"by [+−]\d+\.\d % at \d+ users?", table["the law misses most"])
     assert table["it may miss"] == "by 10.0 %"
     assert {table[name] for name in table.index[4:]} == {"–"}
-    drawn = sweep_figures.plot_concurrency_sweep(sweep.stats_by_user_count(run), sweep.fit_usl_per_arm(run)).axes[0]
+    drawn = sweep_figures.plot_concurrency_sweep(
+        sweep.compute_stats_by_user_count(run), sweep.fit_usl_per_arm(run)
+    ).axes[0]
     assert [line.get_linestyle() for line in drawn.lines if len(line.get_xdata()) > len(STEEP)] == [":", ":"]
     assert not [line for line in drawn.lines if line.get_marker() == "*"]
 
@@ -71,7 +73,7 @@ def test_throughput_peak_is_reported_and_plotted_when_the_scalability_law_fits(m
     assert "falls beyond" in result.adds
     assert str(round(knee)) in result.adds
     assert result.next[-1].answer.startswith("Not measured. Extrapolated, 8 nodes would give")
-    sheet = sweep_figures.plot_concurrency_sweep(sweep.stats_by_user_count(run), sweep.fit_usl_per_arm(run))
+    sheet = sweep_figures.plot_concurrency_sweep(sweep.compute_stats_by_user_count(run), sweep.fit_usl_per_arm(run))
     drawn = sheet.axes[0]
     assert [line for line in drawn.lines if line.get_marker() == "*"]
     # Both arms have their knee at the same users: labels beside the stars would be printed over each other.
@@ -84,7 +86,7 @@ def test_throughput_peak_is_reported_and_plotted_when_the_scalability_law_fits(m
 def test_coherency_cost_that_may_be_zero_is_reported_as_an_upper_bound(measured: Callable[..., Run]) -> None:
     run = measured(FLAT)
     assert "falls" not in summarize_run(run).heading
-    table = sweep.scalability_table(run)["primary alone"]
+    table = sweep.tabulate_usl_fits(run)["primary alone"]
     assert table["knee, users"] == "none"
     assert table["κ, coherency"].startswith("at most")
 

@@ -19,7 +19,9 @@ def names(value):
 def is_proven(messages, commit_second, needed=1):
     """The n-th message is logged at second 10 n."""
     log = "\n".join(f"{at(10 * n)} [7]  00000 LOG:  {message}" for n, message in enumerate(messages))
-    return not parse_sync_history(log, ["pg1", "pg2"], needed).why_unproven(parse_timestamp(at(commit_second)), None)
+    return not parse_sync_history(log, ["pg1", "pg2"], needed).explain_unproven_quorum(
+        parse_timestamp(at(commit_second)), None
+    )
 
 
 RESET = 'parameter "synchronous_standby_names" removed from configuration file, reset to default'
@@ -52,4 +54,4 @@ def test_raising_the_number_of_replicas_does_not_cover_earlier_commits():
 
 def test_setting_change_without_a_timestamp_proves_nothing():
     log = f"{at(0)} LOG:  {START}\n{at(1)} LOG:  {SYNC}\nLOG:  {names('')}\nLOG:  {names('pg2')}"
-    assert parse_sync_history(log, ["pg2"], 1).why_unproven(parse_timestamp(at(59)), parse_timestamp(at(58)))
+    assert parse_sync_history(log, ["pg2"], 1).explain_unproven_quorum(parse_timestamp(at(59)), parse_timestamp(at(58)))

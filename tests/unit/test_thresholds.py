@@ -104,7 +104,7 @@ def test_error_threshold_overrides_only_the_default_error_limit(make_run: MakeRu
     assert (done.exit_code, "Not valid" in done.stdout) == (0, False)
     assert "Allowed" in done.stdout
     assert "Passed: 2 held" in render_page(
-        {"cells": [], "metadata": {}}, FrontMatter(judged=labkit.expect(run, "errors < 5 %"))
+        {"cells": [], "metadata": {}}, FrontMatter(thresholds=labkit.expect(run, "errors < 5 %"))
     )
     assert verdicts_of(labkit.expect(run, "replicas: errors < 2 %")) == ["broken"]
     assert not labkit.expect(run, "primary: errors < 5 %")

@@ -6,7 +6,7 @@ from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.managed_failover.runner import TrialQueue
 
 PARAMETERS = ManagedFailover.build({"manager": "labkit,patroni", "modes": "async", "trials": 2})
-CELLS = PARAMETERS.cells
+CELLS = PARAMETERS.combinations
 PLAN = list(enumerate(CELLS * 2))
 
 

@@ -15,7 +15,9 @@ KNOWN = dict.fromkeys(scalability_law.PARAMETERS, (1e-9, 1.0))
 
 
 def a_fit(sigma: float, kappa: float) -> scalability_law.UslFit:
-    return scalability_law.UslFit(1000, sigma, kappa, fell=True, intervals=KNOWN, missed={1.0: 0.0}, scatter=0.0)
+    return scalability_law.UslFit(
+        1000, sigma, kappa, has_declined=True, intervals=KNOWN, relative_errors={1.0: 0.0}, noise_margin=0.0
+    )
 
 
 USERS = np.array([1, 2, 5, 10, 20, 50, 100, 200, 500, 1000], float)
@@ -58,7 +60,9 @@ def test_parameter_intervals_have_nominal_coverage() -> None:
 @given(kappa=st.floats(0, 1e-2), sigma=st.floats(0.001, 0.9))
 def test_throughput_per_user_is_halved_at_the_fitted_half_efficiency_user_count(kappa: float, sigma: float) -> None:
     found = a_fit(sigma, kappa)
-    assert found.throughput([found.half])[0] / found.half == pytest.approx(500, rel=1e-6)
+    assert found.throughput([found.users_at_half_efficiency])[0] / found.users_at_half_efficiency == pytest.approx(
+        500, rel=1e-6
+    )
 
 
 def test_fit_rejects_too_few_user_levels() -> None:
@@ -89,7 +93,7 @@ def test_fit_tolerates_noise_but_not_a_systematic_misfit() -> None:
     law = scalability_law.usl_throughput(users, 3000, 0.05, 1e-5)
     noisy = scalability_law.fit_usl(users.tolist(), (law * np.exp(0.1 * rng.normal(size=len(users)))).tolist())
     assert noisy.fits
-    assert noisy.scatter > curve_fitting.MISFIT_TOLERANCE
+    assert noisy.noise_margin > curve_fitting.MISFIT_TOLERANCE
     bent = np.where(users == 50, 1.6, 1.0)
     assert not scalability_law.fit_usl(
         users.tolist(), (law * bent * np.exp(0.3 * rng.normal(size=len(users)))).tolist()

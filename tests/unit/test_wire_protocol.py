@@ -84,9 +84,9 @@ def test_responses_above_the_row_limit_are_left_to_libpq() -> None:
 def test_truncated_longer_response_is_not_mistaken_for_a_single_row_response(key: bytes) -> None:
     found, whole = SimpleResponseParser(), b"".join(response([[b"key", b"12345"]], 2))
     assert found.read(whole)
-    begins = found.row_prefix(key) + key
+    begins = found.get_row_prefix(key) + key
     assert whole.startswith(begins)
-    assert found.row_prefix(b"yek") == b""
+    assert found.get_row_prefix(b"yek") == b""
     longer = b"".join(response([[b"key", b"12345" + ONE_ROW_SUFFIX]], 2))[: len(whole)]
     assert longer.endswith(ONE_ROW_SUFFIX)
     assert not longer.startswith(begins)

@@ -195,7 +195,7 @@ def _promote_by_hand(world: World, node: Node) -> None:
 
 def _hang_and_promote(_: World, node: Node) -> None:
     server(node).pause()
-    server(node).program("pg_ctl", "promote", "--no-wait", f"--pgdata={server(node).data}")
+    server(node).run_program("pg_ctl", "promote", "--no-wait", f"--pgdata={server(node).data}")
 
 
 def _break_segment_creation(_: World, node: Node) -> None:

@@ -229,7 +229,7 @@ class World:
             self._enlarged = False
             for node in self.cluster.nodes:
                 lines = [f"{name} = '{value}'\n" for name, value in MORE.items()]
-                server(node).put("postgresql.auto.conf", "".join(lines), append=True)
+                server(node).write_file("postgresql.auto.conf", "".join(lines), append=True)
                 if self.roles[node.name] == "replica":
                     restart(node)
 

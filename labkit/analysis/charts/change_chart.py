@@ -68,7 +68,7 @@ def get_metric_title(measure: str) -> str:
 
 
 def choose_row_colour(row: KeyFigure) -> Tone:
-    return _TONES[row.shows]
+    return _TONES[row.significant_direction]
 
 
 def format_change_tick(share: float) -> str:

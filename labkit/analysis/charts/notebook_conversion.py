@@ -52,7 +52,7 @@ def _render_image_rows(charts: Sequence[Drawable], title: str = "") -> Iterator[
 def _render_time_series(chart: Panels | Overview | ChartTabs) -> Iterator[CellOutput]:
     if isinstance(chart, ChartTabs):
         yield from (output for view in chart.views.values() for output in view.outputs())
-        yield from map(html_output, chart.lines)
+        yield from map(html_output, chart.footnotes)
         return
     for panels in chart.metrics if isinstance(chart, Overview) else [chart]:
         for name, plots in panels.rows.items():

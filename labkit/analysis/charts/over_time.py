@@ -84,7 +84,7 @@ def over_time(
             reasons = "; ".join(missing_nodes) or "the run has no values"
             not_drawn.setdefault(f"not measured ({reasons})", []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in not_drawn.items()]
-    return ChartTabs("Over time", views, footnotes, choose=not metrics)
+    return ChartTabs("Over time", views, footnotes, as_tabs=not metrics)
 
 
 def build_overview_chart(run: Run) -> Chart:
@@ -117,7 +117,7 @@ def build_overview_chart(run: Run) -> Chart:
         for workload, panels in rows.items()
         if panels
     }
-    return ChartTabs("Over time", figures, footnotes, choose=False)
+    return ChartTabs("Over time", figures, footnotes, as_tabs=False)
 
 
 def has_request_time_series(run: Run) -> bool:
@@ -213,7 +213,7 @@ class _LoadTimeSeries:
         blocks = (block for run in (*self._a, *self._b) for block in measured_blocks.read_measured_blocks(run))
         has_responses = any(block.successful_requests for block in blocks)
         if self._b and has_responses:
-            return compare.latencies(self._a, self._b)
+            return compare.tabulate_latency_ecdfs(self._a, self._b)
         return frames.ecdf(self._a[0]).assign(run="A")
 
 

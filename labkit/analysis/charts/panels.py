@@ -85,25 +85,25 @@ def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) ->
 
 @dataclass(frozen=True)
 class ChartTabs(Chart):
-    """Several named charts, with the footnotes `lines` below them.
+    """Several named charts, with `footnotes` below them.
 
-    If `choose` is true, tabs show one chart at a time. Otherwise, and in print, all charts are shown.
+    If `as_tabs` is true, tabs show one chart at a time. Otherwise, and in print, all charts are shown.
     """
 
     title: str
     views: Mapping[str, Chart]
-    lines: Sequence[str] = ()
-    choose: bool = True
+    footnotes: Sequence[str] = ()
+    as_tabs: bool = True
 
     def html(self) -> Markup:
         parts = [
-            (tag("label", _UNCHECKED_RADIO if index else _CHECKED_RADIO, name) if self.choose else Markup())
+            (tag("label", _UNCHECKED_RADIO if index else _CHECKED_RADIO, name) if self.as_tabs else Markup())
             + chart.html()
             for index, (name, chart) in enumerate(self.views.items())
         ]
-        lines = [tag("p.nothing", line) for line in self.lines]
+        lines = [tag("p.nothing", line) for line in self.footnotes]
         # The tabs are radio buttons. Each chart has its own <form>, so that its tabs do not switch other charts.
-        return tag("form.views.choice" if self.choose else "div.views", parts, lines, aria_label=self.title)
+        return tag("form.views.choice" if self.as_tabs else "div.views", parts, lines, aria_label=self.title)
 
 
 deprecation.support_legacy_names(__name__)

@@ -78,10 +78,10 @@ class MissingRows:
 
 @dataclass(frozen=True)
 class FaultEffect:
-    """How a replay shows a fault. `words` is a sentence such as "{} is dead", where {} stands for the node's name."""
+    """How a replay shows a fault. `description` is a sentence such as "{} is dead", with {} for the node's name."""
 
-    words: str
-    sign: Icon = "kill"
+    description: str
+    icon: Icon = "kill"
     state: Literal["up", "dead", "frozen"] = "up"
     cuts: Literal["", "wires", "everything"] = ""
 
@@ -96,12 +96,12 @@ class FailoverRecord:
     old: str
     new: str | None
     """The node that was primary when the trial ended."""
-    victim: str
-    harm: FaultEffect
+    faulted_node: str
+    fault_effect: FaultEffect
     from_ns: int
     fault_ns: int
     to_ns: int
-    confirmed: Mapping[str, AcknowledgedRows]
+    acknowledged: Mapping[str, AcknowledgedRows]
     samples: Mapping[str, Sequence[NodeSample]]
     """The samples of each node; empty if the run recorded no WAL positions."""
     replication: Replication | None = None
@@ -111,7 +111,7 @@ class FailoverRecord:
     """True if commit times are estimated as evenly spaced, because the run stores only row counts and time spans."""
     lost: int | None = None
     """The number of lost rows according to the audit; None without an audit."""
-    missed: Mapping[str, MissingRows] = field(default_factory=dict)
+    missing_rows: Mapping[str, MissingRows] = field(default_factory=dict)
     promoted_ns: int | None = None
     fenced_ns: int = NEVER_NS
     healed_ns: int = NEVER_NS

@@ -50,7 +50,7 @@ class PrimaryTenure:
     def __init__(self, record: FailoverRecord, node: str, from_ns: int, until_ns: int, *, first: bool) -> None:
         self.node, self.from_ns, self._rows_per_tx = node, from_ns, record.rows_per_tx
         since_ns = -NEVER_NS if first else from_ns
-        self.confirmed = record.confirmed.get(node, AcknowledgedRows()).between(since_ns - 1, until_ns - 1)
+        self.acknowledged = record.acknowledged.get(node, AcknowledgedRows()).between(since_ns - 1, until_ns - 1)
         samples = [s for s in record.samples.get(node, ()) if s.role == "primary" and since_ns <= s.t_ns < until_ns]
         self.timelines = {sample.timeline for sample in samples}
         self.fork_lsns: tuple[int, int] | None = None
@@ -70,14 +70,14 @@ class PrimaryTenure:
 
     def min_rows_after(self, lsn: int, at_ns: int) -> int:
         """Return a lower bound on the number of rows acknowledged by `at_ns` whose commit follows `lsn`."""
-        rows = self.confirmed.count_until(at_ns)
+        rows = self.acknowledged.count_until(at_ns)
         if self.fork_lsns and lsn <= self.fork_lsns[0]:
             return rows
         sample_index = int(np.searchsorted(self._insert_lsn, lsn))
         if sample_index == len(self._insert_lsn):
             return 0
         since_ns = int(self._responded_ns[sample_index])
-        return int((self.confirmed.sent_ns[self.confirmed.count_until(since_ns) : rows] > since_ns).sum())
+        return int((self.acknowledged.sent_ns[self.acknowledged.count_until(since_ns) : rows] > since_ns).sum())
 
     def max_rows_after(self, lsn: int, at_ns: int) -> int:
         """Return an upper bound on the number of rows acknowledged by `at_ns` whose commit follows `lsn`.
@@ -85,9 +85,9 @@ class PrimaryTenure:
         Start with all acknowledged rows, and subtract those that a sample shows to be before `lsn`. Then cap the result
         at the number of commits that fit into the WAL written since `lsn`.
         """
-        rows = self.confirmed.count_until(at_ns)
+        rows = self.acknowledged.count_until(at_ns)
         if samples_up_to_lsn := int(np.searchsorted(self._acknowledged_lsn, lsn, side="right")):
-            rows = max(0, rows - self.confirmed.count_until(int(self._requested_ns[samples_up_to_lsn - 1]) - 1))
+            rows = max(0, rows - self.acknowledged.count_until(int(self._requested_ns[samples_up_to_lsn - 1]) - 1))
         next_sample = int(np.searchsorted(self._requested_ns, at_ns))
         if next_sample < len(self._requested_ns):
             commits = -((lsn - int(self._acknowledged_lsn[next_sample])) // _MIN_COMMIT_BYTES)
@@ -109,7 +109,7 @@ def find_primary_tenures(record: FailoverRecord) -> list[PrimaryTenure]:
     starts = [(claim.from_ns, claim.node) for claim in record.claims]
     for node, samples in record.samples.items():
         starts += [(at_ns, node) for at_ns in _find_promotion_times(samples)]
-    starts += [(int(rows.done_ns[0]), node) for node, rows in record.confirmed.items() if len(rows.done_ns)]
+    starts += [(int(rows.done_ns[0]), node) for node, rows in record.acknowledged.items() if len(rows.done_ns)]
     if record.new and record.promoted_ns is not None:
         starts.append((record.promoted_ns, record.new))
     if record.is_builtin_failover:  # use only `promoted_ns`, which the built-in failover records exactly
@@ -150,14 +150,14 @@ def _find_promotion_times(samples: Sequence[NodeSample]) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class RowCountBounds:
-    """The lower and upper bound of a row count. `most` is None if only a lower bound is known."""
+    """The lower and upper bound of a row count. `high` is None if only a lower bound is known."""
 
-    least: int
-    most: int | None
+    low: int
+    high: int | None
 
     @property
     def is_exact(self) -> bool:
-        return self.least == self.most
+        return self.low == self.high
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +187,7 @@ class LossEstimator:
         return self.tenures[index - 1] if index else None
 
     def acknowledged_count(self, at_ns: int) -> int:
-        return sum(rows.count_until(at_ns) for rows in self.record.confirmed.values())
+        return sum(rows.count_until(at_ns) for rows in self.record.acknowledged.values())
 
     def last_sample(self, node: str, at_ns: int) -> NodeSample | None:
         """Return the node's last sample that was requested at or before `at_ns`."""
@@ -236,7 +236,7 @@ class LossEstimator:
         previous = self.previous_tenure(tenure)
         if previous is None:
             return RowCountBounds(0, 0)
-        if tenure.node == self.record.new and (missed := self.record.missed.get(tenure.node)):
+        if tenure.node == self.record.new and (missed := self.record.missing_rows.get(tenure.node)):
             rows = sum(missed.count_until(at_ns, node) for node in missed.rows if node != tenure.node)
             return RowCountBounds(rows, rows)
         if not tenure.fork_lsns:
@@ -248,30 +248,30 @@ class LossEstimator:
     ) -> RowCountBounds | None:
         sample, previous = observation.sample, self.previous_tenure(tenure)
         if sample.role == "primary" and previous is not None and not tenure.is_followed_by(sample):
-            return RowCountBounds(rows := tenure.confirmed.count_until(at_ns), rows)
+            return RowCountBounds(rows := tenure.acknowledged.count_until(at_ns), rows)
         if sample.wal_end < 0:
             return None
         if sample.role == "primary" or tenure.is_followed_by(sample):
             if previous and sample.timeline is None and sample.streams and self._is_primary(previous.node, at_ns):
                 return None  # there are two primaries, and the sample does not show which one the replica follows
             missing_new_rows = self._bound_missing_rows(tenure, sample.wal_end, observation.min_lsn, at_ns)
-            missing_new_rows = RowCountBounds(0, 0) if safe and not missing_new_rows.least else missing_new_rows
+            missing_new_rows = RowCountBounds(0, 0) if safe and not missing_new_rows.low else missing_new_rows
         elif previous is not None and any(
             earlier.is_followed_by(sample) for earlier in self.tenures[: self.tenures.index(tenure)]
         ):
-            missing_new_rows = RowCountBounds(rows := tenure.confirmed.count_until(at_ns), rows)
+            missing_new_rows = RowCountBounds(rows := tenure.acknowledged.count_until(at_ns), rows)
         else:
             return None
         lost = self.lost_rows(tenure, at_ns)
         if previous is None or tenure.fork_lsns is None or lost is None or sample.wal_end >= tenure.fork_lsns[0]:
             return missing_new_rows
         missing_old_rows = self._bound_missing_rows(previous, sample.wal_end, observation.min_lsn, at_ns)
-        assert missing_new_rows.most is not None
-        assert missing_old_rows.most is not None
-        assert lost.most is not None
+        assert missing_new_rows.high is not None
+        assert missing_old_rows.high is not None
+        assert lost.high is not None
         return RowCountBounds(
-            missing_new_rows.least + max(0, missing_old_rows.least - lost.most),
-            missing_new_rows.most + max(0, missing_old_rows.most - lost.least),
+            missing_new_rows.low + max(0, missing_old_rows.low - lost.high),
+            missing_new_rows.high + max(0, missing_old_rows.high - lost.low),
         )
 
     def _is_primary(self, node: str, at_ns: int) -> bool:
@@ -283,7 +283,7 @@ class LossEstimator:
         min_rows, max_rows = tenure.min_rows_after(max_lsn, at_ns), tenure.max_rows_after(min_lsn, at_ns)
         if tenure is self.tenures[0] and len(self.tenures) == 2:
             successor = self.tenures[1]
-            for node, missed in self.record.missed.items():
+            for node, missed in self.record.missing_rows.items():
                 audited_lsns = [] if missed.lsn is None else [missed.lsn]
                 audited_lsns += successor.fork_lsns if node == successor.node and successor.fork_lsns else ()
                 rows = missed.count_until(at_ns, tenure.node)
@@ -328,7 +328,7 @@ class LossEstimator:
         replication = self.record.replication
         if self.trusts_sync and replication and replication.guaranteed_replicas >= len(self.record.nodes) - 1:
             return RowCountBounds(0, 0)
-        if (missed := self.record.missed.get(node)) is None:
+        if (missed := self.record.missing_rows.get(node)) is None:
             return None
         rows = missed.count_until(at_ns, tenure.node)
         promoted_ns = next((later.from_ns for later in self.tenures[1:2] if later.node == node), NEVER_NS)

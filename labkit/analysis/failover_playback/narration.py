@@ -45,11 +45,13 @@ def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_n
         hint = _describe_state_after_promotion(views, servers, at_ns)
         return (f"{tenure.node} took over {preposition} {delay}. ", lost), (hint,)
     if not views.is_fault_active(at_ns) and primaries:
-        adverb = "still" if record.harm.state == "up" else "again"
+        adverb = "still" if record.fault_effect.state == "up" else "again"
         return (f"{record.old} is {adverb} the primary.",), (_describe_state_without_promotion(record),)
-    fault = f"{record.harm.words.format(record.victim)}."
-    if not primaries or record.harm.cuts == "everything":
-        stopped = views.is_fault_active(at_ns) and (record.harm.state != "up" or record.harm.cuts == "everything")
+    fault = f"{record.fault_effect.description.format(record.faulted_node)}."
+    if not primaries or record.fault_effect.cuts == "everything":
+        stopped = views.is_fault_active(at_ns) and (
+            record.fault_effect.state != "up" or record.fault_effect.cuts == "everything"
+        )
         cause = fault if stopped else "There is no primary."
         return (failure_span(f"{cause} Nothing can be written."),), (step or "Which replica takes over?",)
     return (bold_span(fault),), (step or f"{record.old} is the primary.",)
@@ -79,26 +81,26 @@ def _failure_time_ns(record: FailoverRecord) -> int:
 
     If an operator stopped the primary at an unrecorded time, return the time of its last acknowledged commit.
     """
-    if record.harm.sign != "switch" or record.steps or record.old not in record.confirmed:
+    if record.fault_effect.icon != "switch" or record.steps or record.old not in record.acknowledged:
         return record.fault_ns
     other_first_commits_ns = [
-        int(rows.done_ns[0]) for node, rows in record.confirmed.items() if node != record.old and len(rows.done_ns)
+        int(rows.done_ns[0]) for node, rows in record.acknowledged.items() if node != record.old and len(rows.done_ns)
     ]
     promotions_ns = [claim.from_ns for claim in record.claims if claim.node != record.old]
     takeover_ns = min(other_first_commits_ns + promotions_ns, default=NEVER_NS)
-    last_commits_ns = record.confirmed[record.old].between(record.fault_ns, takeover_ns - 100 * NS_PER_MS).done_ns
+    last_commits_ns = record.acknowledged[record.old].between(record.fault_ns, takeover_ns - 100 * NS_PER_MS).done_ns
     return int(last_commits_ns[-1]) if len(last_commits_ns) else record.fault_ns
 
 
 def _describe_loss(lost_rows: RowCountBounds | None) -> TextSpan | str:
-    if lost_rows is None or lost_rows.most is None:
+    if lost_rows is None or lost_rows.high is None:
         return "The number of lost rows is not known."
-    if not lost_rows.most:
+    if not lost_rows.high:
         return success_span("No acknowledged row is lost.")
-    upper_bound = format_quantity(lost_rows.most, "acknowledged row is", "acknowledged rows are")
-    if not lost_rows.least:
+    upper_bound = format_quantity(lost_rows.high, "acknowledged row is", "acknowledged rows are")
+    if not lost_rows.low:
         return f"At most {upper_bound} lost."
-    lower_bound = "" if lost_rows.is_exact else f"{lost_rows.least:,} to "
+    lower_bound = "" if lost_rows.is_exact else f"{lost_rows.low:,} to "
     return failure_span(f"{lower_bound}{upper_bound} lost.")
 
 
@@ -110,7 +112,7 @@ def _describe_state_after_promotion(views: ServerViewBuilder, servers: Sequence[
         return f"{record.old} is back, as a replica of {tenure.node}."
     if at_ns >= record.to_ns:
         return "The writers have stopped."
-    if not tenure.confirmed.count_until(at_ns):
+    if not tenure.acknowledged.count_until(at_ns):
         return f"{tenure.node} has not acknowledged a row yet."
     return f"The writers continue on {tenure.node}."
 
@@ -124,7 +126,11 @@ def _describe_state_without_promotion(record: FailoverRecord) -> str:
 def build_event_marks(views: ServerViewBuilder, zero_ns: int) -> list[EventMark]:
     """Return the event marks for the time slider, in seconds since `zero_ns`."""
     record = views.record
-    events = [EventMark(record.fault_ns, record.harm.sign, record.harm.words.format(record.victim))]
+    events = [
+        EventMark(
+            record.fault_ns, record.fault_effect.icon, record.fault_effect.description.format(record.faulted_node)
+        )
+    ]
     if record.held_back_ns:
         events.append(
             EventMark(min(record.held_back_ns.values()), "cut", f"{join_with_and(record.held_back_ns)} held back")
@@ -143,7 +149,7 @@ def explain_row_count_precision(views: ServerViewBuilder) -> str:
     record = views.record
     if record.samples:
         note = "WAL positions were sampled 20 times a second, so some row counts are known only within bounds."
-    elif record.missed:
+    elif record.missing_rows:
         note = "This run did not record WAL positions. While a replica is streaming, its count is a lower bound: "
         note += "the rows later found missing on it."
     else:

@@ -104,16 +104,18 @@ def _read_audited_trial(
     node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
     record = FailoverRecord(
         block=block.block,
-        title=block.cell,
+        title=block.conditions_key,
         nodes=[name for name in dict.fromkeys(node_names) if name],
         old=block.old,
         new=block.new,
-        victim=faults[-1].node if faults else block.old,
-        harm=next((effect for name, effect in _FAULT_EFFECTS.items() if block.fault.startswith(name)), _DEFAULT_EFFECT),
+        faulted_node=faults[-1].node if faults else block.old,
+        fault_effect=next(
+            (effect for name, effect in _FAULT_EFFECTS.items() if block.fault.startswith(name)), _DEFAULT_EFFECT
+        ),
         from_ns=block.from_ns,
         fault_ns=block.fault_ns,
         to_ns=block.to_ns,
-        confirmed=confirmed,
+        acknowledged=confirmed,
         samples=samples,
         replication=block.replication,
         rows_per_tx=int(writes["rows"].max()) if writes is not None and len(writes) else 1,
@@ -135,7 +137,7 @@ def _read_audited_trial(
             )
         elif node and rows is not None:
             missed[node] = MissingRows(_infer_lost_rows(block, confirmed, rows))
-    return dataclasses.replace(record, missed=missed)
+    return dataclasses.replace(record, missing_rows=missed)
 
 
 def _infer_lost_rows(
@@ -168,7 +170,10 @@ def _read_builtin_failover(run: Run, block: TrialBlock) -> FailoverRecord:
     detected_ns = [event.t_ns for event in events if isinstance(event, happened.FailureDetected)]
     step_starts_ns = [detected_ns[0] if detected_ns else block.fault_ns, *(step_end_ns[step] for step in _STEP_TEXTS)]
     texts = zip(step_starts_ns, _STEP_TEXTS.values(), strict=False)
-    samples, missed = {node: list(node_samples) for node, node_samples in record.samples.items()}, dict(record.missed)
+    samples, missed = (
+        {node: list(node_samples) for node, node_samples in record.samples.items()},
+        dict(record.missing_rows),
+    )
     for report in block.decision:
         lsn, at_ns = max(report.received or -1, report.replayed or -1), step_end_ns[failover_steps.SURVEY]
         if report.node in missed:
@@ -184,7 +189,7 @@ def _read_builtin_failover(run: Run, block: TrialBlock) -> FailoverRecord:
         record,
         nodes=list(dict.fromkeys([*record.nodes, *(report.node for report in block.decision)])),
         samples=samples,
-        missed=missed,
+        missing_rows=missed,
         promoted_ns=block.promoted_ns,
         fenced_ns=step_end_ns[failover_steps.FENCE],
         follow_ns=step_end_ns[failover_steps.REPOINT],
@@ -223,16 +228,16 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
         )
     return FailoverRecord(
         block=block.block,
-        title=block.cell,
+        title=block.conditions_key,
         nodes=sorted(block.nodes),
         old=block.primary,
         new=block.promoted,
-        victim=block.primary,
-        harm=_KILLED,
+        faulted_node=block.primary,
+        fault_effect=_KILLED,
         from_ns=block.from_ns,
         fault_ns=kills[0].from_ns,
         to_ns=block.to_ns,
-        confirmed=confirmed,
+        acknowledged=confirmed,
         samples=_read_samples(run, block.block) if has_sessions else {},
         estimated=not has_sessions,
         promoted_ns=block.promoted_ns,
@@ -260,12 +265,12 @@ def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None
         nodes=sorted({old, *samples, *itertools.chain(*(block.nodes for block in trial))}),
         old=old,
         new=first.node,
-        victim=old,
-        harm=_KILLED,
+        faulted_node=old,
+        fault_effect=_KILLED,
         from_ns=first.from_ns,
         fault_ns=first.trouble_ns,
         to_ns=first.to_ns,
-        confirmed=confirmed,
+        acknowledged=confirmed,
         samples=samples,
     )
 

@@ -73,9 +73,9 @@ def choose_frame_times(views: ServerViewBuilder) -> list[int]:
     """Choose the time of each frame. Only the times of events and samples qualify: the state in between is unknown."""
     record, later_tenures = views.record, views.losses.tenures[1:]
     key_times = [record.fault_ns, *record.held_back_ns.values(), *(tenure.from_ns for tenure in later_tenures)]
-    key_times += [int(tenure.confirmed.done_ns[0]) for tenure in later_tenures if len(tenure.confirmed.done_ns)]
+    key_times += [int(tenure.acknowledged.done_ns[0]) for tenure in later_tenures if len(tenure.acknowledged.done_ns)]
     key_times += [
-        int(rows.done_ns[-1]) for node, rows in record.confirmed.items() if node != record.new and len(rows.done_ns)
+        int(rows.done_ns[-1]) for node, rows in record.acknowledged.items() if node != record.new and len(rows.done_ns)
     ]
     # Ignore events long after the writers stopped: they would squeeze the failover into a corner of the time slider.
     latest_ns = record.to_ns + (record.to_ns - record.from_ns) // 2
@@ -120,7 +120,7 @@ def _compute_writer_stats(
     """Return the writers' state. The write rate covers the time since the previous frame, or more if rows are few."""
     record, per_s, targets = views.record, 0.0, []
     for server in servers:
-        rows = record.confirmed.get(server.name)
+        rows = record.acknowledged.get(server.name)
         if rows is None or server.role != "primary" or server.state != "up" or server.cut_off or at_ns > record.to_ns:
             continue
         if not (row_count := rows.count_until(at_ns)):
@@ -151,25 +151,25 @@ class Replay:
     """The failovers of a run as animations. A notebook shows them with a time slider. Falsy if there are none."""
 
     run_id: str
-    reels: Sequence[Clip]
+    clips: Sequence[Clip]
 
     def __bool__(self) -> bool:
-        return bool(self.reels)
+        return bool(self.clips)
 
     def html(self, *, with_script: bool = True) -> str:
         """Return self-contained HTML. Without the script, the page must add `build_animation_script()` below it."""
-        return render_replay_html(self.reels, with_script=with_script) if self else f"<p>{escape(repr(self))}</p>"
+        return render_replay_html(self.clips, with_script=with_script) if self else f"<p>{escape(repr(self))}</p>"
 
     def _repr_html_(self) -> str:
         return self.html()
 
     def _ipython_display_(self) -> None:
         """Show the replay, then each failover's outcome as text, which stays visible if a viewer strips scripts."""
-        replays = [CellOutput(build_replay_cell_output(self.reels))] if self else []
+        replays = [CellOutput(build_replay_cell_output(self.clips))] if self else []
         display_outputs([*replays, html_output(*repr(self).splitlines())])
 
     def __repr__(self) -> str:
-        lines = [f"{clip.label}: {to_plain_text(clip.frames[-1].story)}" for clip in self.reels]
+        lines = [f"{clip.label}: {to_plain_text(clip.frames[-1].story)}" for clip in self.clips]
         return "\n".join(lines) or f"{self.run_id} has no failover to replay."
 
 
@@ -183,7 +183,9 @@ def replay(run: Run | str, trial: int | None = None) -> Replay:
         raise BadInput(f"run: a {type(run).__name__} is not a run or a run id")
     run = open_run(run) if isinstance(run, str) else run
     blocks = run_reader.find_failovers(run)
-    requested = [(block.cell, block) for block in blocks if block.block == trial and not isinstance(trial, bool)]
+    requested = [
+        (block.conditions_key, block) for block in blocks if block.block == trial and not isinstance(trial, bool)
+    ]
     if trial is not None and not requested:
         numbers = [str(block.block) for block in blocks]
         listed = ", ".join(numbers if len(numbers) <= _MAX_LISTED else [*numbers[:3], "…", numbers[-1]])
@@ -202,7 +204,7 @@ def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
     """Choose a few instructive trials, each with a short label."""
     trials = [block for block in blocks if isinstance(block, AuditedBlock)]
     if len(blocks) == 1 or not trials:
-        kinds = {getattr(block, "trouble", None) or block.cell: block for block in reversed(blocks)}
+        kinds = {getattr(block, "trouble", None) or block.conditions_key: block for block in reversed(blocks)}
         return sorted(kinds.items(), key=lambda item: item[1].block)[:_MAX_CLIPS]
     losing = [trial for trial in trials if _count_lost_rows(trial)]
     lossless = [trial for trial in trials if trial.counts and not _count_lost_rows(trial) and trial.new != trial.old]

@@ -26,17 +26,17 @@ class ServerViewBuilder:
         views = [self._build_base_view(node, at_ns) for node in self.record.nodes]
         primaries = [view.name for view in views if view.role == "primary" and view.state == "up"]
         lost, missing = losses.lost_rows(tenure, at_ns), losses.potential_losses(at_ns)
-        rows = losses.acknowledged_count(at_ns) - (lost.least if lost else 0)
+        rows = losses.acknowledged_count(at_ns) - (lost.low if lost else 0)
         is_split = len(primaries) > 1 and tenure.node in primaries
         complete_views = []
         for view in views:
             if view.name == tenure.node and view.role == "replica":
                 view = replace(self._with_primary_rows(view, rows, 0), caption=view.caption or _DEMOTED_CAPTION)
             elif view.name == tenure.node:
-                view = self._with_primary_rows(view, rows, tenure.confirmed.count_until(at_ns) * is_split)
+                view = self._with_primary_rows(view, rows, tenure.acknowledged.count_until(at_ns) * is_split)
             elif view.role == "primary":
-                own_rows = losses.acknowledged_count(at_ns) - tenure.confirmed.count_until(at_ns)
-                view = self._with_primary_rows(view, own_rows, lost.least if lost and view.state == "up" else 0)
+                own_rows = losses.acknowledged_count(at_ns) - tenure.acknowledged.count_until(at_ns)
+                view = self._with_primary_rows(view, own_rows, lost.low if lost and view.state == "up" else 0)
             else:
                 view = self._with_upstream(view, primaries, at_ns)
                 view = self._with_replica_rows(view, rows, missing.get(view.name))
@@ -49,8 +49,8 @@ class ServerViewBuilder:
     def _build_base_view(self, node: str, at_ns: int) -> ServerView:
         """Return a view with the node's role, state and WAL positions."""
         record, observation = self.record, self.losses.observe_node(node, at_ns)
-        faulted = node == record.victim and self.is_fault_active(at_ns)
-        stopped = faulted and (record.harm.state != "up" or record.is_builtin_failover)
+        faulted = node == record.faulted_node and self.is_fault_active(at_ns)
+        stopped = faulted and (record.fault_effect.state != "up" or record.is_builtin_failover)
         sample = (
             self.losses.last_sample(node, record.fault_ns) if stopped else observation.sample if observation else None
         )
@@ -76,8 +76,8 @@ class ServerViewBuilder:
             view = replace(view, timeline=timeline, wal_lsn=lsn if lsn > 0 else None, replayed_lsn=replayed)
         if stopped and at_ns >= record.fenced_ns:
             return replace(view, state="dead", caption="dead and fenced")
-        if stopped or (faulted and record.harm.cuts == "everything"):
-            return replace(view, state=record.harm.state, cut_off=record.harm.cuts == "everything")
+        if stopped or (faulted and record.fault_effect.cuts == "everything"):
+            return replace(view, state=record.fault_effect.state, cut_off=record.fault_effect.cuts == "everything")
         if sample is not None and (observation is None or (is_primary and self._stopped_before_promotion(node, at_ns))):
             return replace(view, state="dead", caption="unresponsive")
         return view
@@ -122,7 +122,9 @@ class ServerViewBuilder:
                 return replace(view, caption="upstream not recorded")
             if not is_first_tenure and at_ns < since_ns < NEVER_NS:
                 follows = None
-        is_link_cut = self.is_fault_active(at_ns) and record.harm.cuts and record.victim in (view.name, follows)
+        is_link_cut = (
+            self.is_fault_active(at_ns) and record.fault_effect.cuts and record.faulted_node in (view.name, follows)
+        )
         return replace(
             view, follows=follows, wire="whole" if streaming and follows in primaries and not is_link_cut else "cut"
         )
@@ -138,17 +140,17 @@ class ServerViewBuilder:
     def _with_replica_rows(self, view: ServerView, rows: int, bounds: RowCountBounds | None) -> ServerView:
         if bounds is None or view.state != "up":
             return view
-        view = replace(view, has=max(0, rows - bounds.least), lacks=bounds.least)
-        missed = self.record.missed.get(view.name)
+        view = replace(view, has=max(0, rows - bounds.low), lacks=bounds.low)
+        missed = self.record.missing_rows.get(view.name)
         finally_missing = sum(len(part.done_ns) for part in missed.rows.values()) if missed else 0
-        if self.record.estimated and 0 < bounds.least < finally_missing:
+        if self.record.estimated and 0 < bounds.low < finally_missing:
             # The count rests on estimated commit times. Show it as "about N rows missing", without a `PotentialLoss`.
-            return replace(view, holds=(failure_span(_format_approximate_rows(bounds.least)), " missing"))
+            return replace(view, holds=(failure_span(_format_approximate_rows(bounds.low)), " missing"))
         holds: RichText = ()
-        if bounds.most and not bounds.least:
-            holds = (f"at most {format_count(bounds.most, 'row')} missing",)
-        at_most = None if bounds.is_exact else bounds.most
-        return replace(view, price=PotentialLoss(bounds.least, not bounds.is_exact, at_most), holds=holds)
+        if bounds.high and not bounds.low:
+            holds = (f"at most {format_count(bounds.high, 'row')} missing",)
+        at_most = None if bounds.is_exact else bounds.high
+        return replace(view, price=PotentialLoss(bounds.low, not bounds.is_exact, at_most), holds=holds)
 
 
 def _with_consistent_lsn(view: ServerView, views: list[ServerView]) -> ServerView:
@@ -168,15 +170,17 @@ def _format_approximate_rows(rows: int) -> str:
 def _recovery_time_ns(record: FailoverRecord) -> int:
     if record.is_builtin_failover:
         return record.back_ns
-    if record.harm.state == "up":
+    if record.fault_effect.state == "up":
         return record.healed_ns
-    responses = [sample.t_ns for sample in record.samples.get(record.victim, ())]
+    responses = [sample.t_ns for sample in record.samples.get(record.faulted_node, ())]
     recovery_times = [
         b
         for a, b in itertools.pairwise(responses)
         if b > record.fault_ns and b - max(a, record.fault_ns) > _OUTAGE_GAP_NS
     ]
     recovery_times += [
-        claim.from_ns for claim in record.claims if claim.node == record.victim and claim.from_ns > record.fault_ns
+        claim.from_ns
+        for claim in record.claims
+        if claim.node == record.faulted_node and claim.from_ns > record.fault_ns
     ]
     return min([*recovery_times, record.back_ns])

@@ -41,14 +41,14 @@ def tabulate_block_times(run: Run) -> pd.DataFrame:
     rows = [
         row | {"block": block.block}
         for block in run.blocks
-        if block.has_figures and (row := _build_block_row(run, block))
+        if block.has_results and (row := _build_block_row(run, block))
     ]
     frame = pd.DataFrame(rows, columns=[*_COLUMNS, *_LOAD_COLUMNS, *METRIC_COLUMNS]).set_index("block")
     frame = frame.astype(dict.fromkeys(["fault_ns", *_LOAD_COLUMNS, *METRIC_COLUMNS], float))
     if not is_sweep(run):
         frame["vus"] = frame.groupby(["workload", "arm"])["vus"].transform("mean")
     if rows and isinstance(run.blocks[0], ManagedFailoverBlock):
-        managed = iter_rows(managed_trials.trials(run))
+        managed = iter_rows(managed_trials.tabulate_managed_trials(run))
         frame["arm"] = frame.index.map({row.block: f"{row.arm} {row.fault} {row.mode}/{row.level}" for row in managed})
     seconds = (frame["to_ns"] - frame["from_ns"]).astype(float) / 1e9
     seconds_by_arm = seconds.groupby([frame["workload"], frame["arm"]])
@@ -101,7 +101,7 @@ def _build_block_row(run: Run, block: Block) -> dict[str, Any]:
         row |= {"workload": block.workload, "arm": block.policy, "round": block.round, "phase": block.scenario}
         return row | {"requests_per_s": block.reads_per_s, "p50_ms": block.read_p50_ms, "p99_ms": block.read_p99_ms}
     assert isinstance(block, QuorumCommitBlock | TrialBlock | ManagedFailoverBlock)
-    row |= {"workload": APPEND_ROWS, "arm": block.cell, "requests_per_s": block.rate_per_s}
+    row |= {"workload": APPEND_ROWS, "arm": block.conditions_key, "requests_per_s": block.rate_per_s}
     row |= {"p50_ms": block.commit_p50_ms, "p99_ms": block.commit_p99_ms}
     if not isinstance(block, QuorumCommitBlock):
         return row | {"to_ns": block.to_ns, "fault_ns": block.fault_ns, "rto_ms": block.rto_ms}

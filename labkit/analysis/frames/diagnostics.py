@@ -18,7 +18,7 @@ from labkit.analysis.frames.request_stats import errors, headline
 from labkit.analysis.frames.resource_samples import resources
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.results.checkers import completeness, offered_load
-from labkit.results.checkers.offered_load import ERROR_LIMIT as ERROR_LIMIT
+from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, LoadBlock
 from labkit.results.store import Run
 
@@ -210,10 +210,10 @@ def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
     """Map each (workload, arm) with an error rate above 1 % to the sentence that `validity` reports for it."""
     problems = {}
     for row in iter_rows(headline(run)):
-        if row.requests and (share := row.errors / row.requests) > ERROR_LIMIT:
+        if row.requests and (share := row.errors / row.requests) > MAX_ERROR_SHARE:
             key, percent = (row.workload, row.arm), format_percent_one_decimal(share, signed=False)
             blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == key]
-            problem = f"{percent} of the requests were errors, more than {100 * ERROR_LIMIT:g} %"
+            problem = f"{percent} of the requests were errors, more than {100 * MAX_ERROR_SHARE:g} %"
             problems[key] = f"{row.workload}, {row.arm}: {problem}{describe_first_error(blocks)}"
     return problems
 

@@ -21,7 +21,7 @@ from labkit.results.store import Run
 _MAX_REASONS_SHOWN = 3
 
 
-def trials(run: Run) -> pd.DataFrame:
+def tabulate_durability_trials(run: Run) -> pd.DataFrame:
     """Return one row per trial of a durability-matrix run.
 
     - block, mode, level, fault, seed, verdict, rto_ms, rate_per_s, commit_p50_ms, commit_p99_ms: as in run.json.
@@ -39,7 +39,7 @@ def trials(run: Run) -> pd.DataFrame:
         {name: getattr(trial, name) for name in ("block", "mode", "level", "fault", "seed", "verdict")}
         | {name: getattr(trial.counts, name) for name in ("kept", "lost", "recovered", "gone")}
         | {"lost_late": trial.lost_late, "signalled_ms": trial.signalled_ms}
-        | {"other_lost": trial.other_lost, "wrong": trial.counts.wrong}
+        | {"other_lost": trial.other_lost, "wrong": trial.counts.invalid_rows}
         | {name: getattr(trial, name) for name in ("rto_ms", "rate_per_s", "commit_p50_ms", "commit_p99_ms")}
         | {"took_s": np.nan if trial.took_s is None else trial.took_s}
         for trial in run.blocks_of(TrialBlock)

@@ -46,10 +46,10 @@ def host_cpu(run: Run) -> pd.DataFrame:
     rows = []
     for block in run.blocks:
         if (usage := usage_by_block[block.block]) is not None:
-            names = {"block": block.block, "cell": block.cell}
+            names = {"block": block.block, "cell": block.conditions_key}
             if isinstance(block, LoadBlock):
                 names |= {"workload": block.workload, "arm": block.arm, "round": block.round}
-                names |= {"intervention": block.intervention or "", "counts": block.counts}
+                names |= {"intervention": block.intervention or "", "counts": block.counts_in_results}
             rows.append(names | cores_by_consumer(usage) | {"disturbed": usage.disturbed})
     return pd.DataFrame(rows)
 
@@ -155,14 +155,14 @@ def compute_slowest_relative_cpu_speed(run: Run) -> float:
     speeds: dict[str, list[float]] = {}
     for block, usage in _measured_blocks_with_usage(run):
         if usage is not None and usage.speed is not None:
-            speeds.setdefault(block.cell, []).append(usage.speed)
+            speeds.setdefault(block.conditions_key, []).append(usage.speed)
     return min((min(cell_speeds) / max(cell_speeds) for cell_speeds in speeds.values()), default=1.0)
 
 
 def _measured_blocks_with_usage(run: Run) -> list[tuple[Block, HostCpu | None]]:
     """Return the blocks that count towards the run's results, each with its CPU usage."""
     usage_by_block = cpu_usage_by_block(run)
-    return [(block, usage_by_block[block.block]) for block in run.blocks if block.has_figures and block.measured_ns]
+    return [(block, usage_by_block[block.block]) for block in run.blocks if block.has_results and block.measured_ns]
 
 
 @cache_per_run

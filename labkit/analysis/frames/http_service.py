@@ -45,7 +45,7 @@ def _mean_latency_parts(run: Run, block: MeasuredBlock) -> dict[str, Any]:
     """Return a block's mean latency breakdown in ms, after the warm-up; empty if the service reported no timings."""
     sums, timed = np.zeros(len(LATENCY_PARTS)), 0
     for batch in run.batches("timings", ["start_ns", "latency_ns", *_NS_COLUMNS], block.facts.block):
-        measured = batch[block.facts.due_mask(batch["start_ns"], batch["latency_ns"])]
+        measured = batch[block.facts.scheduled_mask(batch["start_ns"], batch["latency_ns"])]
         sums += measured[_NS_COLUMNS].sum().to_numpy(dtype=np.float64)
         timed += len(measured)
     return dict(zip(_MS_COLUMNS, (sums / timed / 1e6).tolist(), strict=True), timed=timed) if timed else {}

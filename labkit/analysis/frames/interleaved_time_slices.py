@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit.results.checkers.offered_load import ERROR_LIMIT
+from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, ArmTimeSlices
 from labkit.results.store import Run
 
@@ -55,4 +55,4 @@ def describe_failed_requests(run: Run) -> list[str]:
 
 def _is_invalid(turns: ArmTimeSlices) -> bool:
     requests = turns.errors + sum(turns.responses)
-    return SQLSTATE_WRONG_RESPONSE in turns.sqlstates or turns.errors > ERROR_LIMIT * requests
+    return SQLSTATE_WRONG_RESPONSE in turns.sqlstates or turns.errors > MAX_ERROR_SHARE * requests

@@ -26,7 +26,7 @@ Its outage is a lower bound for real HA managers, because it needs no consensus 
 
 
 @cache_frame_per_run
-def trials(run: Run) -> pd.DataFrame:
+def tabulate_managed_trials(run: Run) -> pd.DataFrame:
     """Return one row per trial, in the order they ran.
 
     Settings and result:
@@ -68,7 +68,8 @@ def trials(run: Run) -> pd.DataFrame:
         [
             {name: getattr(block, name) for name in _COPIED_FIELDS}
             | {"arm": arm[block.manager, block.preset], "disturbed": block.block in disturbed}
-            | {name: getattr(block.counts, name, 0) for name in ("kept", "lost", "wrong")}
+            | {name: getattr(block.counts, name, 0) for name in ("kept", "lost")}
+            | {"wrong": block.counts.invalid_rows if block.counts else 0}
             | _compute_failover_timings(block)
             | _summarize_split_brain(block)
             | {"fatal": block.fault not in non_fatal_faults}

@@ -23,7 +23,7 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.errors import RunUnreadable
 from labkit.results.parquet import RowGroupLocation, Tables
-from labkit.results.schema import DROPPED, UNEXPLAINED, GeneratorSummary, LoadBlock
+from labkit.results.schema import SQLSTATE_DROPPED, SQLSTATE_UNEXPLAINED, GeneratorSummary, LoadBlock
 from labkit.results.store import Run
 
 Float32Array = npt.NDArray[np.float32]
@@ -146,7 +146,10 @@ class MeasuredBlock:
 
     def set_totals_from_summary(self, summary: GeneratorSummary) -> None:
         """Take the totals from the summary of a load generator that does not record individual requests."""
-        self.requests, self.errors = summary.requests, Counter({UNEXPLAINED: summary.errors} if summary.errors else {})
+        self.requests, self.errors = (
+            summary.requests,
+            Counter({SQLSTATE_UNEXPLAINED: summary.errors} if summary.errors else {}),
+        )
         self.answers, self.ended = self.successful_requests, self.requests
         self.latency_ms = _total_from_mean(self.requests, summary.turn_ms)
         self.right_latency_ms = _total_from_mean(self.successful_requests, summary.mean_ms)
@@ -243,7 +246,7 @@ class MeasuredBlock:
         in_block = batch.block == self.facts.block
         weights = self.facts.throughput_weights(batch.start_ns[in_block], batch.latency_ns[in_block])
         self.answers += float(weights[batch.ok[in_block]].sum())
-        self.ended += float(weights[(batch.states != DROPPED)[batch.state_codes[in_block]]].sum())
+        self.ended += float(weights[(batch.states != SQLSTATE_DROPPED)[batch.state_codes[in_block]]].sum())
 
     def _drop_cached_rows(self) -> None:
         """Free the cached requests; they are read from disk again when needed."""
@@ -258,7 +261,7 @@ def _total_from_mean(count: int, mean: float | None) -> float:
 def _select_requests(batch: OpsRowGroup, load_block: LoadBlock) -> tuple[RequestArrays, BoolArray]:
     """Return one block's measured requests in a row group, and the mask over the row group that selects them."""
     start_ns, latency_ns = batch.start_ns, batch.latency_ns
-    due, completed = load_block.due_mask(start_ns, latency_ns), load_block.completed_mask(start_ns, latency_ns)
+    due, completed = load_block.scheduled_mask(start_ns, latency_ns), load_block.completed_mask(start_ns, latency_ns)
     selected = (batch.block == load_block.block) & (due | completed)
     rows = RequestArrays(
         ((start_ns[selected] + latency_ns[selected] - load_block.warm_until_ns) / 1e9).astype(np.float32),
@@ -308,7 +311,7 @@ def list_result_blocks(run: Run) -> list[LoadBlock]:
     This excludes short intervention rounds, blocks that were replaced by a repetition, and blocks that were interrupted
     during their warm-up.
     """
-    return [block for block in run.blocks_of(LoadBlock) if block.has_figures]
+    return [block for block in run.blocks_of(LoadBlock) if block.has_results]
 
 
 def list_intervention_blocks(run: Run) -> list[LoadBlock]:

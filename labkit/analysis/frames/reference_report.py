@@ -12,7 +12,7 @@ import pandas as pd
 
 from labkit._internal import paths
 from labkit._internal.names import SEARCH_USERS
-from labkit.analysis.frames.search_hit_ratio import hit_ratio
+from labkit.analysis.frames.search_hit_ratio import get_hit_ratio
 from labkit.errors import RunUnreadable
 from labkit.results.store import Run
 
@@ -42,7 +42,7 @@ def reference(run: Run | None = None) -> pd.DataFrame:
     """
     if run is not None and run.record.provider == "attach":
         return reference().iloc[:0]
-    if run is not None and hit_ratio(run):
+    if run is not None and get_hit_ratio(run):
         results = reference()
         return results[results["workload"] != SEARCH_USERS]
     file = paths.reference_data_folder() / "original_report.csv"

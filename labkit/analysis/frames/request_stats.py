@@ -23,7 +23,7 @@ from labkit.analysis.frames.measured_blocks import (
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, Float32Array, RankSelector
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.results.schema import DROPPED
+from labkit.results.schema import SQLSTATE_DROPPED
 from labkit.results.store import Run
 
 _SCRIPT_COLUMNS = ("block", "script", "start_ns", "latency_ns", "outcome")
@@ -107,7 +107,7 @@ def _compute_stats_with_pool_waits(blocks: Sequence[MeasuredBlock]) -> dict[str,
         "errors": requests - successes if all(block.facts.has_error_data for block in blocks) else np.nan,
         "service_p50_ms": service_p50,
         "service_p99_ms": service_p99,
-        "dropped": sum(block.errors[DROPPED] for block in blocks),
+        "dropped": sum(block.errors[SQLSTATE_DROPPED] for block in blocks),
         "offered_per_s": _mean_offered_rate(blocks),
         "wait_p50_ms": wait_p50,
         "wait_p99_ms": wait_p99,
@@ -279,6 +279,9 @@ def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Floa
             if script and number in blocks:
                 facts, ok = blocks[number], (rows["outcome"] == "ok").to_numpy()
                 start_ns, latency_ns = rows["start_ns"].to_numpy(), rows["latency_ns"].to_numpy()
-                due, weights = facts.due_mask(start_ns, latency_ns), facts.throughput_weights(start_ns, latency_ns)
+                due, weights = (
+                    facts.scheduled_mask(start_ns, latency_ns),
+                    facts.throughput_weights(start_ns, latency_ns),
+                )
                 latency_ms = (latency_ns[due & ok] / 1e6).astype(np.float32)
                 yield (facts.workload, facts.arm, str(script)), int(due.sum()), float(weights[ok].sum()), latency_ms

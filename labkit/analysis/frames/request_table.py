@@ -115,7 +115,7 @@ def _read_load_requests(run: Run) -> pd.DataFrame:
     due = np.zeros(len(ops), bool)
     for block in list_result_blocks(run):
         if (indexes := indexes_by_block.get(block.block)) is not None:
-            due[indexes] = block.due_mask(start_ns[indexes], latency_ns[indexes])
+            due[indexes] = block.scheduled_mask(start_ns[indexes], latency_ns[indexes])
     return ops[due]
 
 
@@ -156,7 +156,7 @@ def _read_ledger_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
 
 def per_second(run: Run) -> pd.DataFrame:
     """Return one row per second of measured time. `Run.per_second` lists the columns. Raises RunDamaged."""
-    if run.has("ops") and any(isinstance(block, LoadBlock) and block.has_figures for block in run.blocks):
+    if run.has("ops") and any(isinstance(block, LoadBlock) and block.has_results for block in run.blocks):
         return load_per_second(run)
     blocks = {block.block: block for block in iter_rows(block_timeline.tabulate_block_times(run).reset_index())}
     bins: list[dict[str, Any]] = []

@@ -14,7 +14,7 @@ _MIN_OBSERVATION_NS = 1_500_000_000
 
 
 @cache_frame_per_run
-def trials(run: Run) -> pd.DataFrame:
+def tabulate_routing_trials(run: Run) -> pd.DataFrame:
     """Return one row per trial and route, in the order they ran.
 
     - trouble (str): the fault, with the suffix `-writes` if the requests were writes.

@@ -12,7 +12,7 @@ from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
 
 
-def hit_ratio(run: Run) -> float:
+def get_hit_ratio(run: Run) -> float:
     """Return the fraction of searches for names that exist; 0 for experiments without the `hit_ratio` parameter."""
     return float(run.parameters.get("hit_ratio") or 0)
 
@@ -21,7 +21,7 @@ def workload_label(run: Run, workload: str) -> str:
     """Return the name of a workload, with the hit ratio appended if it is a search."""
     if not workload.startswith(SEARCH_USERS):
         return workload
-    hits = hit_ratio(run)
+    hits = get_hit_ratio(run)
     return f"{workload}, {100 * hits:g} % hits" if hits else f"{workload}, no hits"
 
 
@@ -34,7 +34,7 @@ def describe_hit_ratio(run: Run) -> list[str]:
     """Return a sentence about the hit ratio of the run's searches; an empty list if it has no searches."""
     if not any(isinstance(block, LoadBlock) and block.workload.startswith(SEARCH_USERS) for block in run.blocks):
         return []
-    if hits := hit_ratio(run):
+    if hits := get_hit_ratio(run):
         return [f"{100 * hits:g} % of the {SEARCH_USERS} requests find a user; in the original report none did."]
     hint = "; `hit_ratio=1` measures those" if "hit_ratio" in run.parameters else ""
     return [f"The searches match no rows, as in the original report. Searches with hits cost more{hint}."]

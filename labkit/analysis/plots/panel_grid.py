@@ -56,12 +56,12 @@ class Panel:
             selected &= (frame["node"] == "host") == (self.nodes == "host")
         return frame[selected]
 
-    def absence(self, missing: pd.DataFrame | None) -> str:
+    def explain_no_data(self, missing: pd.DataFrame | None) -> str:
         """Explain why the panel has no data."""
         reasons = [] if missing is None or not self.metrics else list(dict.fromkeys(self.rows(missing)["reason"]))
         return "not measured: " + ("; ".join(reasons) or "the metric was not sampled")
 
-    def gap(self, frame: pd.DataFrame, missing: pd.DataFrame | None) -> str:
+    def explain_missing_nodes(self, frame: pd.DataFrame, missing: pd.DataFrame | None) -> str:
         """Explain which nodes are missing from the panel, and why; empty if none is."""
         if missing is None or not self.metrics:
             return ""
@@ -96,11 +96,11 @@ def beside(
             title = " · ".join([*(arm_label(word) for word in group), panel.title]) if len(drawn) else panel.title
             band.suptitle(title, x=0.01, ha="left", fontsize=11, fontweight="bold")
             if not len(drawn):
-                draw_message(band.subplots(), panel.absence(missing))
+                draw_message(band.subplots(), panel.explain_no_data(missing))
                 continue
             part = drawn[(drawn[keys] == list(group)).all(axis="columns")]
             _draw_row(band, part, panel, dict(zip(names, titles, strict=True)), columns)
-        gaps = (panel.gap(frame, missing) for panel in panels if len(panel.rows(frame)))
+        gaps = (panel.explain_missing_nodes(frame, missing) for panel in panels if len(panel.rows(frame)))
         notes = list(dict.fromkeys(filter(None, gaps)))
         if notes:
             sheet.supxlabel(wrap_text("; ".join(notes), 76), fontsize=SMALL_FONT_PT, color=GREY)

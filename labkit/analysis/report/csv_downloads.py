@@ -48,7 +48,9 @@ def build_run_downloads(run: Run, summary: Summary) -> list[Download]:
 
 def build_comparison_downloads(a: Sequence[Run], b: Sequence[Run]) -> list[Download]:
     """Return CSV files of the results of baseline and candidate, and of their differences."""
-    headline_files = _frame_to_download("headline", "the results of baseline and candidate", compare.pooled(a, b))
+    headline_files = _frame_to_download(
+        "headline", "the results of baseline and candidate", compare.tabulate_pooled_stats(a, b)
+    )
     return headline_files + _frame_to_download("differences", _DIFFERENCES, compare.runs(a, b))
 
 

@@ -36,7 +36,7 @@ class FrontMatter:
     """The content of a report that does not come from its notebook, such as the summary and the main charts.
 
     `facts` are short phrases for the report's first line, such as the date. `replay` and the chart `over_time` are
-    shown expanded. `every_metric` builds a chart of all metrics, and is called only if the notebook has no such chart.
+    shown expanded. `build_all_metrics_chart` is called only if the notebook has no such chart.
     `home` is the URL of an index page of reports.
     """
 
@@ -45,12 +45,12 @@ class FrontMatter:
     facts: Sequence[str] = ()
     command: str = ""
     over_time: Chart | None = None
-    every_metric: Callable[[], Chart] | None = None
+    build_all_metrics_chart: Callable[[], Chart] | None = None
     downloads: Sequence[Download] = ()
     footer: str = ""
     home: str = ""
     replay: Replay | None = None
-    judged: ThresholdReport | None = None
+    thresholds: ThresholdReport | None = None
 
 
 def render_page(notebook: Document, front: FrontMatter) -> str:
@@ -58,8 +58,8 @@ def render_page(notebook: Document, front: FrontMatter) -> str:
     title, all_sections = render_sections(notebook, without=_CONCLUSION_HEADING if front.answer else "")
     results = [section for section in all_sections if section.heading not in _METHOD_HEADINGS]
     has_tabs = any(TABS_OPENING_TAG in part for section in all_sections for part in section.parts)
-    if front.every_metric and not has_tabs:
-        results.append(Section(_OVER_TIME, [tag("div.lk", front.every_metric().html())]))
+    if front.build_all_metrics_chart and not has_tabs:
+        results.append(Section(_OVER_TIME, [tag("div.lk", front.build_all_metrics_chart().html())]))
     appendices = [_build_notes_section(front.answer), _build_downloads_section(front.downloads)]
     results += [section for section in appendices if section.parts]
     method = [section for section in all_sections if section.heading in _METHOD_HEADINGS]
@@ -75,7 +75,7 @@ def render_page(notebook: Document, front: FrontMatter) -> str:
     main = tag(
         "main",
         _render_facts(front),
-        _render_thresholds(front.judged),
+        _render_thresholds(front.thresholds),
         html.render_answer(front.answer, front.picture, lambda section: anchors.get(section, ""))
         if front.answer
         else tag("h1", title),

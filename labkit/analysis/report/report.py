@@ -62,17 +62,17 @@ def write_run_report(
     """Write a run's report from its executed notebook to `html`. `home` is the URL of an index page of reports."""
     has_requests = has_request_time_series(run)
     front = FrontMatter(
-        answer=judged.applied_to(summary.answer) if judged is not None and summary.answer else summary.answer,
+        answer=judged.waive_allowed_errors(summary.answer) if judged is not None and summary.answer else summary.answer,
         picture=picture,
         facts=[*filter(None, [run.label]), *_collect_header_facts([run]), *filter(None, [run.record.note])],
         command=command,
         over_time=build_overview_chart(run) if has_requests else None,
-        every_metric=(lambda: over_time(run)) if has_requests else None,
+        build_all_metrics_chart=(lambda: over_time(run)) if has_requests else None,
         downloads=csv_downloads.build_run_downloads(run, summary),
         footer=f"Recorded with labkit as {run.id} ({run.state})",
         home=home,
         replay=_load_replay(run),
-        judged=judged,
+        thresholds=judged,
     )
     return export_notebook(executed, html, front)
 
@@ -99,7 +99,7 @@ def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged:
         over_time=over_time(a, b, metrics=_MAIN_METRICS) if all(map(has_request_time_series, (*a, *b))) else None,
         downloads=csv_downloads.build_comparison_downloads(a, b),
         footer=f"A {ids[0]}; B {ids[1]}".replace(",", ", "),
-        judged=judged,
+        thresholds=judged,
     )
     return export_notebook(executed.path, html, front)
 

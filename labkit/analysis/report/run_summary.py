@@ -52,7 +52,7 @@ class SummaryModule(Protocol):
         ...
 
 
-def validity_problems(run: Run, findings: Findings) -> list[str]:
+def collect_validity_problems(run: Run, findings: Findings) -> list[str]:
     """Return the distinct reasons why a run is not valid: outages first, then missing or damaged data."""
     outages = node_outages.describe_unplanned_outages(run)
     return list(dict.fromkeys([*outages, *completeness.find_problems(run), *findings.validity(run)]))
@@ -74,7 +74,7 @@ def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
     has_timings = any(isinstance(row.value, float) for row in answer.rows)
     updates = {
         "short": paired_changes.truncate_short_summary(answer.short),
-        "problems": validity_problems(run, findings),
+        "problems": collect_validity_problems(run, findings),
         "doubts": [
             *caveats.add_cpu_warnings(run, answer.doubts),
             *caveats.warn_about_unknown_cpu_use(run),

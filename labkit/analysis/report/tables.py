@@ -29,7 +29,7 @@ from labkit.analysis.frames.diagnostics import MAX_DEVIATION_PERCENT
 from labkit.analysis.frames.interleaved_time_slices import get_paired_throughputs
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, interventions, tabulate_larger_pool_effects
+from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, interventions, tabulate_larger_pool_effects
 from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import RunGroup
@@ -187,7 +187,8 @@ def comparisons(run: Run) -> pd.DataFrame:
     if not pairs:
         return build_placeholder_table("comparisons", "no arms are compared")
     rows = {
-        (arm_label(pair.arm), arm_label(pair.against)): {"what differs": pair.in_words or "nothing"} for pair in pairs
+        (arm_label(pair.arm), arm_label(pair.against)): {"what differs": pair.differences_text or "nothing"}
+        for pair in pairs
     }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index").rename_axis(["arm", "against"]))
 
@@ -199,7 +200,7 @@ def two_runs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     `difference` and `95 % interval` compare the mean of B's runs with the mean of A's, as in `compare.runs`. There is a
     dash if A or B has fewer than three runs.
     """
-    compared, figures = compare.runs(a, b), compare.pooled(a, b).set_index(["side", "workload", "arm"])
+    compared, figures = compare.runs(a, b), compare.tabulate_pooled_stats(a, b).set_index(["side", "workload", "arm"])
     rows, names = {}, _name_baseline_and_candidate(a, b)
     for key in (tuple(row) for row in compared[["workload", "arm"]].drop_duplicates().itertuples(index=False)):
         for figure, label in FIGURES.items():
@@ -244,7 +245,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
                 for change in pool_changes
             ]
             effects[_MORE_CONNECTIONS_COLUMN] = "; ".join(cells) or "not measured"
-        effects |= {"limit": LIMIT_DESCRIPTIONS[row.limit], "because": row.reason}
+        effects |= {"limit": BOTTLENECK_DESCRIPTIONS[row.limit], "because": row.reason}
         rows[row.workload, arm_label(row.arm)] = effects
     was_tried = (
         run.parameters.get("interventions_s") != 0 or len(larger_pools) or (limits["limit"] != UNKNOWN_LIMIT).any()

@@ -69,7 +69,7 @@ _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "CPU limit doubled": ("servers", "twice the CPU limit"),
 }
 """Changed setting -> (the bottleneck if the change raises throughput, a description of the change)."""
-LIMIT_DESCRIPTIONS = {
+BOTTLENECK_DESCRIPTIONS = {
     "offered": "the offered load",
     "pool": "the number of connections",
     "users": "contention between users",
@@ -262,7 +262,7 @@ def _identify_bottleneck(
     has_short_rounds: bool,
     changes: Sequence[_InterventionEffect],
 ) -> tuple[str, str]:
-    """Return the bottleneck of one workload and arm (a key of `LIMIT_DESCRIPTIONS`), and a sentence with the reason.
+    """Return the bottleneck of one workload and arm (a key of `BOTTLENECK_DESCRIPTIONS`), and the reason for it.
 
     `blocks_by_period` holds all blocks that the conclusion depends on, with the arm's own measured blocks first. If
     other programs took CPU during a period, its key ends the reason: "other programs used … while it was measured".
@@ -278,7 +278,7 @@ def _identify_bottleneck(
     for period, blocks in blocks_by_period.items():
         period_usage = pooled_cpu_usage(run, blocks)
         if period_usage is not None and period_usage.disturbed:
-            cores = f"{format_cores(period_usage.taken)} of {format_quantity(period_usage.cores, 'core')}"
+            cores = f"{format_cores(period_usage.external_cores)} of {format_quantity(period_usage.cores, 'core')}"
             return UNKNOWN, f"other programs used {cores} {period}"
     if gains := [change for change in changes if classify_gain(change.low, change.high) == "gain"]:
         gains.sort(key=lambda change: -change.low)

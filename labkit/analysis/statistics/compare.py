@@ -34,7 +34,7 @@ from labkit.results.checkers.arm_comparisons import list_comparisons as of_block
 from labkit.results.run_labels import PREVIOUS
 from labkit.results.run_selection import open_labelled_runs
 from labkit.results.schema import Comparison, LoadBlock, ServerConfiguration
-from labkit.results.schema.run_record import BLOCKS
+from labkit.results.schema.run_record import BLOCK_CLASSES
 from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
 
@@ -52,7 +52,7 @@ COMPARISON_COLUMNS = [
     "relative_high",
     "n",
 ]
-COMPARABLE_EXPERIMENTS = tuple(name for name, kind in BLOCKS.items() if issubclass(kind, LoadBlock))
+COMPARABLE_EXPERIMENTS = tuple(name for name, kind in BLOCK_CLASSES.items() if issubclass(kind, LoadBlock))
 """The experiments whose runs can be compared: those that measure throughput and latency."""
 
 RunGroup = Sequence[Run]
@@ -162,7 +162,7 @@ def _compare_metrics(
     return rows
 
 
-def paired(
+def compare_paired_blocks(
     before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock], metrics: Sequence[str] = METRICS
 ) -> list[dict[str, Any]]:
     """Compare `after[i]` with `before[i]` as paired rounds. Return a dict per metric, with the columns of `arms`."""
@@ -206,7 +206,10 @@ def _compare_all_arms(run: Run) -> pd.DataFrame:
         if before:
             names = {"workload": workload, "arm": pair.arm, "against": pair.against}
             rates = interleaved_time_slices.get_paired_throughputs(run, workload, pair.arm, pair.against)
-            rows += [names | (_use_interleaved_turns(row, *rates) if rates else row) for row in paired(before, after)]
+            rows += [
+                names | (_use_interleaved_turns(row, *rates) if rates else row)
+                for row in compare_paired_blocks(before, after)
+            ]
     for result, pair in itertools.product(run.record.interleaved, comparisons(run)):
         rates = interleaved_time_slices.get_paired_throughputs(run, result.workload, pair.arm, pair.against)
         if rates and result.workload not in workloads:
@@ -240,7 +243,7 @@ def sides(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
     experiment before the candidates. Raises BadInput, RunNotFound or RunUnreadable.
     """
     a, b = open_baseline_and_candidate(runs_a, runs_b)
-    comparable(a, b)
+    check_comparable(a, b)
     return a, b
 
 
@@ -317,7 +320,7 @@ def _find_common_arms(all_runs: RunGroup) -> list[tuple[str, str]]:
     return [key for key in measured[0] if all(key in other for other in measured[1:])]
 
 
-def pooled(a: RunGroup, b: RunGroup) -> pd.DataFrame:
+def tabulate_pooled_stats(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Return throughput, latency and errors by workload and arm, pooled separately for baseline and candidate runs."""
     return pd.DataFrame(
         {"side": name, "workload": key[0], "arm": key[1]}
@@ -389,7 +392,7 @@ def _list_connection_differences(a: RunGroup, b: RunGroup) -> list[dict[str, Any
     ]
 
 
-def mixed(a: RunGroup, b: RunGroup) -> list[str]:
+def list_inconsistent_parameters(a: RunGroup, b: RunGroup) -> list[str]:
     """List the parameters and server settings that differ among the baseline runs, or among the candidate runs.
 
     The runs of one group should be repetitions of the same measurement, so any such difference deserves a warning.
@@ -428,7 +431,7 @@ def together(frame_of: Callable[[Run], pd.DataFrame], a: RunGroup, b: RunGroup) 
     return pd.concat(frames, ignore_index=True)
 
 
-def latencies(a: RunGroup, b: RunGroup) -> pd.DataFrame:
+def tabulate_latency_ecdfs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
     """Return `frames.ecdf` of the pooled baseline runs and the pooled candidate runs. The column run is A or B."""
     curves = [
         compute_latency_distribution([block for run in blocks for block in run]).assign(
@@ -442,7 +445,7 @@ def latencies(a: RunGroup, b: RunGroup) -> pd.DataFrame:
 
 
 @accept_single_runs
-def comparable(a: RunGroup, b: RunGroup) -> None:
+def check_comparable(a: RunGroup, b: RunGroup) -> None:
     """Check that the baseline and the candidate runs can be compared.
 
     Raises BadInput if A or B is empty, if a run appears twice among more than two (even as a copy in another folder),
@@ -461,7 +464,7 @@ def comparable(a: RunGroup, b: RunGroup) -> None:
     for other in all_runs[1:]:
         if other.experiment != a[0].experiment:
             raise BadInput(f"{a[0].id} and {other.id} are runs of different experiments; they cannot be compared")
-    if (kind := a[0].experiment) in BLOCKS and kind not in COMPARABLE_EXPERIMENTS:
+    if (kind := a[0].experiment) in BLOCK_CLASSES and kind not in COMPARABLE_EXPERIMENTS:
         raise RunUnreadable(
             f"runs of {kind} cannot be compared. A comparison needs throughput and latency, which these experiments "
             f"measure: {', '.join(COMPARABLE_EXPERIMENTS)}"

@@ -22,25 +22,25 @@ class FitQuality:
     """The goodness of fit of a model.
 
     - `intervals`: parameter -> its 95 % confidence interval (low, high).
-    - `missed`: x value (such as a number of users) -> the model's relative error there, against the geometric mean of
-      the rounds.
-    - `scatter`: the largest relative error that noise between rounds can explain (95 %, simultaneous for all points);
-      0 with only one round.
+    - `relative_errors`: x value (such as a number of users) -> the model's relative error there, against the
+      geometric mean of the rounds.
+    - `noise_margin`: the largest relative error that noise between rounds can explain (95 %, simultaneous for all
+      points); 0 with only one round.
     """
 
     intervals: dict[str, tuple[float, float]]
-    missed: dict[float, float]
-    scatter: float
+    relative_errors: dict[float, float]
+    noise_margin: float
 
     @property
-    def determined(self) -> bool:
+    def is_determined(self) -> bool:
         """Whether the data determine all parameters, so that every confidence interval is finite."""
         return all(math.isfinite(limit) for limits in self.intervals.values() for limit in limits)
 
     @property
-    def allowed(self) -> float:
+    def tolerance(self) -> float:
         """The largest relative error at which the model still fits. It grows with the noise between rounds."""
-        return max(MISFIT_TOLERANCE, min(self.scatter, MAX_MISFIT))
+        return max(MISFIT_TOLERANCE, min(self.noise_margin, MAX_MISFIT))
 
     @property
     def fits(self) -> bool:
@@ -49,12 +49,12 @@ class FitQuality:
         The test uses the predicted throughput, because that is what readers take from the model. R² would not do: it is
         high for a wrong curve through a steep rise, and low for a correct curve through flat data.
         """
-        return self.determined and abs(self.missed[self.worst_point]) <= self.allowed
+        return self.is_determined and abs(self.relative_errors[self.worst_point]) <= self.tolerance
 
     @property
     def worst_point(self) -> float:
         """The measured point with the largest relative error."""
-        return max(self.missed, key=lambda at: abs(self.missed[at]))
+        return max(self.relative_errors, key=lambda at: abs(self.relative_errors[at]))
 
 
 def fit_curve(
@@ -94,11 +94,11 @@ def fit_curve(
         for name, value, m in zip(start, values, margin, strict=True)
     }
     relative_errors, noise_margin = _compute_fit_errors(n, np.log(x), np.log(law(n, *values)))
-    return values.tolist(), FitQuality(intervals=limits, missed=relative_errors, scatter=noise_margin)
+    return values.tolist(), FitQuality(intervals=limits, relative_errors=relative_errors, noise_margin=noise_margin)
 
 
 def _compute_fit_errors(n: Vector, measured: Vector, predicted: Vector) -> tuple[dict[float, float], float]:
-    """Return `FitQuality.missed` and `FitQuality.scatter`, from the logarithms of measured and predicted throughput."""
+    """Return `relative_errors` and `noise_margin`, from the logarithms of measured and predicted throughput."""
     levels = np.unique(n)
     means = {float(level): float(measured[n == level].mean()) for level in levels}
     relative_errors = {level: float(np.expm1(predicted[n == level].mean() - mean)) for level, mean in means.items()}

@@ -29,7 +29,7 @@ class UslFit(FitQuality):
     lam: float
     sigma: float
     kappa: float
-    fell: bool
+    has_declined: bool
     """Whether measured throughput at the highest user count was significantly below that at some lower count."""
 
     def throughput(self, users: npt.ArrayLike) -> Vector:
@@ -42,12 +42,12 @@ class UslFit(FitQuality):
         It is infinite if the model does not fit, if the confidence interval of κ includes 0, or if measured throughput
         did not fall. The last check is needed because a mere plateau also bends the fitted curve downwards.
         """
-        if not self.fits or self.intervals["kappa"][0] <= 0 or not self.fell:
+        if not self.fits or self.intervals["kappa"][0] <= 0 or not self.has_declined:
             return math.inf
         return math.sqrt(max(1 - self.sigma, 0.0) / self.kappa)
 
     @property
-    def half(self) -> float:
+    def users_at_half_efficiency(self) -> float:
         """The number of users at which each user gets half the throughput of a single user, according to the model."""
         # Solve the quadratic 1 + σ(N−1) + κN(N−1) = 2 for N, in a form that is numerically stable for a small κ.
         b = self.sigma - self.kappa

@@ -8,7 +8,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames import block_stats
-from labkit.analysis.frames.diagnostics import ERROR_LIMIT, describe_first_error
+from labkit.analysis.frames.diagnostics import describe_first_error
 from labkit.analysis.frames.host_cpu import (
     MIN_STEADY_SPEED,
     compute_slowest_relative_cpu_speed,
@@ -19,6 +19,7 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.analysis.summaries.line_wrapping import truncate
+from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema.answer import Caveat
 from labkit.results.store import Run
 
@@ -42,7 +43,7 @@ def add_cpu_warnings(run: Run, warnings: Sequence[Caveat]) -> list[Caveat]:
     blocks, total, mean = interference
     culprit = "Other virtual machines" if (mean.stolen or 0) > (mean.others or 0) else "Other programs"
     when = "" if blocks == total else f" in {blocks} of {total} measurements"
-    usage = f"{culprit} used {formatting.format_percent(mean.taken / mean.cores)} of the CPU{when}"
+    usage = f"{culprit} used {formatting.format_percent(mean.external_cores / mean.cores)} of the CPU{when}"
     cpu_warning = Caveat(phrase=f"{usage}: times and rates may be off", tag="shared CPU")
     comes_first = 2 * blocks >= total and all(warning.tag != MANUAL_RUN_TAG for warning in warnings)
     return [cpu_warning, *warnings] if comes_first else [*warnings, cpu_warning]
@@ -114,7 +115,7 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
 def warn_about_failed_requests(run: Run) -> list[Caveat]:
     """Warn if some requests failed, but too few to make the run invalid."""
     loads = [load for load in iter_rows(frames.headline(run)) if load.errors > 0]
-    if not loads or any(load.errors > ERROR_LIMIT * load.requests for load in loads):
+    if not loads or any(load.errors > MAX_ERROR_SHARE * load.requests for load in loads):
         return []
     failed = f"{sum(load.errors for load in loads):,} of {frames.headline(run)['requests'].sum():,} requests failed"
     phrase = truncate(f"{failed}{describe_first_error(list_result_blocks(run))}", _MAX_PHRASE_CHARS)

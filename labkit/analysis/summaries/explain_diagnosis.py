@@ -69,7 +69,7 @@ class Explanation(Chart):
     says: str
     because: str
     also: tuple[Cause, ...] = ()
-    is_held_up: bool = False
+    is_short_of_cpu: bool = False
 
     def __str__(self) -> str:
         return f"{self.says} {self.because}".strip()

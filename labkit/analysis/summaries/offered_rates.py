@@ -22,8 +22,10 @@ _LARGE_CHANGE = 0.1
 class OfferedLoadRows:
     """The throughput rows of a comparison that reflect how fast the clients sent, not how fast the server was."""
 
-    undeciding: tuple[KeyFigure, ...] = ()  # all such rows; the comparison's conclusion ignores them
-    other_loads: tuple[KeyFigure, ...] = ()  # those rows in which A's and B's clients clearly sent at different rates
+    client_limited: tuple[KeyFigure, ...] = ()  # all such rows; the comparison's conclusion ignores them
+    different_rates: tuple[
+        KeyFigure, ...
+    ] = ()  # those rows in which A's and B's clients clearly sent at different rates
 
 
 def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]) -> OfferedLoadRows:
@@ -46,7 +48,9 @@ def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedB
     edge_effect = min(
         _LARGE_CHANGE, max([0.0, *(ms or 0 for row in p99_rows for ms in (row.before, row.value))]) / shortest_ms
     )
-    small_changes = [row for row in rates if row.shows != "nothing" and abs(row.change or 0) < edge_effect]
+    small_changes = [
+        row for row in rates if row.significant_direction != "nothing" and abs(row.change or 0) < edge_effect
+    ]
     return OfferedLoadRows(
         tuple(rates if all(block.paced for block in blocks) else unexplained + small_changes),
         tuple(row for row in unexplained if abs(row.change or 0) > _LARGE_CHANGE),

@@ -122,11 +122,11 @@ def pair_values_by_round(
 
 @dataclass(frozen=True)
 class GainVerdict:
-    """The conclusion on whether a metric improved: a headline (`says`), a second sentence (`adds`) and a short form."""
+    """The conclusion on whether a metric improved: a headline, a second sentence (`detail`) and a short form."""
 
-    shown: Literal["gain", "some gain", "no gain", "some loss", "loss", "nothing"]
-    says: str
-    adds: str
+    outcome: Literal["gain", "some gain", "no gain", "some loss", "loss", "nothing"]
+    headline: str
+    detail: str
     short: str
 
 
@@ -136,7 +136,7 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
     if not rows or len(with_interval) < len(rows):
         n = min((len(row.rounds) for row in rows if row not in with_interval), default=0)
         return GainVerdict("nothing", "Inconclusive.", explain_no_interval(n), "inconclusive")
-    better, worse = ([row for row in rows if row.shows == shows] for shows in ("better", "worse"))
+    better, worse = ([row for row in rows if row.significant_direction == shows] for shows in ("better", "worse"))
     min_gain = min(_get_gain_bounds(row)[0] for row in rows)
     max_gain = max(_get_gain_bounds(row)[1] for row in rows)
     if len(better) == len(rows):
@@ -147,7 +147,7 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
         summary = _describe_change(rows, measure_name)
         bound = f"The loss is at least {_format_effect_size(max_gain, math.floor)}."
         return GainVerdict("loss", f"No: {summary}.", bound, summary)
-    unchanged = [row for row in rows if row.shows == "nothing"]
+    unchanged = [row for row in rows if row.significant_direction == "nothing"]
     if better:
         summary = f"{_describe_change(better, measure_name)} for {_format_workload_names(better)}"
         other = (

@@ -14,11 +14,11 @@ from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm, list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.report.tables import original_differences
-from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, UNKNOWN, bottleneck
+from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN, bottleneck
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.results.checkers import offered_load
-from labkit.results.schema import DROPPED
+from labkit.results.schema import SQLSTATE_DROPPED
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.schema.events import RoundsEnded
 from labkit.results.store import Run
@@ -45,9 +45,9 @@ def mark_inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable
         rows = tuple(row.changed(change=None, low=None, high=None) for row in result.rows)
         no_verdict = result.changed(says="Inconclusive.", rows=rows, next=(), notes=())
         for _, arm, blocks in group_blocks_by_workload_and_arm(run):
-            sent = sum(block.requests - block.errors[DROPPED] for block in blocks)
+            sent = sum(block.requests - block.errors[SQLSTATE_DROPPED] for block in blocks)
             failed = sent - sum(block.successful_requests for block in blocks)
-            if failed > offered_load.ERROR_LIMIT * sent or (
+            if failed > offered_load.MAX_ERROR_SHARE * sent or (
                 not sent and offered_load.has_too_many_errors([block.facts for block in blocks])
             ):
                 how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
@@ -118,10 +118,10 @@ def build_bottleneck_question(run: Run, arm: str, question: str, section: str = 
     limits = dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
     kinds = set(limits.values())
     if len(kinds) > 1:
-        text = "; ".join(f"for {workload}: {LIMIT_DESCRIPTIONS[kind]}" for workload, kind in limits.items())
+        text = "; ".join(f"for {workload}: {BOTTLENECK_DESCRIPTIONS[kind]}" for workload, kind in limits.items())
         text = capitalize_first(f"{text}.")
     elif kinds - {UNKNOWN}:
-        text = f"The bottleneck was {LIMIT_DESCRIPTIONS[kind := kinds.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
+        text = f"The bottleneck was {BOTTLENECK_DESCRIPTIONS[kind := kinds.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
     else:
         blocks = [block for block in list_result_blocks(run) if block.arm == arm]
         usage = pooled_cpu_usage(run, blocks)

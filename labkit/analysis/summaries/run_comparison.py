@@ -10,7 +10,6 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySide
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames.diagnostics import ERROR_LIMIT
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.request_stats import compute_request_stats
@@ -21,6 +20,7 @@ from labkit.analysis.summaries import formatting, offered_rates, paired_changes
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.analysis.thresholds.estimates import MIN_RUN_NOISE
 from labkit.analysis.thresholds.results import ThresholdReport
+from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema import IMPORTED, ImportedBlock
 from labkit.results.schema.answer import Answer, BetterDirection, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -68,7 +68,9 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         metrics = ["p99_ms"] if any(map(_has_fixed_rate, [*a, *b])) else ["requests_per_s", "p99_ms"]
     by_measure = {_MEASURES[metric]: _build_metric_rows(a, b, metric) for metric in metrics}
     all_rows = [row for rows in by_measure.values() for row in rows]
-    shown_rows = sorted(sorted(all_rows, key=lambda row: row.shows == "nothing")[:MAX_SUMMARY_ROWS], key=all_rows.index)
+    shown_rows = sorted(
+        sorted(all_rows, key=lambda row: row.significant_direction == "nothing")[:MAX_SUMMARY_ROWS], key=all_rows.index
+    )
     n, group_names = min(len(a), len(b)), compare.name_baseline_and_candidate(a, b)
     (baseline_name, _), (candidate_name, _) = compare.pair_display_names_with_runs(a, b)
     is_same_run = len(a) == len(b) == 1 and bool(compare.explain_duplicate_run(a[0], b[0]))
@@ -89,7 +91,9 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
     elif errors and problems:
         result = _Conclusion("Inconclusive.", "Too many requests failed.", "cannot tell")
     else:
-        deciding = {measure: [r for r in rows if r not in offered.undeciding] for measure, rows in by_measure.items()}
+        deciding = {
+            measure: [r for r in rows if r not in offered.client_limited] for measure, rows in by_measure.items()
+        }
         deciding = {measure: rows for measure, rows in deciding.items() if rows} or by_measure
         disturbed = any(summarize_cpu_interference(run) is not None for run in (*a, *b))
         result = _state_conclusion(deciding, candidate_name, disturbed=disturbed)
@@ -103,7 +107,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         sides=group_names,
         doubts=(
             *errors,
-            *[offered_rates.DIFFERENT_LOADS_WARNING] * bool(offered.other_loads),
+            *[offered_rates.DIFFERENT_LOADS_WARNING] * bool(offered.different_rates),
             *_warn_about_confounders(a, b),
             *cpu_warnings,
         ),
@@ -226,7 +230,7 @@ def _state_conclusion(
 
 def _describe_difference(measure: _MetricWording, rows: Sequence[KeyFigure]) -> str:
     """Describe significant changes, such as `18 to 22 % higher throughput in 2 of 4 loads`; empty if none is."""
-    changes = [row.change for row in rows if row.shows != "nothing" and row.change is not None]
+    changes = [row.change for row in rows if row.significant_direction != "nothing" and row.change is not None]
     if not changes:
         return ""
     increases, loads = sum(change > 0 for change in changes), format_quantity(len(rows), "load")
@@ -242,7 +246,7 @@ def _warn_about_failed_requests(a: RunGroup, b: RunGroup) -> list[Caveat]:
     warnings = []
     for name, runs in compare.pair_display_names_with_runs(a, b):
         loads = [load for run in runs for load in iter_rows(frames.headline(run)) if load.requests]
-        if (worst := max((load.errors / load.requests for load in loads), default=0.0)) > ERROR_LIMIT:
+        if (worst := max((load.errors / load.requests for load in loads), default=0.0)) > MAX_ERROR_SHARE:
             share = formatting.format_percent(worst, math.ceil)
             phrase = f"Up to {share} of the requests of {name} failed: latency excludes them"
             warnings.append(Caveat(phrase=phrase, tag="errors"))
@@ -262,7 +266,7 @@ def _warn_about_shared_cpu(a: RunGroup, b: RunGroup) -> list[Caveat]:
 
 def _warn_about_confounders(a: RunGroup, b: RunGroup) -> list[Caveat]:
     warnings = []
-    if mixed := compare.mixed(a, b):
+    if mixed := compare.list_inconsistent_parameters(a, b):
         phrase = f"Runs within A or B differ in {_list_names(mixed)}: they are not repetitions"
         warnings.append(Caveat(phrase=phrase, tag="mixed side"))
     if len(differing := _list_differing_parameters(a, b)) > 1:

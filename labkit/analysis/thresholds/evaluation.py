@@ -9,7 +9,7 @@ from typing import TypeVar
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames.diagnostics import ERROR_LIMIT, find_error_rate_problems
+from labkit.analysis.frames.diagnostics import find_error_rate_problems
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.summaries import formatting
@@ -21,6 +21,7 @@ from labkit.analysis.thresholds.results import ThresholdReport, ThresholdResult,
 from labkit.analysis.thresholds.targets import ThresholdTarget
 from labkit.errors import BadInput
 from labkit.results.checkers import completeness
+from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.store import Run
 
 T = TypeVar("T")
@@ -69,7 +70,7 @@ def evaluate_thresholds(
     ]
     notes = []
     if allowed:
-        notes.append(f"Your threshold on errors replaces labkit's limit of {100 * ERROR_LIMIT:g} %.")
+        notes.append(f"Your threshold on errors replaces labkit's limit of {100 * MAX_ERROR_SHARE:g} %.")
         notes.append("Latencies are those of the requests that succeeded.")
     notes += _describe_rare_event_risk(rows, runs)
     if not targets.has_failover_trials(runs[0].experiment):
@@ -252,7 +253,7 @@ def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: RunGroup) -
 
 def _collect_warnings(thresholds: Sequence[Threshold], runs: RunGroup, against: RunGroup) -> list[str]:
     notes = []
-    if against and (mixed := compare.mixed(against, runs)):
+    if against and (mixed := compare.list_inconsistent_parameters(against, runs)):
         notes.append(f"Runs within A or B differ in {', '.join(mixed)}: they are not repetitions.")
     candidates, baselines = _list_measured_targets(runs), _list_measured_targets(against)
     matched = _match_targets(candidates, baselines).values()

@@ -78,7 +78,7 @@ class ThresholdReport:
     strict: bool
     allowed: tuple[str, ...] = ()  # high error rates that do not invalidate the run, because a threshold allows them
 
-    def applied_to(self, answer: Answer) -> Answer:
+    def waive_allowed_errors(self, answer: Answer) -> Answer:
         """Return the run's summary, with error rates that a threshold allows shown as warnings, not as problems."""
         allowed = [Caveat(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
         problems = tuple(why for why in answer.problems if why not in self.allowed)

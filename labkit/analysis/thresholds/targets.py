@@ -9,7 +9,7 @@ from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_threshold_error
-from labkit.results.schema import BLOCKS, AuditedBlock, Block, LoadBlock, RouteBlock
+from labkit.results.schema import BLOCK_CLASSES, AuditedBlock, Block, LoadBlock, RouteBlock
 
 _MAX_NAMES_SHOWN = 12
 _NO_BASELINE_MESSAGE = "this run has no baseline arm to compare with; for a change between runs use `labkit compare`"
@@ -45,7 +45,7 @@ class ThresholdTarget:
 
 
 def has_failover_trials(experiment: str) -> bool:
-    return issubclass(BLOCKS.get(experiment, Block), AuditedBlock)
+    return issubclass(BLOCK_CLASSES.get(experiment, Block), AuditedBlock)
 
 
 def repeats_one_load_per_round(experiment: str) -> bool:
@@ -53,7 +53,7 @@ def repeats_one_load_per_round(experiment: str) -> bool:
 
     This excludes max-throughput, which varies the rate, and routing, which injects faults.
     """
-    kind = BLOCKS.get(experiment, Block)
+    kind = BLOCK_CLASSES.get(experiment, Block)
     return issubclass(kind, LoadBlock) and not issubclass(kind, RouteBlock) and experiment != "max-throughput"
 
 
@@ -82,7 +82,9 @@ def list_unmatched_threshold_errors(
 def _explain_mismatch(threshold: Threshold, experiment: str, targets: Sequence[ThresholdTarget] | None) -> str:
     has_trials = has_failover_trials(experiment)
     if not has_trials and not repeats_one_load_per_round(experiment):
-        supported = ", ".join(name for name in BLOCKS if has_failover_trials(name) or repeats_one_load_per_round(name))
+        supported = ", ".join(
+            name for name in BLOCK_CLASSES if has_failover_trials(name) or repeats_one_load_per_round(name)
+        )
         return f"{experiment} takes no thresholds; these experiments do: {supported}"
     if (threshold.metric in TRIAL_METRICS) != has_trials:
         metrics = ", ".join(TRIAL_METRICS) if has_trials else "requests/s, mean, percentiles, max and errors"

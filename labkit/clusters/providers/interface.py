@@ -38,7 +38,7 @@ class ClusterSpec:
 class Provider(Protocol):
     """A source of clusters, which creates, finds and removes them."""
 
-    declared: ProviderDeclaration
+    declaration: ProviderDeclaration
 
     @property
     def name(self) -> str: ...

@@ -43,18 +43,18 @@ class ProviderDeclaration:
 
     name: ProviderName
     root: Callable[[], Path]
-    powers: frozenset[type]
-    without: str = ""
+    capabilities: frozenset[type]
+    limitation: str = ""
 
     @property
     def owns_servers(self) -> bool:
-        return SupportsServerControl in self.powers
+        return SupportsServerControl in self.capabilities
 
 
 EMBEDDED = ProviderDeclaration(
     "embedded",
     root=paths.clusters_folder,
-    powers=frozenset(
+    capabilities=frozenset(
         {
             SupportsServerControl,
             Killable,
@@ -65,16 +65,16 @@ EMBEDDED = ProviderDeclaration(
             SupportsReplicaRebuild,
         }
     ),
-    without="its servers have no network of their own",
+    limitation="its servers have no network of their own",
 )
 DOCKER = ProviderDeclaration(
-    "docker", root=lambda: paths.data_folder() / "docker", powers=EMBEDDED.powers | {Isolatable}
+    "docker", root=lambda: paths.data_folder() / "docker", capabilities=EMBEDDED.capabilities | {Isolatable}
 )
 ATTACH = ProviderDeclaration(
     "attach",
     root=lambda: paths.data_folder() / "attach",
-    powers=frozenset(),
-    without="attached servers are neither killed nor damaged",
+    capabilities=frozenset(),
+    limitation="attached servers are neither killed nor damaged",
 )
 PROVIDER_DECLARATIONS = {declared.name: declared for declared in (EMBEDDED, DOCKER, ATTACH)}
 assert tuple(PROVIDER_DECLARATIONS) == get_args(ProviderName)
@@ -87,14 +87,17 @@ def describe_missing_capabilities(provider: ProviderName, needs: Mapping[type, s
     """
     declaration = PROVIDER_DECLARATIONS[provider]
     return [
-        f"{feature} needs provider {' or '.join(_list_providers(capability))}; {provider} cannot: {declaration.without}"
+        f"{feature} needs provider {' or '.join(_list_providers(capability))}; "
+        f"{provider} cannot: {declaration.limitation}"
         for capability, feature in needs.items()
-        if capability not in declaration.powers
+        if capability not in declaration.capabilities
     ]
 
 
 def _list_providers(capability: type) -> list[str]:
-    return [declaration.name for declaration in PROVIDER_DECLARATIONS.values() if capability in declaration.powers]
+    return [
+        declaration.name for declaration in PROVIDER_DECLARATIONS.values() if capability in declaration.capabilities
+    ]
 
 
 def find_cluster_name_problems(name: str) -> list[str]:

@@ -107,7 +107,7 @@ class RelayRoute:
     uid: int | None = None
     """The user that servers and agents run as. The relay never forwards to another user's process."""
 
-    def has_foreign_target(self) -> bool:
+    def is_target_owned_by_other_user(self) -> bool:
         return self.uid is not None and port_owner.is_port_owned_by_other_user(self.target, self.uid)
 
 
@@ -259,8 +259,8 @@ class RelayedConnection:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.ends: connection_owner.ConnectionEnds = client_address, route.listen
-        self.known = False
-        self.between: frozenset[str] = frozenset()
+        self.is_client_identified = False
+        self.linked_nodes: frozenset[str] = frozenset()
         """The names of the two nodes that this connection links.
 
         The set is empty if no fault may affect the connection: its client is outside the cluster, or on the same node.
@@ -280,16 +280,16 @@ class RelayedConnection:
         If the rules contain any fault, the connection is held back until its client has been identified.
         """
         self._rules = rules
-        passes = self.between.isdisjoint(rules.cut) if self.known else not rules
+        passes = self.linked_nodes.isdisjoint(rules.cut) if self.is_client_identified else not rules
         if passes and self._connecting is None:
             self._connecting = asyncio.create_task(self._connect())
-        self._set_blackhole(self.known and not passes)
+        self._set_blackhole(self.is_client_identified and not passes)
         if not self._connected:
             return  # the streams are still frozen; freeze() would remove the callback that sock_connect waits for
         for stream in self._streams:
             if self._closed:  # resuming one direction may have found the connection broken and closed it
                 return
-            stream.delay_s = max((rules.delay_ms.get(end, 0.0) for end in self.between), default=0.0) / 1000
+            stream.delay_s = max((rules.delay_ms.get(end, 0.0) for end in self.linked_nodes), default=0.0) / 1000
             if passes:
                 stream.thaw()
             else:
@@ -308,11 +308,11 @@ class RelayedConnection:
         # Check the port's owner before and after connecting: another user may start listening in between, or accept
         # the connection and then stop listening.
         try:
-            if is_trusted := not self.route.has_foreign_target():
+            if is_trusted := not self.route.is_target_owned_by_other_user():
                 await asyncio.get_running_loop().sock_connect(self.server, self.route.target)
         except OSError:  # nothing listens at the target
             is_trusted = False
-        if not is_trusted or self.route.has_foreign_target():
+        if not is_trusted or self.route.is_target_owned_by_other_user():
             self.close()
             return
         self._connected = True
@@ -397,7 +397,7 @@ class RelayServer:
         """Identify the client node of each new connection. Runs until the process exits."""
         while await self._has_unidentified.wait():
             self._has_unidentified.clear()
-            unidentified = [connection for connection in self._connections if not connection.known]
+            unidentified = [connection for connection in self._connections if not connection.is_client_identified]
             clients = await asyncio.to_thread(
                 connection_owner.find_client_nodes, self._folder, {connection.ends for connection in unidentified}
             )
@@ -408,8 +408,8 @@ class RelayServer:
                     if client_node is not None and client_node not in self._nodes:
                         client_node = NO_NODE
                     if client_node is not None and client_node != owner:
-                        connection.between = frozenset((owner, client_node))
-                    connection.known = True
+                        connection.linked_nodes = frozenset((owner, client_node))
+                    connection.is_client_identified = True
                     if not self._drop_at_random(connection):
                         connection.apply_rules(self._rules)
 
@@ -423,7 +423,7 @@ class RelayServer:
             self._drop_timer = self._loop.call_later(_DROP_INTERVAL_S, self._drop_connections)
 
     def _drop_at_random(self, connection: RelayedConnection) -> bool:
-        share = max((self._rules.lost.get(end, 0.0) for end in connection.between), default=0.0)
+        share = max((self._rules.lost.get(end, 0.0) for end in connection.linked_nodes), default=0.0)
         if drop := random.random() < share:
             connection.close()
         return drop

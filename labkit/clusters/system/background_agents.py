@@ -146,7 +146,7 @@ def _read_start_time(process: psutil.Process) -> float:
     """Return a process's start time. Use the time since boot if /proc exists, because the wall clock can jump."""
     starttime_index = 19  # field 22 of proc_pid_stat(5)
     with contextlib.suppress(FileNotFoundError):
-        return float(procfs.read_stat(process.pid)[1][starttime_index]) if procfs.AVAILABLE else process.create_time()
+        return float(procfs.read_stat(process.pid)[1][starttime_index]) if procfs.HAS_PROCFS else process.create_time()
     raise psutil.NoSuchProcess(process.pid)
 
 

@@ -172,7 +172,7 @@ def find_processes_in_folder(folder: Path) -> list[psutil.Process]:
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error, OSError):
             # Filter through /proc first, which is ten times faster than psutil.
-            if procfs.AVAILABLE and not procfs.read_cwd(pid).startswith(str(folder)):
+            if procfs.HAS_PROCFS and not procfs.read_cwd(pid).startswith(str(folder)):
                 continue
             process = psutil.Process(pid)
             if not _is_labkit_program(process) or process.status() == psutil.STATUS_ZOMBIE:

@@ -7,7 +7,7 @@ import sys
 
 import psutil
 
-AVAILABLE = sys.platform == "linux"
+HAS_PROCFS = sys.platform == "linux"
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
@@ -64,7 +64,7 @@ def sum_children_cpu_ticks(fields: list[bytes]) -> int:
 
 def can_list_children() -> bool:
     """Return whether /proc lists the children of a process, as Linux does with CONFIG_PROC_CHILDREN."""
-    return AVAILABLE and os.access(f"/proc/self/task/{os.getpid()}/children", os.R_OK)
+    return HAS_PROCFS and os.access(f"/proc/self/task/{os.getpid()}/children", os.R_OK)
 
 
 def list_children(pid: int) -> list[int]:

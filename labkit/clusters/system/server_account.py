@@ -64,7 +64,7 @@ class ServerAccount:
         return {"args": argv, **self.process_options}
 
     @contextlib.contextmanager
-    def user_name_environment(self) -> Iterator[dict[str, str]]:
+    def nss_wrapper_environment(self) -> Iterator[dict[str, str]]:
         """Yield the environment variables that let initdb run under a user ID that has no entry in /etc/passwd.
 
         They preload nss_wrapper to supply a user name, as PostgreSQL's Docker images do. Yield {} if the user has a

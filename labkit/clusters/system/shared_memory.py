@@ -106,7 +106,7 @@ def _list_segments() -> list[_SysVSegment]:
     try:
         listing = (
             Path("/proc/sysvipc/shm").read_text("utf-8")
-            if procfs.AVAILABLE
+            if procfs.HAS_PROCFS
             else external_commands.run_and_capture("ipcs", "-m").stdout
         )
     except (OSError, subprocess.SubprocessError):

@@ -28,9 +28,9 @@ _SHUTDOWN_TIMEOUT_S = 30.0
 
 @dataclass(frozen=True)
 class Button:
-    """A demo button. `words` is its label, and `busy_text` is the status shown while its `action` runs."""
+    """A demo button. `label` is its label, and `busy_text` is the status shown while its `action` runs."""
 
-    words: str
+    label: str
     action: Callable[[], object]
     busy_text: str = ""
 
@@ -39,17 +39,17 @@ class Button:
 class DemoView:
     """The content of a demo's widget at one moment.
 
-    `says` is the status text, and `verbs` are the buttons that can be pressed now.
+    `status` is the status text, and `buttons` are the buttons that can be pressed now.
     """
 
-    says: str
+    status: str
     hint: str = ""
     chart: Chart | None = None
-    verbs: Sequence[Button] = ()
+    buttons: Sequence[Button] = ()
 
     def press(self, label: str) -> None:
         """Run the action of the button with this label. Raises BadInput if there is no such button."""
-        buttons = {button.words: button for button in self.verbs}
+        buttons = {button.label: button for button in self.buttons}
         if label not in buttons:
             raise BadInput(f"{label!r} is not available now; the buttons are: {', '.join(buttons) or 'none'}")
         buttons[label].action()
@@ -61,7 +61,7 @@ class Demo(ABC):
     title: ClassVar[str]
     introduction: ClassVar[str]
     startup_status: ClassVar[str] = "creating three servers (5 s)"
-    typed: str | None = None
+    editable_text: str | None = None
     """Text that the student can edit, such as a query. None if the demo has no text box."""
 
     @abstractmethod
@@ -156,7 +156,7 @@ class DemoRunner:
                 label = self._pressed.get(timeout=_REFRESH_INTERVAL_S)
             except queue.Empty:
                 label = None
-            if button := next((button for button in view.verbs if button.words == label), None):
+            if button := next((button for button in view.buttons if button.label == label), None):
                 error_message, last_press_at = self._run_action(button), time.monotonic()
             if time.monotonic() - last_press_at > self._idle_s:
                 self.stop(f"Stopped, because no button was pressed for {self._idle_s:g} s.")

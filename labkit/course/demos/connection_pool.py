@@ -44,8 +44,8 @@ class PoolMeasurement:
 class PoolDemo(Demo):
     """The base class of demos that put a connection pool under load.
 
-    `load` is the number of users in a closed-loop demo, and the requests per second in an open-loop one. `steps` maps
-    each (load, pool size) that the student has tried to its measurement.
+    `load` is the number of users in a closed-loop demo, and the requests per second in an open-loop one.
+    `measurements` maps each (load, pool size) that the student has tried to its measurement.
     """
 
     startup_status = "creating a server (3 s)"
@@ -61,7 +61,7 @@ class PoolDemo(Demo):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        self.steps: dict[tuple[int, int], PoolMeasurement] = {}
+        self.measurements: dict[tuple[int, int], PoolMeasurement] = {}
         statement = f"SELECT pg_sleep({QUERY_MS / 1e3});"
         with cluster(replicas=0) as servers, open_demo_readers(servers, statement, _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
@@ -77,20 +77,20 @@ class PoolDemo(Demo):
         return Button(label, lambda: self._set_load(load or self.load, connections or self.connections))
 
     def measure_current_load(self) -> PoolMeasurement | None:
-        """Measure the current load and pool size, and store the result in `steps`. Return None in the first second."""
+        """Measure the current load and pool size, and store the result. Return None in the first second."""
         seconds = list(self._readers.stats_by_second("pool").values())[-_WINDOW_S:]
         if not (responses := sum(second.ok for second in seconds)):
             return None
         wait_ms = sum(second.wait_ns for second in seconds) / responses / 1e6
         latency_ms = sum(second.latency_ns for second in seconds) / responses / 1e6
         step = PoolMeasurement(self.load, self.connections, responses / len(seconds), wait_ms, latency_ms - wait_ms)
-        self.steps.pop((self.load, self.connections), None)
-        self.steps[self.load, self.connections] = step
+        self.measurements.pop((self.load, self.connections), None)
+        self.measurements[self.load, self.connections] = step
         return step
 
     def build_latency_chart(self) -> Chart | None:
         """Return a chart with one latency bar for each recent combination of load and pool size."""
-        recent = list(self.steps.values())[-_MAX_BARS:]
+        recent = list(self.measurements.values())[-_MAX_BARS:]
         bars = [
             Bar(
                 f"{self.format_load(step.load)}, pool of {step.connections}",

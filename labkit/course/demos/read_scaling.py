@@ -43,11 +43,11 @@ class ExplainComparisonDemo(Demo):
     title = "Ask the servers why"
     introduction = "A primary, a replica, and 300,000 orders. Run EXPLAIN on both, and compare the plans."
     startup_status = "creating two servers and the orders (6 s)"
-    typed = builtin_scripts.COUNT_ORDERS_SQL.strip()
+    editable_text = builtin_scripts.COUNT_ORDERS_SQL.strip()
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        self.found: Explanation | None = None
+        self.explanation: Explanation | None = None
         self._plans: _QueryPlansChart | None = None
         self._has_index = False
         with cluster(replicas=1, settings={"shared_buffers": "128MB"}) as self._servers:
@@ -55,13 +55,16 @@ class ExplainComparisonDemo(Demo):
             yield
 
     def _explain_on_both_servers(self) -> None:
-        self.found = self._plans = None
-        explanation = explain(self._servers, self.typed or "", seconds=3, timeout_s=_TIMEOUT_S)
-        statement, nodes = BoundStatement(self.typed or ""), (self._servers.primary(), self._servers.replicas()[0])
+        self.explanation = self._plans = None
+        explanation = explain(self._servers, self.editable_text or "", seconds=3, timeout_s=_TIMEOUT_S)
+        statement, nodes = (
+            BoundStatement(self.editable_text or ""),
+            (self._servers.primary(), self._servers.replicas()[0]),
+        )
         self._plans = _QueryPlansChart(
             {f"{node.name}, {node.role()}": fetch_plan_text(node, statement, _TIMEOUT_S) for node in nodes}
         )
-        self.found = explanation
+        self.explanation = explanation
 
     def _toggle_index(self) -> None:
         with self._servers.primary().session() as connection:
@@ -76,10 +79,10 @@ class ExplainComparisonDemo(Demo):
             Button("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain_on_both_servers, progress),
             Button("Drop the index" if self._has_index else "Add an index on region", self._toggle_index, progress),
         ]
-        if self.found is None or self._plans is None:
+        if self.explanation is None or self._plans is None:
             return DemoView("Both servers have the same orders.", "Will they choose the same plan?", None, buttons)
-        chart = Stacked([self.found.bars(), self._plans])
-        return DemoView(self.found.says, self._choose_hint(self.found), chart, buttons)
+        chart = Stacked([self.explanation.bars(), self._plans])
+        return DemoView(self.explanation.says, self._choose_hint(self.explanation), chart, buttons)
 
     def _choose_hint(self, explanation: Explanation) -> str:
         if explanation.cause == "visibility check":

@@ -72,7 +72,7 @@ class ReplicaFailureDemo(Demo):
         {"killed": node.kill, "frozen": node.freeze, "back": restore}[state]()
         self._state, self._changed_s = state, changed_s
 
-    def failed_reads(self) -> dict[str, int]:
+    def count_failed_reads(self) -> dict[str, int]:
         """Return the number of failed reads on each route since the last button press."""
         return {
             route: sum(
@@ -84,7 +84,7 @@ class ReplicaFailureDemo(Demo):
     def current_view(self) -> DemoView:
         state, chart = self._state, SideBySide([self._plot_route_reads(route) for route in _ROUTE_CAPTIONS])
         if state in ("killed", "frozen"):
-            failed = ", ".join(f"{route} {reads:,}" for route, reads in self.failed_reads().items())
+            failed = ", ".join(f"{route} {reads:,}" for route, reads in self.count_failed_reads().items())
             status = f"pg3 is {'dead' if state == 'killed' else 'frozen'}. Failed reads: {failed}."
             label = "Start pg3 again" if state == "killed" else "Resume pg3"
             libpq_note = " libpq has no connection to pg3 any more, so it is unaffected." * self._libpq_unaffected

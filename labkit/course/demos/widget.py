@@ -33,7 +33,9 @@ class DemoWidget:
         self._buttons: dict[str, ipywidgets.Button] = {}
         self._start = _make_button("Start", self._start_demo, "primary")
         self._stop = _make_button("Stop", self._stop_demo)
-        self._editor = ipywidgets.Textarea(demo.typed or "", rows=2, layout={"width": "auto", "display": "none"})
+        self._editor = ipywidgets.Textarea(
+            demo.editable_text or "", rows=2, layout={"width": "auto", "display": "none"}
+        )
         styles = ipywidgets.HTML(with_style_sheet(tag("span")) + f"<style>{_STYLE}</style>", layout={"display": "none"})
         self.widget = ipywidgets.VBox([styles, self._text, self._editor, self._button_row, self._status, self._chart])
         self.widget.add_class("lk-scene")
@@ -45,11 +47,11 @@ class DemoWidget:
             button.disabled = button is not self._stop
 
     def on_view(self, view: DemoView, error_message: str) -> None:
-        self._text.value = _wrap_html(tag("div.told", tag("p.story", view.says), tag("p.hint", view.hint)))
+        self._text.value = _wrap_html(tag("div.told", tag("p.story", view.status), tag("p.hint", view.hint)))
         self._status.value = _wrap_html(tag("p.refusal", error_message, role="alert") if error_message else "")
         self._chart.value = _wrap_html(view.chart.html() if view.chart else "")
-        self._editor.layout.display = "none" if self._demo.typed is None else None
-        self._show_buttons(*(self._get_or_create_action_button(button.words) for button in view.verbs), self._stop)
+        self._editor.layout.display = "none" if self._demo.editable_text is None else None
+        self._show_buttons(*(self._get_or_create_action_button(button.label) for button in view.buttons), self._stop)
 
     def on_stopped(self, reason: str) -> None:
         self._text.value = _wrap_html(tag("p.story", self._demo.title) + tag("p.hint", self._demo.introduction))
@@ -66,8 +68,8 @@ class DemoWidget:
     def _get_or_create_action_button(self, label: str) -> ipywidgets.Button:
         def forward_button_press() -> None:
             if runner := self._runner:
-                if self._demo.typed is not None:
-                    self._demo.typed = self._editor.value
+                if self._demo.editable_text is not None:
+                    self._demo.editable_text = self._editor.value
                 runner.press(label)
 
         if label not in self._buttons:

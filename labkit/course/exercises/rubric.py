@@ -16,18 +16,18 @@ class RubricPoint:
         what: the feedback if the requirement is met, such as "pg2 is the primary".
         right: whether the requirement is met.
         hint: help in full sentences, which never reveals the answer.
-        failure_text: the feedback otherwise, such as "pg2 is not the primary". Like `what`, it must be true when it is
-            shown, or a student may mistake it for the correct answer.
+        failure_text: the feedback otherwise, such as "pg2 is not the primary". Like `success_text`, it must be true
+            when it is shown, or a student may mistake it for the correct answer.
     """
 
-    what: str
-    right: bool
+    success_text: str
+    is_met: bool
     hint: str
     failure_text: str
 
     @property
     def feedback(self) -> str:
-        return f"Right: {self.what}." if self.right else f"Not yet: {self.failure_text}."
+        return f"Right: {self.success_text}." if self.is_met else f"Not yet: {self.failure_text}."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,5 +44,5 @@ class TeachingNotes:
     solution: str
 
     @property
-    def tag(self) -> str:
+    def effort_label(self) -> str:
         return f"{self.difficulty}, {self.minutes} min"

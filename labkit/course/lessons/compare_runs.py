@@ -44,7 +44,7 @@ def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
     if not isinstance(quick := values.get("quick", is_interactive_notebook()), bool):
         problems.append(f"quick: {quick!r} is neither True nor False")
     run_names = {name: values.get(name, default) for name, default in _DEFAULT_RUNS.items()}
-    is_overridden = given.is_earlier_copy and not is_interactive_notebook() and "quick" not in given.injected
+    is_overridden = given.is_from_old_lesson and not is_interactive_notebook() and "quick" not in given.injected
     should_record = quick and run_names == _DEFAULT_RUNS and not is_overridden
     new_runs = []
     for name in _RECORDING_PARAMETERS[1:] if should_record else ():
@@ -94,7 +94,7 @@ def _list_changed_parameters(a: RunGroup, b: RunGroup) -> list[str]:
 def _answer_run_to_run_spread(a: RunGroup, b: RunGroup) -> MeasuredAnswer:
     _, rates_a, rates_b = _read_throughput_per_run(a, b)
     rates = max([rates_a, rates_b], key=len) if _list_changed_parameters(a, b) else rates_a + rates_b
-    if len(rates) < 2 or not min(rates) or compare.mixed(a, b):
+    if len(rates) < 2 or not min(rates) or compare.list_inconsistent_parameters(a, b):
         return MeasuredAnswer(None, "No two runs have the same parameters.")
     extremes = f"the slowest served {format_number(min(rates))} a second and the fastest {format_number(max(rates))}"
     text = f"Of {len(rates)} runs with the same parameters, {extremes}. Only the start time differed."
@@ -115,7 +115,7 @@ def _answer_whether_difference_is_significant(a: RunGroup, b: RunGroup) -> Measu
     comparison = run_comparison.summarize_comparison(a, b)
     if comparison.short == "cannot tell":
         return MeasuredAnswer(_NO, f"{comparison.heading} That is no proof that A and B are the same.")
-    if all(row.shows == "nothing" for row in comparison.rows):
+    if all(row.significant_direction == "nothing" for row in comparison.rows):
         rule = "A difference counts only if it stands out from the noise between identical runs."
         return MeasuredAnswer(_NO, f"{comparison.heading} {rule}")
     false_alarm = " No parameter differs: a 95 % confidence interval misses once in 20, and machines drift."
@@ -138,7 +138,7 @@ def _build_chart(a: RunGroup, b: RunGroup) -> Chart | None:
 
 LESSON = Lesson(
     experiment="",
-    shown={},
+    main_parameters={},
     questions=(
         Question(
             "With the same parameters, how much more will the fastest run serve than the slowest?",
@@ -157,5 +157,5 @@ LESSON = Lesson(
         ),
     ),
     quick_s=_RECORDING_S,
-    picture=_build_chart,
+    build_chart=_build_chart,
 )

@@ -20,7 +20,7 @@ from labkit.results.store import Run
 
 def _read_first_arm_results(run: Run) -> pd.DataFrame:
     """Return the first arm's results, indexed by the number of users."""
-    levels = findings.stats_by_user_count(run)
+    levels = findings.compute_stats_by_user_count(run)
     first_arm: pd.DataFrame = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")
     if len(first_arm) < 2 or not (first_arm["requests_per_s"] > 0).all():
         raise LookupError("levels")
@@ -72,7 +72,7 @@ def _answer_throughput_at_max_users(run: Run) -> MeasuredAnswer:
 
 
 def _build_chart(run: Run) -> Chart:
-    levels, users = findings.user_count_stats_with_intervals(run), Axis("users", log=True)
+    levels, users = findings.compute_stats_with_intervals(run), Axis("users", log=True)
     tones, rates, times = assign_arm_colours(levels["arm"]), [], []
     for arm, tone in tones.items():
         rows, name = levels[levels["arm"] == arm], arm_label(arm)
@@ -88,7 +88,7 @@ def _build_chart(run: Run) -> Chart:
 
 LESSON = Lesson(
     experiment="concurrency-sweep",
-    shown={
+    main_parameters={
         "levels": "numbers of users to try",
         "connections": "database connections that the users share",
         "arms": "where reads go: primary-only, replicas-round-robin, or both",
@@ -114,5 +114,5 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=_build_chart,
+    build_chart=_build_chart,
 )

@@ -68,7 +68,7 @@ def _answer_loss_upper_bound(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="durability-matrix",
-    shown={
+    main_parameters={
         "modes": "which replicas a commit waits for: async, FIRST 1, ANY 1, ANY 2",
         "levels": "on: commits wait for a replica's flush; local: only for the primary's",
         "faults": "how the primary dies; explained below",

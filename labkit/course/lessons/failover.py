@@ -90,7 +90,7 @@ def _count_rows_lost_on_other_replica(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="failover",
-    shown={
+    main_parameters={
         "by_hand": "True: you run each failover step; False: labkit runs them all",
         "mode": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
         "fault": 'how the primary dies; also "kill" and "kill-all-behind"',
@@ -111,6 +111,6 @@ LESSON = Lesson(
     ),
     quick_s=15,
     # When the student fails over by hand, the writers run for minutes. Give them a low rate and a long timeout.
-    in_person={"by_hand": True, "fault": "kill-one-behind", "think_s": 0.05, "timeout_s": 600.0},
+    interactive_defaults={"by_hand": True, "fault": "kill-one-behind", "think_s": 0.05, "timeout_s": 600.0},
     sample="422c93",
 )

@@ -62,7 +62,7 @@ def _answer_whether_rate_passes_again(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="max-throughput",
-    shown={
+    main_parameters={
         "p99_limit_ms": "the latency limit: 99 of 100 requests are served within this time",
         "connections": "database connections that the requests share",
         "workload": "get-user: one row by its key; search-users: a search by name",

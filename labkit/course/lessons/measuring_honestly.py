@@ -7,7 +7,7 @@ from labkit.analysis.statistics.intervals import binomial_upper_quantile
 from labkit.analysis.summaries.formatting import format_duration, format_percent
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.measuring_honestly import findings, summary
-from labkit.results.checkers.arm_comparisons import CLOSED, OPEN
+from labkit.results.checkers.arm_comparisons import CLOSED_LOOP, OPEN_LOOP
 from labkit.results.store import Run
 
 
@@ -19,9 +19,9 @@ def _answer_reported_p99(run: Run, arm: str) -> MeasuredAnswer:
     text = f"The server stalled for {format_duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
     text += f": {format_percent(slow / total)}."
     if slow < total / 100:
-        text += " A user who waits sends nothing." * (arm == CLOSED)
+        text += " A user who waits sends nothing." * (arm == CLOSED_LOOP)
         return MeasuredAnswer(load["p99_ms"], f"{text} The p99 ignores the slowest 1 %, and with them the stall.")
-    text += " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN)
+    text += " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN_LOOP)
     return MeasuredAnswer(load["p99_ms"], f"{text} At least 1 % were slow, so the p99 shows the stall.")
 
 
@@ -40,7 +40,7 @@ def _answer_false_positive_rate(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="measuring-honestly",
-    shown={
+    main_parameters={
         "stall_s": "seconds for which the server is frozen",
         "vus": "first test: users who wait for their responses",
         "rate": "both tests: requests per second",
@@ -48,10 +48,12 @@ LESSON = Lesson(
     questions=(
         Question(
             "What p99 will the test with waiting users report?",
-            lambda run: _answer_reported_p99(run, CLOSED),
+            lambda run: _answer_reported_p99(run, CLOSED_LOOP),
             unit="ms",
         ),
-        Question("And the test whose requests keep coming?", lambda run: _answer_reported_p99(run, OPEN), unit="ms"),
+        Question(
+            "And the test whose requests keep coming?", lambda run: _answer_reported_p99(run, OPEN_LOOP), unit="ms"
+        ),
         Question(
             "Then we compare the server with itself. How often will it seem to differ?",
             _answer_false_positive_rate,

@@ -66,7 +66,7 @@ def _answer_cancelled_commit_outcome(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="quorum-commit",
-    shown={
+    main_parameters={
         "modes": "which replicas a commit waits for: async, FIRST 1, ANY 1, ANY 2",
         "levels": "synchronous_commit: what a commit waits for",
         "writers": "concurrent writers; each waits for its commit before it writes again",

@@ -34,7 +34,7 @@ def _answer_replica_speedup(run: Run) -> MeasuredAnswer:
     if row.change is None or row.low is None or row.high is None:
         return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = f"between {format_number(1 + row.low, 3, math.floor)} and {format_number(1 + row.high, 3, math.ceil)}"
-    if paired_changes.assess_gain([row]).shown == "nothing":
+    if paired_changes.assess_gain([row]).outcome == "nothing":
         return MeasuredAnswer(
             None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
         )
@@ -64,7 +64,7 @@ def _answer_idle_cpu_share(run: Run) -> MeasuredAnswer:
     used = f"Of {cores}, the servers used {format_two_significant_digits(sum(cpu.servers.values()))}"
     used += f" and the load generator {format_two_significant_digits(cpu.generator)}."
     if cpu.disturbed:
-        used += f" Other programs used {format_two_significant_digits(cpu.taken)}."
+        used += f" Other programs used {format_two_significant_digits(cpu.external_cores)}."
     if cpu.is_saturated:
         return MeasuredAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
     return MeasuredAnswer(
@@ -93,7 +93,7 @@ def _build_bars(row: KeyFigure, replicas: int, axis_max: float, show_linear: boo
 
 LESSON = Lesson(
     experiment="read-scaling",
-    shown={
+    main_parameters={
         "vus": "users; each sends its next request as soon as it has a response",
         "connections": "database connections that the users share",
         "replicas": "number of replicas",
@@ -127,6 +127,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=build_speedup_chart,
+    build_chart=build_speedup_chart,
     sample="bda1f1",
 )

@@ -27,7 +27,7 @@ def _answer_which_replica_is_promoted(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="failover",
-    shown={
+    main_parameters={
         "mode": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
         "fault": 'how the primary dies: "kill" at once; "kill-all-behind" disconnects its replicas first',
     },

@@ -58,7 +58,7 @@ def _answer_slot_limit_outcome(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="streaming-replication",
-    shown={
+    main_parameters={
         "replicas": "number of replicas; only the first is synchronous",
         "levels": "synchronous_commit: what a commit waits for before it returns",
         "slot_keep_mb": "how much WAL the primary keeps for a replica that is down",

@@ -57,7 +57,7 @@ def _answer_whether_preflight_warns(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="promotion-crash",
-    shown={
+    main_parameters={
         "causes": "what is done to standby.signal; also mounted, immutable, sticky, foreign",
         "provider": 'servers on this machine; "docker": in containers',
     },

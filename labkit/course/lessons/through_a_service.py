@@ -32,18 +32,20 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
 
 def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, "requests_per_s")[0]
-    if row.change is None or paired_changes.assess_gain([row]).shown == "nothing":
+    if row.change is None or paired_changes.assess_gain([row]).outcome == "nothing":
         return MeasuredAnswer(None, "The rounds vary too much.")
     before, after = formatting.format_number(row.before), formatting.format_number(row.value)
     text = f"The primary alone served {before} requests a second, the replicas {after}"
-    caveat = " Every request still passes through the same single service process." * (row.shows != "better")
+    caveat = " Every request still passes through the same single service process." * (
+        row.significant_direction != "better"
+    )
     return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{caveat}")
 
 
 def _answer_slowdown_explained_by_lock(run: Run) -> MeasuredAnswer:
     if (pick_ns := mutex_cost.estimate_max_locked_pick_ns(run)) is None:
         return MeasuredAnswer(None, "Replica selection under a lock was not timed.")
-    needed_ns = mutex_cost.read_reference_report_rates().needed_ns
+    needed_ns = mutex_cost.read_reference_report_rates().implied_overhead_ns
     pick = formatting.format_number(pick_ns / 1e3, 2, math.ceil)
     needed = formatting.format_two_significant_digits(needed_ns / 1e3)
     text = f"This is an upper bound: the lock takes up to {pick} µs per request, and the loss equals {needed} µs."
@@ -56,7 +58,7 @@ def _build_chart(run: Run) -> Chart | None:
 
 LESSON = Lesson(
     experiment="service",
-    shown={
+    main_parameters={
         "vus": "users; each sends its next request as soon as it has a response",
         "connections": "the service's pool: its connections to the database",
         "workloads": "get-user: one row by its key; search-users: a search by name",
@@ -90,5 +92,5 @@ LESSON = Lesson(
         "step_s": 0,
         "repeat_disturbed": 0,
     },
-    picture=_build_chart,
+    build_chart=_build_chart,
 )

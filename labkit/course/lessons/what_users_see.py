@@ -89,7 +89,7 @@ def _build_chart(run: Run) -> Chart:
 
 LESSON = Lesson(
     experiment="read-consistency",
-    shown={
+    main_parameters={
         "policies": "read policies: which server each read goes to",
         "think_s": "seconds that a user waits before each write and read",
         "levels": 'synchronous_commit: "on" waits for the disk of a replica, "off" for nothing',
@@ -112,5 +112,5 @@ LESSON = Lesson(
         ),
     ),
     quick_s=30,
-    picture=_build_chart,
+    build_chart=_build_chart,
 )

@@ -35,14 +35,14 @@ def _describe_speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> Measured
     if row.change is None or row.low is None or row.high is None:
         return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = f"between {format_number(1 + row.low, 2, math.floor)} and {format_number(1 + row.high, 2, math.ceil)}"
-    if paired_changes.assess_gain([row]).shown == "nothing":
+    if paired_changes.assess_gain([row]).outcome == "nothing":
         return MeasuredAnswer(
             None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
         )
     rates = f"From {format_number(row.before)} to {format_number(row.value)} reads a second"
     if row.interleaved:
         rates = f"The primary alone served {format_number(row.before)} reads a second"
-    explanation = if_gain if row.shows == "better" else if_no_gain
+    explanation = if_gain if row.significant_direction == "better" else if_no_gain
     return MeasuredAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {explanation}")
 
 
@@ -80,7 +80,7 @@ def _answer_which_budget_leaves_cpu_idle(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="cpu-budget",
-    shown={
+    main_parameters={
         "node_cpus": "the budget: how much of one core each server may use",
         "replicas": "number of replicas",
         "vus": "users; each sends its next request as soon as it has a response",

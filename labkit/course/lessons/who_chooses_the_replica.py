@@ -86,7 +86,7 @@ def _build_chart(run: Run) -> Chart:
 
 LESSON = Lesson(
     experiment="routing",
-    shown={
+    main_parameters={
         "routes": "how a read is routed to a replica",
         "troubles": "what happens to one replica: killed, paused, behind",
         "trouble_s": "seconds until the replica is started again",
@@ -124,5 +124,5 @@ LESSON = Lesson(
         "trials": 1,
         "after_s": 4,
     },
-    picture=_build_chart,
+    build_chart=_build_chart,
 )

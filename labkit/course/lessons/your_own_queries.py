@@ -22,7 +22,7 @@ def _answer_relative_throughput(run: Run) -> MeasuredAnswer:
     if frames.is_open(run):
         return MeasuredAnswer(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
-    if row.change is None or paired_changes.assess_gain([row]).shown == "nothing":
+    if row.change is None or paired_changes.assess_gain([row]).outcome == "nothing":
         return MeasuredAnswer(None, "The rounds vary too much.")
     rates = f"The primary alone served {formatting.format_number(row.before)} a second, the replicas"
     rates += "" if row.interleaved else f" {formatting.format_number(row.value)}"
@@ -56,7 +56,7 @@ def _answer_execution_time_ratio(run: Run) -> MeasuredAnswer:
 
 LESSON = Lesson(
     experiment="read-scaling",
-    shown={
+    main_parameters={
         "workload": "the query: an example, or a file such as mine.sql",
         "setup": "creates the tables: an example, a SQL file, or empty if the tables exist",
         "vus": "users; each sends its next request as soon as it has a response",
@@ -95,6 +95,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    picture=functools.partial(build_speedup_chart, show_linear=False),
+    build_chart=functools.partial(build_speedup_chart, show_linear=False),
     sample="f6a087",
 )

@@ -37,7 +37,7 @@ def _refuse_unless_up(_: ClusterState, server: ServerState) -> str:
 
 
 def _explain_partition_refusal(state: ClusterState, server: ServerState) -> str:
-    return _refuse_unless_up(state, server) or ("{} is partitioned already." if server.cut else "")
+    return _refuse_unless_up(state, server) or ("{} is partitioned already." if server.is_partitioned else "")
 
 
 def _explain_thaw_refusal(_: ClusterState, server: ServerState) -> str:
@@ -45,7 +45,13 @@ def _explain_thaw_refusal(_: ClusterState, server: ServerState) -> str:
 
 
 def _explain_reconnect_refusal(_: ClusterState, server: ServerState) -> str:
-    return "{} is dead. Start it first." if server.state == "dead" else "" if server.cut else "{} is not partitioned."
+    return (
+        "{} is dead. Start it first."
+        if server.state == "dead"
+        else ""
+        if server.is_partitioned
+        else "{} is not partitioned."
+    )
 
 
 def _explain_start_refusal(state: ClusterState, server: ServerState) -> str:
@@ -60,7 +66,9 @@ def _explain_promote_refusal(state: ClusterState, server: ServerState) -> str:
     if state.manager:
         return f"{state.manager} decides who takes over."
     if server in state.primaries:
-        return "{} is the primary already." if server.leads else "{} was fenced. Let another server take over."
+        return (
+            "{} is the primary already." if server.has_primary_role else "{} was fenced. Let another server take over."
+        )
     if state.is_split_brain:
         return "There are two primaries. Make one of them a replica first."
     if state.reachable_primaries or state.primary.state == "starting":
@@ -70,7 +78,7 @@ def _explain_promote_refusal(state: ClusterState, server: ServerState) -> str:
 
 def _explain_unfenced_promote_refusal(state: ClusterState, server: ServerState) -> str:
     return _explain_promote_refusal(state, server) or (
-        "" if state.primary.leads else f"{state.primary.name} is fenced already."
+        "" if state.primary.has_primary_role else f"{state.primary.name} is fenced already."
     )
 
 
@@ -80,9 +88,13 @@ def _explain_rejoin_refusal(state: ClusterState, server: ServerState) -> str:
     if not [primary for primary in state.reachable_primaries if primary != server]:
         is_primary = server in state.reachable_primaries
         return "{} is the only primary." if is_primary else "There is no primary for {} to follow."
-    if any(primary.leads and primary.state == "up" and primary.cut for primary in state.primaries if primary != server):
+    if any(
+        primary.has_primary_role and primary.state == "up" and primary.is_partitioned
+        for primary in state.primaries
+        if primary != server
+    ):
         return "There are two primaries. Make one of them a replica first."
-    if server.leads:
+    if server.has_primary_role:
         return ""
     if state.is_split_brain:
         return "There are two primaries. Make one of them a replica first."
@@ -201,7 +213,7 @@ def explain_setting_change_refusal(state: ClusterState, switch: str) -> str:
 
     Patroni distributes the replication settings through etcd, so they cannot reach a frozen or partitioned primary.
     """
-    primaries = [primary for primary in state.primaries if primary.leads and primary.state != "dead"]
+    primaries = [primary for primary in state.primaries if primary.has_primary_role and primary.state != "dead"]
     unreachable = next((primary for primary in primaries if primary.unreachable_reason), None)
     if state.manager and unreachable and switch in ("confirm", "stored"):
         return f"{unreachable.name} is {unreachable.unreachable_reason}, so {state.manager} cannot reconfigure it."

@@ -32,8 +32,8 @@ class ServerState:
 
     name: str
     state: Literal["up", "dead", "frozen", "starting"] = "starting"
-    cut: bool = False
-    leads: bool = False
+    is_partitioned: bool = False
+    has_primary_role: bool = False
     follows: str | None = None
     streams: bool = False
     needs_rejoin: bool = False
@@ -48,12 +48,12 @@ class ServerState:
     @property
     def is_reachable(self) -> bool:
         """Whether the server is up and the other servers can reach it."""
-        return self.state == "up" and not self.cut
+        return self.state == "up" and not self.is_partitioned
 
     @property
     def unreachable_reason(self) -> str:
         """Why the server is unreachable, worded to follow "pg1 is". Empty if it is reachable."""
-        return self.state if self.state != "up" else "partitioned" if self.cut else ""
+        return self.state if self.state != "up" else "partitioned" if self.is_partitioned else ""
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class AuditResult:
     after: Literal["promotion", "restart", "split"]
     primary: str
     switches: Mapping[str, str]
-    old_died: bool = False
+    old_primary_died: bool = False
     took_s: float = 0.0
     lost: int | None = None
     listings: tuple[LostOrDivergedRows, ...] = ()
@@ -96,12 +96,12 @@ class ClusterState:
     writers: WriterStats
     readers: ReaderStats
     manager: str = ""
-    reckoning: AuditResult | None = None
+    audit: AuditResult | None = None
     audit_is_current: bool = False
     listings: tuple[LostOrDivergedRows, ...] = ()
-    full: bool = False
+    is_table_full: bool = False
     rejoining: str = ""
-    vacant_s: float = 0.0
+    leaderless_s: float = 0.0
 
     def server(self, name: str) -> ServerState:
         return next(server for server in self.servers if server.name == name)
@@ -114,7 +114,7 @@ class ClusterState:
     @property
     def reachable_primaries(self) -> list[ServerState]:
         """The primaries that replicas can reach."""
-        return [server for server in self.primaries if server.leads and server.is_reachable]
+        return [server for server in self.primaries if server.has_primary_role and server.is_reachable]
 
     @property
     def replicas(self) -> list[ServerState]:
@@ -154,5 +154,5 @@ class ClusterState:
         """Whether the primary is up but every commit is blocked waiting for a synchronous replica."""
         unavailable = [bool(server.unreachable_reason or server.needs_rejoin) for server in self.replicas]
         needed_replica_is_down = any(unavailable) if self.switches["confirm"] == "first" else all(unavailable)
-        lacks_replica = self.primary.cut or needed_replica_is_down
+        lacks_replica = self.primary.is_partitioned or needed_replica_is_down
         return self.is_synchronous and lacks_replica and self.primary.state == "up" and self.writers.waiting == WRITERS

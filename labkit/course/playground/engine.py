@@ -56,7 +56,7 @@ class PlaygroundEngine:
         failure: the exception that stopped the monitoring thread, if any. The last frame reports it.
     """
 
-    situation: ClusterState
+    cluster_state: ClusterState
 
     def __init__(
         self,
@@ -89,11 +89,11 @@ class PlaygroundEngine:
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as cleanup:
             self._on_startup_step("creating three servers")
-            self.machines = control = cleanup.enter_context(self._create_cluster())
+            self.control = control = cleanup.enter_context(self._create_cluster())
             self._on_startup_step("opening the shop")
             self._writers = OrderWriters(control.cluster, control.links.folder)
             cleanup.callback(self._writers.close)
-            self._apply_delay_and_sync_settings(self._switches, self._writers.to[0])
+            self._apply_delay_and_sync_settings(self._switches, self._writers.targets[0])
             self._monitor = cleanup.enter_context(contextlib.closing(ClusterMonitor(control, self._writers)))
             self._quests = QuestBoard(self._settings.quests, managed=bool(control.manager))
             self._monitor_thread = threading.Thread(target=self._monitor_loop, name="labkit-stage", daemon=True)
@@ -126,12 +126,12 @@ class PlaygroundEngine:
         with self._changed:
             if refusal := self._explain_refusal(verb, target):
                 if self._action is None and self._frame_count:
-                    self._refusal = self.situation.time_s, ActionStatus(refusal, refused=True)
+                    self._refusal = self.cluster_state.time_s, ActionStatus(refusal, refused=True)
                 return refusal
-            self._action, self._refusal = RunningAction(verb, target, self.situation.time_s), None
+            self._action, self._refusal = RunningAction(verb, target, self.cluster_state.time_s), None
             self._pause_writers = verb.startswith("promote")
             self._worker = threading.Thread(
-                target=self._run_in_worker, args=(self._action, self.situation), name="labkit-verb", daemon=True
+                target=self._run_in_worker, args=(self._action, self.cluster_state), name="labkit-verb", daemon=True
             )
             self._worker.start()
         self._wake.set()
@@ -144,14 +144,14 @@ class PlaygroundEngine:
             return "The playground is not running."
         if verb not in actions.ACTIONS and verb not in _SWITCHES:
             return "There is no such button."
-        known = _SWITCHES[verb].values if verb in _SWITCHES else [server.name for server in self.situation.servers]
+        known = _SWITCHES[verb].values if verb in _SWITCHES else [server.name for server in self.cluster_state.servers]
         if target not in known:
             return f"The argument must be one of {', '.join(known)}."
         if self._action is not None:
             return f"One thing at a time. {_describe_running_action(self._action).words}."
         if verb in _SWITCHES:
-            return actions.explain_setting_change_refusal(self.situation, verb)
-        return actions.explain_action_refusal(self.situation, verb, target)
+            return actions.explain_setting_change_refusal(self.cluster_state, verb)
+        return actions.explain_action_refusal(self.cluster_state, verb, target)
 
     def _run_in_worker(self, action: RunningAction, state: ClusterState) -> None:
         failure = None
@@ -167,13 +167,13 @@ class PlaygroundEngine:
         finally:
             with self._changed:
                 self._action_is_done, self._pause_writers = True, False
-                self._refusal = (self.situation.time_s, failure) if failure else None
+                self._refusal = (self.cluster_state.time_s, failure) if failure else None
             self._wake.set()
 
     def _set_switch(self, switch: str, value: str, state: ClusterState) -> None:
         new_switches = {**self._switches, switch: value}
         if switch == "distance":
-            self.machines.set_replica_delay(DELAY_MS[value], state.primary.name)
+            self.control.set_replica_delay(DELAY_MS[value], state.primary.name)
         elif switch != "readers":
             self._apply_sync_replication(new_switches)
             old, new = derive_sync_replication_setting(self._switches), derive_sync_replication_setting(new_switches)
@@ -185,7 +185,7 @@ class PlaygroundEngine:
         self._add_event_mark(EventMark(state.time_s, "switch", f"{spec.label.capitalize()} {spec.values[value]}"))
 
     def _run_action(self, action: RunningAction, state: ClusterState) -> None:
-        control, spec = self.machines, actions.ACTIONS[action.verb]
+        control, spec = self.control, actions.ACTIONS[action.verb]
         node, primary = control.cluster.node(action.target), state.primary.name
 
         def on_replica_promoted(new: Node) -> None:
@@ -219,15 +219,15 @@ class PlaygroundEngine:
                     self._outdated_primaries -= {node.name}
 
     def _apply_delay_and_sync_settings(self, switches: Mapping[str, str], primary: str) -> None:
-        self.machines.set_replica_delay(DELAY_MS[switches["distance"]], primary)
+        self.control.set_replica_delay(DELAY_MS[switches["distance"]], primary)
         self._apply_sync_replication(switches)
 
     def _apply_sync_replication(self, switches: Mapping[str, str]) -> None:
-        primaries = [node for node in self.machines.cluster.nodes if self._is_running_primary(node)]
-        self.machines.set_sync_replication(derive_sync_replication_setting(switches), primaries)
+        primaries = [node for node in self.control.cluster.nodes if self._is_running_primary(node)]
+        self.control.set_sync_replication(derive_sync_replication_setting(switches), primaries)
 
     def _is_running_primary(self, node: Node) -> bool:
-        return self.machines.postmaster_status(node)[0] == "up" and query_role_or_none(node) == "primary"
+        return self.control.postmaster_status(node)[0] == "up" and query_role_or_none(node) == "primary"
 
     def _add_event_mark(self, mark: EventMark) -> None:
         with self._changed:
@@ -245,7 +245,7 @@ class PlaygroundEngine:
                 self._poll_and_append_frame(time_s)
                 if time_s - trimmed_s > _LOG_TRIM_INTERVAL_S:
                     trimmed_s = time_s
-                    self.machines.trim_logs()
+                    self.control.trim_logs()
                 self._wake.wait(began + FRAME_INTERVAL_S - time.monotonic())
         except Exception as error:  # report any error on the page and in `failure`
             if not self._closing.is_set():
@@ -263,10 +263,10 @@ class PlaygroundEngine:
         state = self._monitor.poll(
             time_s, switches, action, reroute=not self._pause_writers, excluded=self._outdated_primaries
         )
-        lease = self.machines.lease()
+        lease = self.control.lease()
         if lease is None or lease.holder:
             self._lease_last_held_s = time_s
-        state = replace(state, vacant_s=time_s - self._lease_last_held_s)
+        state = replace(state, leaderless_s=time_s - self._lease_last_held_s)
         if not self._frame_count and not state.is_healthy:
             return
         if is_done:
@@ -281,17 +281,17 @@ class PlaygroundEngine:
             if self._refusal and time_s - self._refusal[0] > _SHOW_REFUSAL_S:
                 self._refusal = None
             marks, self._marks = (*self._marks, *self._build_manager_promotion_marks(state)), []
-            self.situation = state
+            self.cluster_state = state
             refusal = self._refusal[1] if self._refusal else None
             status = _describe_running_action(self._action) if self._action else refusal
-            self._append_frame(replace(frame, quests=self._quests.shown, lease=lease, marks=marks, doing=status))
+            self._append_frame(replace(frame, quests=self._quests.quests, lease=lease, marks=marks, doing=status))
 
     def _build_manager_promotion_marks(self, state: ClusterState) -> list[EventMark]:
         """Return an event for the animation's time bar if the HA manager has just promoted a server.
 
         A promotion by the user is recorded in `_run_action` instead.
         """
-        has_new_primary = self._frame_count > 0 and state.primary.name != self.situation.primary.name
+        has_new_primary = self._frame_count > 0 and state.primary.name != self.cluster_state.primary.name
         if state.manager and state.reachable_primaries and has_new_primary:
             return [EventMark(state.time_s, "crown", f"{state.manager} promoted {state.primary.name}")]
         return []
@@ -308,11 +308,11 @@ class PlaygroundEngine:
         self._wake.set()
         self._monitor_thread.join(_SHUTDOWN_TIMEOUT_S)
         deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_S
-        self.machines.kill_all()
+        self.control.kill_all()
         # Kill repeatedly: a running action may be about to start a server, which must not outlive its directory.
         while self._worker and self._worker.is_alive() and time.monotonic() < deadline:
             self._worker.join(0.05)
-            self.machines.kill_all()
+            self.control.kill_all()
 
 
 def _describe_running_action(action: RunningAction) -> ActionStatus:

@@ -61,20 +61,20 @@ def build_frame(state: ClusterState, step: SuggestedStep, *, is_safe: bool = Fal
 
 
 def _build_server_view(state: ClusterState, server: ServerState, step: SuggestedStep) -> ServerView:
-    is_primary = server in state.primaries and (server.leads or server.state != "up")
+    is_primary = server in state.primaries and (server.has_primary_role or server.state != "up")
     source = state.server(server.follows) if server.follows and not is_primary else None
     return ServerView(
         server.name,
         "primary" if is_primary else "replica",
         # pg_rewind starts and stops a rejoining server, so show it as "starting" throughout.
         "starting" if server.name == state.rejoining else server.state,
-        cut_off=server.cut and server.state != "dead",
+        cut_off=server.is_partitioned and server.state != "dead",
         timeline=server.timeline,
         wal_lsn=server.wal_lsn,
         replayed_lsn=server.replayed_lsn,
         pid=server.pid,
         follows=source.name if source and not (server.needs_rejoin and state.reachable_primaries) else None,
-        wire="cut" if source and (source.cut or server.cut) else "whole",
+        wire="cut" if source and (source.is_partitioned or server.is_partitioned) else "whole",
         has=server.has,
         lacks=server.lacks,
         alone=server.alone,
@@ -89,7 +89,7 @@ def _describe_missing_orders(server: ServerState) -> RichText:
     """Describe how many orders a server that is not up lacks. For a running server, the animation writes this label."""
     if server.state == "up" or not server.lacks:
         return ()
-    if server.needs_rejoin and not server.leads:
+    if server.needs_rejoin and not server.has_primary_role:
         # Use plain text, because red would suggest data loss.
         return (f"{format_count(server.lacks, 'order')} behind",)
     if not server.follows or server.needs_rejoin:
@@ -112,7 +112,7 @@ def _build_button(
 ) -> ActionButton:
     label, is_suggested = action.label.format(server.name), step.click == (action.name, server.name)
     name, icon, is_wide = action.name, action.icon, action.is_repair
-    if name == "promote" or (name == "rejoin" and server.leads):
+    if name == "promote" or (name == "rejoin" and server.has_primary_role):
         rows = server.lacks if name == "promote" else server.alone
         note = format_loss(PotentialLoss(rows), "order")
         return ActionButton(

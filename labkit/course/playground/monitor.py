@@ -249,7 +249,7 @@ class ClusterMonitor:
         }
         self._tracker = OrderTracker(self._servers)
         self._pool = ThreadPoolExecutor(len(nodes) + 2, "labkit-look")
-        self._primaries = list(writers.to)
+        self._primaries = list(writers.targets)
         self._latest_primary = self._primaries[0]
         self._reads: deque[tuple[float, str, bool]] = deque()
         self._audit_result: AuditResult | None = None
@@ -296,7 +296,7 @@ class ClusterMonitor:
             primaries,
             switches,
             WriterStats(
-                writers.confirmed, writers.orders_per_s, writers.to, writers.latency_ms, writers.blocked_writers
+                writers.acknowledged, writers.orders_per_s, writers.targets, writers.latency_ms, writers.blocked_writers
             ),
             self._compute_reader_stats(time_s, switches, primaries),
             self._control.manager,
@@ -330,7 +330,9 @@ class ClusterMonitor:
             if state == "frozen" and name in cut and action and action.verb.startswith("promote"):
                 continue  # a failover temporarily freezes partitioned servers; do not show that
             is_new = state == "up" and pid != polled.polled_pid
-            polled.server = replace(polled.server, state="starting" if is_new else state, pid=pid, cut=name in cut)
+            polled.server = replace(
+                polled.server, state="starting" if is_new else state, pid=pid, is_partitioned=name in cut
+            )
             if state == "up" and polled.pending_poll is None:
                 polled.pending_poll = self._pool.submit(
                     polled.probe.poll, tracker.newest, tracker.floor, *tracker.keys_to_poll(name, _MAX_LATE_KEYS)
@@ -357,7 +359,7 @@ class ClusterMonitor:
         polled.server = replace(
             polled.server,
             state="up" if polled.server.state == "starting" else polled.server.state,
-            leads=result.role == "primary",
+            has_primary_role=result.role == "primary",
             follows=result.follows,
             streams=result.streams,
             timeline=result.timeline,
@@ -369,21 +371,21 @@ class ClusterMonitor:
         """Update the list of primaries. Remove a former primary if it is rejoining as a replica, or down and fenced."""
         for name, polled in self._servers.items():
             if name == rejoining:
-                polled.server = replace(polled.server, leads=False)
-            if polled.server.leads and name not in self._primaries:
+                polled.server = replace(polled.server, has_primary_role=False)
+            if polled.server.has_primary_role and name not in self._primaries:
                 self._primaries.append(name)
         for name in list(self._primaries):
             polled = self._servers[name]
             if len(self._primaries) > 1 and polled.server.state != "up" and self._control.is_fenced(polled.node):
-                polled.server = replace(polled.server, leads=False)
-            if not polled.server.leads:
+                polled.server = replace(polled.server, has_primary_role=False)
+            if not polled.server.has_primary_role:
                 self._primaries.remove(name)
         self._latest_primary = self._primaries[-1] if self._primaries else self._latest_primary
 
     def _derive_server_state(self, polled: _PolledServer, time_s: float, action: RunningAction | None) -> ServerState:
         """Return the server's state, with its order counts and whether it can follow the primary."""
         server, tracker, primary = polled.server, self._tracker, self._servers[self._latest_primary].server
-        primary_is_reachable = primary.leads and primary.is_reachable
+        primary_is_reachable = primary.has_primary_role and primary.is_reachable
         upstream = self._servers[server.follows or server.name].server
         streams = server.streams and server.state == "up" and server.timeline == upstream.timeline
         if streams or action or not (primary_is_reachable and server.is_reachable):
@@ -396,8 +398,8 @@ class ClusterMonitor:
         # For a streaming replica, count as missing only orders that were acknowledged before its last poll. It may have
         # received the newer ones since.
         among = polled.polled_orders if streams and primary_is_reachable and server.is_reachable else -1
-        other_primaries = [name for name in self._primaries if name != server.name] if server.leads else []
-        is_replica = not server.leads and server.name != self._latest_primary
+        other_primaries = [name for name in self._primaries if name != server.name] if server.has_primary_role else []
+        is_replica = not server.has_primary_role and server.name != self._latest_primary
         return replace(
             server,
             streams=streams,
@@ -442,13 +444,13 @@ class ClusterMonitor:
                 "split" if self._was_split else "restart" if old is server else "promotion",
                 server.name,
                 self._last_served_switches,
-                old_died=self._primary_died,
+                old_primary_died=self._primary_died,
                 took_s=time_s - began_s,
             )
             self._audit_began_s, self._lost, self._recovered = time_s, [], []
             self._was_split, self._audit_due, self._audit = False, True, None
         self._sole_primary, self._primary_died = (server.name, server.pid), False
-        if not server.cut:
+        if not server.is_partitioned:
             self._last_served_s, self._last_served_switches = time_s, switches
         if self._audit is not None and self._audit.done():
             done, self._audit = self._audit, None

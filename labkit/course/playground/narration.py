@@ -27,24 +27,24 @@ class SuggestedStep:
 def describe_state(state: ClusterState) -> RichText:
     """Describe the cluster's state in one or two sentences."""
     primary = state.primary
-    if state.full:
+    if state.is_table_full:
         return failure_span("The shop has closed."), " It opens when all three servers have every order."
     if state.is_split_brain:
         return _describe_split_brain(state)
     if primary.state != "up":
         effect = "Nobody gets a response." if primary.state == "frozen" else "Nobody can order."
         return (failure_span(f"{primary.name} is {primary.state}. {effect}"),)
-    if not primary.leads:
+    if not primary.has_primary_role:
         return (failure_span("There is no primary. Nobody can order."),)
-    if state.reckoning and state.audit_is_current and not primary.cut:
+    if state.audit and state.audit_is_current and not primary.is_partitioned:
         blocked: RichText = (" ", failure_span("Every customer waits.")) if state.all_commits_blocked else ()
-        return _describe_audit(state.reckoning) + blocked
+        return _describe_audit(state.audit) + blocked
     if state.all_commits_blocked:
         missing = "its first replica" if state.streaming_replicas else "a replica"
         return f"{primary.name} gets no response from {missing}. ", failure_span("Every customer waits.")
-    if primary.cut and state.is_synchronous:
+    if primary.is_partitioned and state.is_synchronous:
         return f"{primary.name} is partitioned. ", failure_span("No replica can acknowledge its orders.")
-    if primary.cut:
+    if primary.is_partitioned:
         return f"{primary.name} is partitioned, and ", failure_span("acknowledges orders that no replica gets.")
     replicas = " ".join(_describe_replica(state, server) for server in state.replicas)
     if len(state.streaming_replicas) == len(state.replicas):
@@ -129,11 +129,11 @@ def _suggest_step_to_restore_primary(state: ClusterState) -> SuggestedStep:
     undiverged = [server for server in state.promotion_candidates if not server.needs_rejoin]
     if state.manager and (state.promotion_candidates or not old.unreachable_reason):
         return _suggest_step_under_ha_manager(state)
-    if undiverged or (state.promotion_candidates and not old.leads):
+    if undiverged or (state.promotion_candidates and not old.has_primary_role):
         best = (undiverged or state.promotion_candidates)[0]
         if old.state == "dead":
             loss = "Each button shows how many orders would be lost."
-            if old.cut and best.lacks:
+            if old.is_partitioned and best.lacks:
                 loss = "Orders still in flight would be lost."
             hint: RichText = ("Which replica takes over? ", loss)
         else:
@@ -143,7 +143,7 @@ def _suggest_step_to_restore_primary(state: ClusterState) -> SuggestedStep:
                 bold_span(f"{'let' if old.unreachable_reason else 'Let'} a replica take over."),
             )
         return SuggestedStep(hint, ("promote", best.name))
-    if old.leads:
+    if old.has_primary_role:
         return suggest_recovery(old, "No replica is eligible to take over. ")
     unreachable = next(server for server in state.replicas if server.unreachable_reason)
     return suggest_recovery(unreachable, "No replica responds. ")
@@ -152,11 +152,11 @@ def _suggest_step_to_restore_primary(state: ClusterState) -> SuggestedStep:
 def _suggest_step_under_ha_manager(state: ClusterState) -> SuggestedStep:
     old, watch = state.primary, bold_span("Watch who takes over.")
     unreachable = [server for server in (old, *state.replicas) if server.unreachable_reason]
-    if state.vacant_s > _ELECTION_TIMEOUT_S and unreachable:
+    if state.leaderless_s > _ELECTION_TIMEOUT_S and unreachable:
         return suggest_recovery(unreachable[0], f"{state.manager} finds no replica that is eligible to take over. ")
-    if state.vacant_s:
+    if state.leaderless_s:
         return SuggestedStep(("Nobody holds the leader lease. ", watch))
-    if old.cut or old.state == "frozen":
+    if old.is_partitioned or old.state == "frozen":
         return SuggestedStep((f"{state.manager} waits until the lease expires. ", watch))
     return SuggestedStep((f"{state.manager} is still running, so it need not wait for the lease to expire. ", watch))
 

@@ -46,7 +46,7 @@ class PatroniClusterControl(ClusterControl):
             return None
         holder, expires_at = known
         left_s = max(0.0, expires_at - time.monotonic())
-        return LeaderLease(self.manager, holder, left_s, self._deployment.known.all_timings["ttl"])
+        return LeaderLease(self.manager, holder, left_s, self._deployment.record.all_timings["ttl"])
 
     def watch_lease(self, stop: threading.Event) -> None:
         """Poll etcd for the leader lease until `stop` is set."""

@@ -30,7 +30,7 @@ class QuestHistory:
     stale_at_s: float | None = None
 
     def update(self, state: ClusterState) -> None:
-        self.was_broken |= any(server.state in ("dead", "frozen") or server.cut for server in state.servers)
+        self.was_broken |= any(server.state in ("dead", "frozen") or server.is_partitioned for server in state.servers)
         self.was_behind |= any(
             server.unreachable_reason and not server.needs_rejoin and server.lacks >= _FAR_BEHIND_ORDERS
             for server in state.replicas
@@ -96,7 +96,7 @@ def _suggest_step_to_lose_order(state: ClusterState, _: QuestHistory) -> Suggest
 
 def _suggest_step_to_lossless_failover(state: ClusterState, history: QuestHistory) -> SuggestedStep | None:
     if state.reachable_primaries and not state.is_split_brain and not state.is_synchronous:
-        lost = state.audit_is_current and state.reckoning and state.reckoning.lost
+        lost = state.audit_is_current and state.audit and state.audit.lost
         hint_start = "Could that be prevented? " if lost else "Make every order safe. "
         return _suggest_setting_change(state, "confirm", "any", f"{hint_start}Below, have orders acknowledged by ")
     if not state.is_healthy:
@@ -107,8 +107,8 @@ def _suggest_step_to_lossless_failover(state: ClusterState, history: QuestHistor
 
 
 def _failover_lost_nothing(state: ClusterState, _: QuestHistory) -> bool:
-    audit = state.reckoning
-    if audit is None or audit.after != "promotion" or not audit.old_died:
+    audit = state.audit
+    if audit is None or audit.after != "promotion" or not audit.old_primary_died:
         return False
     return audit.lost == 0 and audit.switches["distance"] == "continent" and audit.switches["confirm"] != "primary"
 
@@ -133,7 +133,7 @@ def _suggest_step_to_split_brain(state: ClusterState, _: QuestHistory) -> Sugges
         if stopped:
             return async_step or narration.suggest_recovery(stopped[0], "What happens when the server comes back? ")
         return async_step or SuggestedStep(("Watch the two primaries diverge.",))
-    if state.promotion_candidates and state.primary.leads and state.primary.state == "up":
+    if state.promotion_candidates and state.primary.has_primary_role and state.primary.state == "up":
         hint_start = f"The replicas think that {state.primary.name} is dead. What if it is not fenced? "
         click = "promote_unfenced", state.promotion_candidates[0].name
         return SuggestedStep((hint_start, bold_span("Take over without fencing.")), click)
@@ -155,7 +155,7 @@ def _suggest_step_to_replica_lag(state: ClusterState, history: QuestHistory) -> 
 
 def _suggest_step_to_stale_read(state: ClusterState, _: QuestHistory) -> SuggestedStep | None:
     readers_step = _suggest_setting_change(state, "readers", "copies", "Offload the primary: have readers query ")
-    if any(server.cut and server.state == "up" for server in state.replicas) and state.writers.per_s:
+    if any(server.is_partitioned and server.state == "up" for server in state.replicas) and state.writers.per_s:
         return readers_step or SuggestedStep(("Watch the readers.",))
     if state.is_healthy:
         return readers_step or _suggest_partition(state.replicas[-1].name, "A replica serves reads even if it lags. ")
@@ -165,7 +165,9 @@ def _suggest_step_to_stale_read(state: ClusterState, _: QuestHistory) -> Suggest
 def _saw_stale_read(state: ClusterState, _: QuestHistory) -> bool:
     read_servers = [state.server(name) for name in state.readers.ask]
     behind = [server for server in read_servers if server.lacks >= _FAR_BEHIND_ORDERS]
-    return bool(state.readers.stale_share) and any(server.cut or state.primary.cut for server in behind)
+    return bool(state.readers.stale_share) and any(
+        server.is_partitioned or state.primary.is_partitioned for server in behind
+    )
 
 
 def _suggest_step_to_fresh_reads(state: ClusterState, _: QuestHistory) -> SuggestedStep | None:
@@ -182,7 +184,7 @@ QUEST_SPECS = {
         "By default replication is asynchronous (synchronous_standby_names = ''). Even with synchronous "
         "replication, the replica that takes over must be one that has the order.",
         "11_failover.ipynb",
-        lambda state, _: bool(state.reckoning and state.reckoning.lost),
+        lambda state, _: bool(state.audit and state.audit.lost),
         _suggest_step_to_lose_order,
     ),
     "keep": QuestSpec(
@@ -256,20 +258,20 @@ class QuestBoard:
         self._names = [name for name in names if not (managed and name == "split")]
         self._done: set[str] = set()
         self._history = QuestHistory()
-        self.shown = self._build_quests()
+        self.quests = self._build_quests()
 
     def update(self, state: ClusterState) -> None:
         """Mark the quests that this cluster state completes."""
         self._history.update(state)
         if done := {name for name in self._open_quests if QUEST_SPECS[name].is_done(state, self._history)}:
             self._done |= done
-            self.shown = self._build_quests()
+            self.quests = self._build_quests()
 
     def next_step(self, state: ClusterState) -> SuggestedStep:
         """Return the next step towards the first open quest, or towards repairing the cluster."""
-        if state.reachable_primaries and not state.is_split_brain and state.reckoning and state.reckoning.lost is None:
+        if state.reachable_primaries and not state.is_split_brain and state.audit and state.audit.lost is None:
             return SuggestedStep(("The audit is looking up every acknowledged order on the primary.",))
-        if state.rejoining or state.full:
+        if state.rejoining or state.is_table_full:
             return narration.suggest_repair_step(state)
         if self._open_quests and (step := QUEST_SPECS[self._open_quests[0]].suggest_step(state, self._history)):
             return step

@@ -81,8 +81,8 @@ class OrderWriters:
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
         write_load.recreate_append_table(cluster, OrderWorkload())
-        self.to: tuple[str, ...] = ()
-        self.confirmed = 0
+        self.targets: tuple[str, ...] = ()
+        self.acknowledged = 0
         self._route, ledger = folder / "customers.route", folder / "customers.ledger"
         self._sent_ns: dict[int, int] = {}
         self._recent: deque[tuple[int, int]] = deque()
@@ -110,9 +110,9 @@ class OrderWriters:
 
     def send_to(self, servers: Sequence[str]) -> None:
         """Route the writers to `servers`, abandoning orders in flight elsewhere. An empty list pauses them."""
-        if tuple(servers) != self.to:
+        if tuple(servers) != self.targets:
             target_selection.write_route_file(self._route, *(servers or [_PAUSE_TARGET]))
-            self.to = tuple(servers)
+            self.targets = tuple(servers)
 
     def take_finished_orders(self) -> list[LedgerEntry]:
         """Return the orders that have finished since the last call, with any outcome. Raises LoadError."""
@@ -125,7 +125,7 @@ class OrderWriters:
             finished.append(entry)
             sent_ns = self._sent_ns.pop(entry.key)
             if entry.kind == OK:
-                self.confirmed += 1
+                self.acknowledged += 1
                 self._recent.append((entry.t_ns, entry.t_ns - sent_ns))
         since = time.monotonic_ns() - _WINDOW_NS
         while self._recent and self._recent[0][0] < since:

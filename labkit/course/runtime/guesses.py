@@ -108,14 +108,14 @@ class GuessResult:
     def _describe_sample_answer(self) -> str:
         if self.sample_answer is None or self.sample_answer.value is None:
             return ""
-        return f"The recorded run: {self._format_value(self.sample_answer.value)}. {self.sample_answer.says}"
+        return f"The recorded run: {self._format_value(self.sample_answer.value)}. {self.sample_answer.explanation}"
 
     def render_unstyled_html(self) -> Markup:
         """Return a list item that needs no style sheet."""
         lines = [
             render_inline_code(self.question.text),
             tag("strong", render_inline_code(self.heading)),
-            render_inline_code(self.answer.says),
+            render_inline_code(self.answer.explanation),
         ]
         if sample_answer := self._describe_sample_answer():
             lines.append(tag("em", render_inline_code(sample_answer)))
@@ -128,7 +128,7 @@ class GuessResult:
             f"li.{tone}",
             tag("p.asks", render_inline_code(self.question.text)),
             tag("p.was", render_inline_code(self.heading)),
-            tag("p", render_inline_code(self.answer.says)),
+            tag("p", render_inline_code(self.answer.explanation)),
             tag("p.recorded", render_inline_code(sample_answer)) if sample_answer else "",
         )
 
@@ -141,7 +141,7 @@ class GuessResults(Chart):
 
     @property
     def title(self) -> str:
-        lines = (f"{result.question.text} {result.heading} {result.answer.says}" for result in self.results)
+        lines = (f"{result.question.text} {result.heading} {result.answer.explanation}" for result in self.results)
         return "\n".join(f"{number}. {line}" for number, line in enumerate(lines, start=1))
 
     def html(self) -> Markup:

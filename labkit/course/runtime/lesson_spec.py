@@ -19,11 +19,11 @@ class MeasuredAnswer:
     """The answer to a lesson's question, as measured in a run.
 
     `value` is a number in the question's unit, one of the question's choices, or None if the run is inconclusive.
-    `says` is the explanation that the student reads.
+    `explanation` is the explanation that the student reads.
     """
 
     value: float | str | None
-    says: str
+    explanation: str
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Question:
     """A question whose answer the student guesses before the run: a number in `unit`, or one of `choices`."""
 
     text: str
-    find: Callable[..., MeasuredAnswer]
+    compute_answer: Callable[..., MeasuredAnswer]
     """Computes the answer from the arguments of `lesson.answers()`: the run, or the groups of runs to compare."""
     unit: str = ""
     choices: tuple[str, ...] = ()
@@ -50,7 +50,7 @@ class Lesson:
 
     experiment: str
     """The name of the lesson's experiment; empty if it runs none."""
-    shown: Mapping[str, str]
+    main_parameters: Mapping[str, str]
     """The parameters that the notebook lists first, with their comments. An empty comment uses the parameter's help."""
     questions: tuple[Question, ...]
     quick_s: int
@@ -59,9 +59,9 @@ class Lesson:
     """Defaults that override the experiment's."""
     quick: Mapping[str, Scalar] | None = None
     """The parameters of the short version. None means the experiment's quick.yaml."""
-    in_person: Mapping[str, Scalar] = field(default_factory=dict)
+    interactive_defaults: Mapping[str, Scalar] = field(default_factory=dict)
     """Defaults that apply only in an interactive notebook."""
-    picture: Callable[..., Chart | None] | None = None
+    build_chart: Callable[..., Chart | None] | None = None
     """Builds the lesson's chart. None means the experiment's chart."""
     sample: str = ""
     """Part of the ID of the sample run to show if the student's own run is inconclusive. Empty selects the newest."""
@@ -85,7 +85,7 @@ class Lesson:
 
     def interactive_values(self) -> dict[str, Scalar]:
         """Return the default parameter values for an interactive notebook."""
-        return {**self.full_values(), **self.short_values(), **self.in_person}
+        return {**self.full_values(), **self.short_values(), **self.interactive_defaults}
 
     def cell_values(self) -> dict[str, Scalar | None]:
         """Return the values that the notebook's parameter cell has before the student edits it.
@@ -95,12 +95,12 @@ class Lesson:
         """
         full, interactive = self.full_values(), self.interactive_values()
         values = {name: value if interactive[name] == value else None for name, value in full.items()}
-        return {"quick": None} | {name: values[name] for name in self.shown} | values
+        return {"quick": None} | {name: values[name] for name in self.main_parameters} | values
 
     def legacy_cell_values(self) -> dict[str, Scalar]:
         """Return the values of the parameter cell in notebooks that were saved from labkit 0.3."""
         values = self.interactive_values()
-        return {"quick": True} | {name: values[name] for name in self.shown}
+        return {"quick": True} | {name: values[name] for name in self.main_parameters}
 
 
 def find_lesson_notebook(number: str) -> str:

@@ -185,8 +185,8 @@ class LessonSession:
     def picture(self, *subject: Any) -> object:
         """Show the run's chart. If the run is inconclusive, an interactive notebook adds the sample run's chart."""
         if not self._lesson.experiment:
-            assert self._lesson.picture is not None
-            return self._lesson.picture(*subject)
+            assert self._lesson.build_chart is not None
+            return self._lesson.build_chart(*subject)
         (run,) = subject
         self._run, self._note, mime_bundle = run, "", run._repr_mimebundle_()
         if "text/html" not in mime_bundle:  # the run has no summary
@@ -196,7 +196,7 @@ class LessonSession:
             change = f'set `run_id = "{sample.id.rpartition("-")[2]}"` in the parameters'
             self._note = f"These sections show your inconclusive run. To see the recorded run instead, {change}."
             short = self.live and self._namespace.get("quick") is not False
-            sample_chart = _SampleRunChart(sample, self._build_chart(sample), answer.says, is_short=short)
+            sample_chart = _SampleRunChart(sample, self._build_chart(sample), answer.explanation, is_short=short)
             return RunDisplay(run, self._build_chart(run), mime_bundle, sample_chart)
         return RunDisplay(run, self._build_chart(run), mime_bundle)
 
@@ -230,7 +230,7 @@ class LessonSession:
     def _show_extra_sections(self) -> None:
         from IPython.display import display
 
-        cells, variables = read_cells(outline.extra_sections_template(self._notebook)), dict(self._namespace)
+        cells, variables = read_cells(outline.find_extra_sections_template(self._notebook)), dict(self._namespace)
         if progress.is_interactive_notebook():
             self.show(build_sections_widget(cells, variables, self._note))
             return
@@ -238,17 +238,17 @@ class LessonSession:
             display(output["data"], metadata=output["metadata"], raw=True)
 
     def _build_chart(self, run: Run) -> Chart | None:
-        if self._lesson.picture is not None and not run.answer.problems:
+        if self._lesson.build_chart is not None and not run.answer.problems:
             # Fall back to the experiment's own chart if the run lacks the configuration that the lesson plots.
             with contextlib.suppress(LookupError, StopIteration):
-                return self._lesson.picture(run)
+                return self._lesson.build_chart(run)
         return catalogue.build_answer_chart(run)
 
     def _find_answer(self, question: Question, *subject: Any) -> MeasuredAnswer:
         try:
             if self._lesson.experiment and (problems := subject[0].answer.problems):
                 return MeasuredAnswer(None, f"The run is not valid: {problems[0]}.")
-            return question.find(*subject)
+            return question.compute_answer(*subject)
         except (LookupError, StopIteration):  # the run did not measure the configuration that the question is about
             return _NOT_MEASURED
         except LabkitError as error:
@@ -292,7 +292,7 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     all problems.
     """
     parameter_class = lesson.parameters
-    if (checked := parameter_class.checked_before()) is not None:
+    if (checked := parameter_class.get_notebook_override()) is not None:
         return checked
     given = notebook_parameters.read_parameters(namespace, ["quick", *(row["name"] for row in parameter_class.table())])
     values = {name: value for name, value in given.values.items() if name not in given.stale}
@@ -300,19 +300,19 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     recorded = bool(values.get("run_id") or values.get("resume"))
     interactive = progress.is_interactive_notebook() and not given.injected and not recorded
     cell: Mapping[str, Any] = lesson.cell_values()
-    if given.is_earlier_copy:
+    if given.is_from_old_lesson:
         cell = {} if interactive else lesson.legacy_cell_values()
     unchanged = {name for name, value in cell.items() if values.get(name) == value} - given.injected
     values = {name: value for name, value in values.items() if name not in unchanged}
     if values.get("quick") is None:
-        values["quick"] = interactive and not given.is_earlier_copy
+        values["quick"] = interactive and not given.is_from_old_lesson
     requested = quick_preset.apply_preset(parameter_class, values, lesson.short_values())
-    defaults = {**lesson.defaults, **(lesson.in_person if interactive else {})}
+    defaults = {**lesson.defaults, **(lesson.interactive_defaults if interactive else {})}
     validated = parameter_class.model_validate(
         defaults | {name: value for name, value in requested.items() if value is not None or name not in defaults},
         context=given.injected,
     )
-    validated.warn_of_ignored(values.keys(), given.injected)
+    validated.warn_about_ignored_edits(values.keys(), given.injected)
     if not progress.is_executing_report():
         progress.print_notice(
             _RECORDED_RUN_NOTICE if recorded else _describe_short_or_full_version(validated, values["quick"], given)

@@ -62,7 +62,7 @@ def _find_most_similar_run_pair(samples: Sequence[Run]) -> tuple[Run, ...]:
 
     def is_comparable_pair(pair: tuple[Run, Run]) -> bool:
         try:
-            compare.comparable(pair[:1], pair[1:])
+            compare.check_comparable(pair[:1], pair[1:])
         except LabkitError:
             return False
         return True

@@ -32,7 +32,7 @@ validity = frames.validity
 
 def table(run: Run) -> pd.DataFrame:
     """Tabulate throughput, latency and errors for each arm and number of users."""
-    frame = stats_by_user_count(run)
+    frame = compute_stats_by_user_count(run)
     return pd.DataFrame(
         {
             "arm": frame["arm"].map(arm_label),
@@ -42,7 +42,7 @@ def table(run: Run) -> pd.DataFrame:
     ).set_index(["arm", "users"])
 
 
-def scalability_table(run: Run) -> pd.DataFrame:
+def tabulate_usl_fits(run: Run) -> pd.DataFrame:
     """Tabulate each arm's peak throughput and, if the Universal Scalability Law fits, its parameters with 95 % CIs."""
     rows = {}
     for row in iter_rows(compute_usl_parameters(run)):
@@ -73,7 +73,7 @@ def _format_coefficient(value: float, low: float, high: float, digits: str) -> s
     return f"at most {high:{digits}}" if low <= 0 else f"{value:{digits}} ({low:{digits}} … {high:{digits}})"
 
 
-def stats_by_user_count(run: Run) -> pd.DataFrame:
+def compute_stats_by_user_count(run: Run) -> pd.DataFrame:
     """Return throughput, latency and errors for each arm and number of users, with all rounds pooled.
 
     The columns are those of `frames.headline`, plus vus: int, the number of users.
@@ -88,8 +88,8 @@ def stats_by_user_count(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def user_count_stats_with_intervals(run: Run) -> pd.DataFrame:
-    """Return the table of `stats_by_user_count`, with a confidence interval for the throughput.
+def compute_stats_with_intervals(run: Run) -> pd.DataFrame:
+    """Return the table of `compute_stats_by_user_count`, with a confidence interval for the throughput.
 
     It has three more columns. rounds: the number of rounds. low, high: the 95 % CI of requests_per_s, NaN with too few
     rounds.
@@ -99,7 +99,7 @@ def user_count_stats_with_intervals(run: Run) -> pd.DataFrame:
         _, low, high = intervals.mean(group["requests_per_s"])
         rows.append((group["arm"].iloc[0], round(group["vus"].iloc[0]), len(group), float(low), float(high)))
     limits = pd.DataFrame(rows, columns=["arm", "vus", "rounds", "low", "high"])
-    return stats_by_user_count(run).merge(limits, how="left")
+    return compute_stats_by_user_count(run).merge(limits, how="left")
 
 
 def fit_usl_per_arm(run: Run) -> dict[str, scalability_law.UslFit]:
@@ -126,7 +126,7 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
         half: the number of users at which throughput per user is half that of a single user.
         peak_per_s: the highest throughput that the law predicts within the measured numbers of users.
     """
-    all_levels = stats_by_user_count(run)
+    all_levels = compute_stats_by_user_count(run)
     rows = []
     for arm, law in fit_usl_per_arm(run).items():
         throughput = all_levels[all_levels["arm"] == arm].set_index("vus")["requests_per_s"]
@@ -136,13 +136,18 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
             "highest_per_s": float(throughput.max()),
             "highest_at": int(users[throughput.argmax()]),
         }
-        row |= {"most_users": int(users.max()), "determined": law.determined, "fits": law.fits, "allowed": law.allowed}
-        row |= {"missed": law.missed[law.worst_point], "missed_at": round(law.worst_point)}
+        row |= {
+            "most_users": int(users.max()),
+            "determined": law.is_determined,
+            "fits": law.fits,
+            "allowed": law.tolerance,
+        }
+        row |= {"missed": law.relative_errors[law.worst_point], "missed_at": round(law.worst_point)}
         for name in scalability_law.PARAMETERS:
             low, high = law.intervals[name]
             row |= {name: getattr(law, name), f"{name}_low": low, f"{name}_high": high}
         peak = float(law.throughput(np.arange(1, users.max() + 1)).max())
-        rows.append(row | {"knee": law.knee, "half": law.half, "peak_per_s": peak})
+        rows.append(row | {"knee": law.knee, "half": law.users_at_half_efficiency, "peak_per_s": peak})
     return pd.DataFrame(rows)
 
 

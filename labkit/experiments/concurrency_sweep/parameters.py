@@ -33,13 +33,13 @@ class ConcurrencySweep(
     step_s: float = param(1.5, "measured seconds of one level in one round", low=0.5, high=3600)
     up_to_nodes: int = param(8, "largest number of nodes to which the model is extrapolated", low=2, high=64)
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
-        yield from super().fitting()
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
+        yield from super().adjust_defaults()
         if len(usable_levels := CommaSeparatedTuple(level for level in self.levels if level >= self.processes)) >= 4:
             yield "levels", usable_levels, "because every load generator needs at least one user"
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if len(self.levels) < 4 or any(a >= b for a, b in itertools.pairwise(self.levels)):
             problems.append(
                 f"levels: {join_list(self.levels)!r} must be at least four ascending numbers, to fit a model"
@@ -51,7 +51,7 @@ class ConcurrencySweep(
         return problems
 
     @property
-    def measured(self) -> tuple[Arm, ...]:
+    def measured_arms(self) -> tuple[Arm, ...]:
         return self.arms
 
 

@@ -115,7 +115,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 def _build_throughput_curves(run: Run) -> list[_ThroughputCurve]:
     return [
         _ThroughputCurve(str(arm), levels.set_index("vus"))
-        for arm, levels in findings.user_count_stats_with_intervals(run).groupby("arm", sort=False)
+        for arm, levels in findings.compute_stats_with_intervals(run).groupby("arm", sort=False)
     ]
 
 

@@ -29,7 +29,7 @@ class CpuBudget(ReadScaling):
 
     experiment = "cpu-budget"
 
-    longest_default_turns_s: ClassVar[float] = 8.0
+    max_default_turns_s: ClassVar[float] = 8.0
 
     users: int = param_with_new_default(ReadScaling, "users", 100_000)
     workloads: OneOrMore[ReadWorkload] = param_with_new_default(ReadScaling, "workloads", GET_USER)
@@ -47,27 +47,27 @@ class CpuBudget(ReadScaling):
     time_limit_s: ClassVar[float] = 0.0  # type: ignore[misc]
     quota_cpus: ClassVar[float] = 0.0  # type: ignore[misc]
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
-        yield from super().fitting()
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
+        yield from super().adjust_defaults()
         if self.provider == EMBEDDED.name and "limited" in self.budgets and sys.platform != "linux":
             yield "provider", "docker", "because embedded servers can be throttled only on Linux"
 
     @property
-    def measured(self) -> tuple[Arm, ...]:
+    def measured_arms(self) -> tuple[Arm, ...]:
         """The requested arms, plus primary-only as their baseline."""
         return self.arms if PRIMARY_ONLY in self.arms else (PRIMARY_ONLY, *self.arms)
 
     @property
-    def workload_s(self) -> float:
-        return len(self.budgets) * super().workload_s
+    def load_per_workload_s(self) -> float:
+        return len(self.budgets) * super().load_per_workload_s
 
-    def adapted(self) -> list[str]:
-        adjustments = super().adapted()
+    def list_adjustment_notices(self) -> list[str]:
+        adjustments = super().list_adjustment_notices()
         if PRIMARY_ONLY not in self.arms:
             adjustments.append(f"arms: adding {PRIMARY_ONLY}, because it is the baseline for the other arms")
         return adjustments
 
-    def needs(self) -> Mapping[type, str]:
+    def required_capabilities(self) -> Mapping[type, str]:
         return {CpuLimitable: "budgets: limited"} if "limited" in self.budgets else {}
 
 

@@ -35,7 +35,7 @@ def cpu_budget(parameters: CpuBudget) -> Run:
     with run_on_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as set_cpu_limit:
         set_cpu_limit(None)
         activity = f"measuring {format_quantity(p.rounds, 'round')}"
-        with prepare_read_load(p, run, cluster, p.load_s, doing=activity) as reads:
+        with prepare_read_load(p, run, cluster, p.total_load_s, doing=activity) as reads:
             quotas = [p.node_cpus if budget == "limited" else None for budget in p.budgets]
             budgets = [functools.partial(_add_cpu_budget_to_block, reads, cpus, set_cpu_limit) for cpus in quotas]
             plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s, budgets)
@@ -57,6 +57,6 @@ def _add_cpu_budget_to_block(
     return dataclasses.replace(
         planned,
         cell=planned.cell.changed(workload=format_workload_label(planned.cell.workload, cpus), **budget),
-        serving=cpu_quota.set_connections_per_node(planned.serving, per_node),
-        before=functools.partial(set_cpu_limit, cpus),
+        serving=cpu_quota.with_connections_per_node(planned.serving, per_node),
+        prepare_servers=functools.partial(set_cpu_limit, cpus),
     )

@@ -12,7 +12,7 @@ from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report.tables import original_differences
-from labkit.analysis.statistics.bottleneck import LIMIT_DESCRIPTIONS, UNKNOWN, bottleneck
+from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN, bottleneck
 from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.cpu_budget import findings
@@ -135,11 +135,11 @@ def _format_ratio(row: KeyFigure) -> str:
 
 def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
     change = case.row.change or 0.0
-    if case.row.shows == "better":
+    if case.row.significant_direction == "better":
         predicate = f"served {_format_ratio(case.row)} times as many {reads}"
-    elif case.row.shows == "worse":
+    elif case.row.significant_direction == "worse":
         predicate = f"served {formatting.format_abs_percent(change)} % fewer {reads}"
-    elif paired_changes.assess_gain([case.row]).shown == "no gain":
+    elif paired_changes.assess_gain([case.row]).outcome == "no gain":
         predicate = f"showed no significant gain {f'in {reads}' if reads else ''}"
     else:
         return f"With {case.budget}, the result is inconclusive."
@@ -148,14 +148,14 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
 
 def _describe_confidence_bound(case: _BudgetComparison) -> str:
     """Describe a bound on the throughput gain from its confidence interval, such as "The gain is at least 40 %"."""
-    if case.row.shows == "better":
+    if case.row.significant_direction == "better":
         return f"The gain is at least {formatting.format_abs_percent(case.row.low or 0.0, math.floor)} %."
-    return paired_changes.assess_gain([case.row]).adds
+    return paired_changes.assess_gain([case.row]).detail
 
 
 def _describe_result_briefly(case: _BudgetComparison, first: _BudgetComparison) -> str:
     result = paired_changes.assess_gain([case.row]).short.partition(" (")[0]
-    if case.row.shows != "nothing":
+    if case.row.significant_direction != "nothing":
         result = f"{_format_ratio(case.row)} ×"
     return f"{result} with {case.budget}" + (
         "" if case.nodes == first.nodes else f" ({format_quantity(case.nodes, 'node')})"
@@ -170,7 +170,9 @@ def _build_budget_bar_chart(cases: list[_BudgetComparison], axis_max: float, *, 
         ratio, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
         text = "no CI" if ratio is None else f"{_format_ratio(row)} ×"
         label = f"{arm_label(case.arm)} ({case.nodes})" if case.nodes > 1 else arm_label(case.arm)
-        bars.append(Bar(label, ratio, text, paired_changes.format_rate(row), low, high, _TONES[row.shows]))
+        bars.append(
+            Bar(label, ratio, text, paired_changes.format_rate(row), low, high, _TONES[row.significant_direction])
+        )
     title = f"{first.workload}, {first.budget}" if show_workload else capitalize_first(first.budget)
     return BarChart(title, bars, hint="reads per second, with 95 % CI", most=axis_max)
 
@@ -190,7 +192,9 @@ def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
 def _build_bottleneck_follow_up(run: Run, cases: list[_BudgetComparison]) -> FollowUp:
     """Build the follow-up question about the primary's bottleneck, which is found separately for each budget."""
     limits = {row.workload: row.limit for row in iter_rows(bottleneck(run)) if row.arm == PRIMARY_ONLY}
-    text = " ".join(f"With {case.budget}: {LIMIT_DESCRIPTIONS[limits[case.workload_with_budget]]}." for case in cases)
+    text = " ".join(
+        f"With {case.budget}: {BOTTLENECK_DESCRIPTIONS[limits[case.workload_with_budget]]}." for case in cases
+    )
     if all(limits[case.workload_with_budget] == UNKNOWN for case in cases):
         text = "The bottleneck is unknown. To find it, raise `interventions_s` on an idle machine."
     return FollowUp(question="What limited the primary alone?", answer=text, section="What was the limit?")

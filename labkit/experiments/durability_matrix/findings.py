@@ -17,7 +17,7 @@ from labkit.analysis.frames.failover_trials import (
     is_synchronous,
     list_trial_validity_problems,
     summarize_trials_by_settings,
-    trials,
+    tabulate_durability_trials,
 )
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results.store import Run
@@ -35,7 +35,9 @@ def summarize_by_mode_level_and_fault(run: Run) -> pd.DataFrame:
     The table has the columns of `failover_trials.summarize_data_loss`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than
     30 trials), rto_max_ms and commit_p50_ms.
     """
-    return summarize_trials_by_settings(trials(run), ["mode", "level", "fault"], _compute_timing_columns)
+    return summarize_trials_by_settings(
+        tabulate_durability_trials(run), ["mode", "level", "fault"], _compute_timing_columns
+    )
 
 
 def _compute_timing_columns(group: pd.DataFrame) -> dict[str, Any]:
@@ -68,7 +70,7 @@ def table(run: Run) -> pd.DataFrame:
 
 def tabulate_outages(run: Run) -> pd.DataFrame:
     """Tabulate outages by fault and by sync or async commit, skipping trials in which other programs used the CPU."""
-    all_trials, undisturbed_blocks = trials(run), set(select_undisturbed_trials(run)["block"])
+    all_trials, undisturbed_blocks = tabulate_durability_trials(run), set(select_undisturbed_trials(run)["block"])
     rows = {}
     all_trials = all_trials.assign(waited=is_synchronous(all_trials))
     for (fault, waited), group in all_trials.groupby(["fault", "waited"], sort=False):
@@ -93,10 +95,10 @@ def headline(run: Run) -> pd.DataFrame:
 
 def select_undisturbed_trials(run: Run) -> pd.DataFrame:
     """Return the trials with usable timings, leaving out those during which other programs used the CPU."""
-    all_trials = trials(run)
+    all_trials = tabulate_durability_trials(run)
     return all_trials[~all_trials["block"].isin(frames.disturbed_blocks(run))]
 
 
 def validity(run: Run) -> list[str]:
     """Return the problems that invalidate the run: rows that should not exist, or inconclusive row audits."""
-    return list_trial_validity_problems(trials(run))
+    return list_trial_validity_problems(tabulate_durability_trials(run))

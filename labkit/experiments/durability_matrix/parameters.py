@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import LEVELS, Replication, SyncCommitLevel
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
@@ -14,6 +15,7 @@ from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.results.schema import TrialBlock
 
 
+@deprecation.accept_legacy_members(cells="combinations")
 class DurabilityMatrix(PrimaryLossParameters):
     """Fail over many new clusters, to measure the data loss and cost of every replication mode and level."""
 
@@ -30,21 +32,21 @@ class DurabilityMatrix(PrimaryLossParameters):
     after_s: float = param_with_new_default(PrimaryLossParameters, "after_s", 0.3, low=0.05)
     timeout_s: float = param_with_new_default(PrimaryLossParameters, "timeout_s", 20.0)
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
-        yield from super().fitting()
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
+        yield from super().adjust_defaults()
         possible = CommaSeparatedTuple(
             mode for mode in self.modes if not find_sync_mode_problems("modes", [mode], self.replicas)
         )
         yield "modes", possible, "because a commit cannot wait for more replicas than exist"
 
-    def conflicts(self) -> list[str]:
-        return super().conflicts() + find_sync_mode_problems("modes", self.modes, self.replicas)
+    def find_conflicts(self) -> list[str]:
+        return super().find_conflicts() + find_sync_mode_problems("modes", self.modes, self.replicas)
 
-    def needs(self) -> Mapping[type, str]:
+    def required_capabilities(self) -> Mapping[type, str]:
         return list_required_capabilities("faults", self.faults)
 
     @property
-    def cells(self) -> list[tuple[Replication, PrimaryFault]]:
+    def combinations(self) -> list[tuple[Replication, PrimaryFault]]:
         """All combinations of replication mode, synchronous_commit level and fault."""
         return [
             (mode.with_level(level), fault) for mode in self.modes for level in self.levels for fault in self.faults

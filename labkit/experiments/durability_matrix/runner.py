@@ -33,7 +33,7 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
     resumed = open_interrupted_run(p.resume, p.experiment) if p.resume else None
     if resumed is not None:
         p = DurabilityMatrix.build(resumed.parameters)
-    schedule = [(number, *cell) for number, cell in enumerate(p.cells * p.kills)]
+    schedule = [(number, *cell) for number, cell in enumerate(p.combinations * p.kills)]
     activity = f"{format_quantity(len(schedule), 'failover')}, each on new servers"
     about_s = len(schedule) * (p.before_s + p.after_s + _TRIAL_OVERHEAD_S)
     with (

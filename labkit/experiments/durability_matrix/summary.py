@@ -9,7 +9,7 @@ import pandas as pd
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Chart, GridCell, GridChart, SideBySide, Stacked, Tone
 from labkit.analysis.charts.grid_chart import Legend
-from labkit.analysis.frames.failover_trials import is_synchronous, trials
+from labkit.analysis.frames.failover_trials import is_synchronous, tabulate_durability_trials
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
@@ -129,7 +129,7 @@ def _warn_of_slow_kill(run: Run) -> list[Caveat]:
 
 
 def _find_kill_trials_with_loss(run: Run) -> pd.DataFrame:
-    return trials(run).query("lost > 0 and fault in ('kill', 'server-killed')")
+    return tabulate_durability_trials(run).query("lost > 0 and fault in ('kill', 'server-killed')")
 
 
 def _build_confidence_follow_up(results: pd.DataFrame) -> FollowUp:

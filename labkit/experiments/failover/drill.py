@@ -11,7 +11,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from labkit._internal import interrupts
+from labkit._internal import deprecation, interrupts
 from labkit._internal.progress import Progress, print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
@@ -60,6 +60,7 @@ def _add_step_methods(drill_class: type[FailoverDrill]) -> type[FailoverDrill]:
     return drill_class
 
 
+@deprecation.accept_legacy_members(take_all="run_remaining_steps", leave="abort")
 @_add_step_methods
 class FailoverDrill:
     """One failover experiment, with a method for each of its steps.
@@ -98,7 +99,7 @@ class FailoverDrill:
         from labkit.loadgen.generator.generator_pool import GeneratorPool
 
         if parameters.cluster in _open_drills:
-            _open_drills[parameters.cluster].leave()
+            _open_drills[parameters.cluster].abort()
         with contextlib.ExitStack() as stack:
             start_generators = functools.cache(lambda: stack.enter_context(GeneratorPool(wait=False)))
             self.run, self.cluster = stack.enter_context(
@@ -123,7 +124,7 @@ class FailoverDrill:
         _register_exit_handlers()
         if not parameters.by_hand:
             with self:
-                self.take_all()
+                self.run_remaining_steps()
 
     # --- step methods (`_add_step_methods` generates the others) --------------------------------------------------
 
@@ -160,12 +161,12 @@ class FailoverDrill:
         if self._steps is not None and failover_steps.READ_BACK in self._completed and not self._failure:
             self._release_resources()
         else:
-            self.leave()
+            self.abort()
         return self.run
 
     # --- running and ending the drill -----------------------------------------------------------------------------
 
-    def take_all(self) -> None:
+    def run_remaining_steps(self) -> None:
         """Run all remaining steps, showing only a progress bar."""
         about_s = self.parameters.before_s + self.parameters.after_s + 3
         with Progress(
@@ -176,7 +177,7 @@ class FailoverDrill:
                     self._run_step(step)
                 bar.update(number)
 
-    def leave(self, why: str = "") -> None:
+    def abort(self, why: str = "") -> None:
         """Abort the drill: mark the run as failed, and record the last completed step.
 
         `why` is recorded as the reason, unless a step has failed. Does nothing if the drill is already closed.
@@ -293,7 +294,7 @@ _open_drills: dict[str, FailoverDrill] = {}
 
 def _abort_open_drills(why: str = "") -> None:
     for drill in list(_open_drills.values()):
-        drill.leave(why)
+        drill.abort(why)
 
 
 @functools.cache

@@ -53,7 +53,7 @@ def _has_reached_step(last_step: StepDefinition, step: StepDefinition) -> bool:
 def _build_server_view(
     trial: FailoverTrialSteps, node: Node, acknowledged: audit.Keys, last_step: StepDefinition
 ) -> ServerView:
-    is_old, has_rejoined = node.name == trial.old.name, last_step is failover_steps.REJOIN and trial.trial.rejoin
+    is_old, has_rejoined = node.name == trial.old.name, last_step is failover_steps.REJOIN and trial.settings.rejoin
     # Do not query the failed primary, because the query may hang.
     if is_old and _has_reached_step(last_step, failover_steps.LOSE_PRIMARY) and not has_rejoined:
         caption = "gone, and fenced" if _has_reached_step(last_step, failover_steps.FENCE) else "gone"
@@ -105,7 +105,7 @@ def _build_caption(
             no_replica_note = "" if is_followed else f" New rows are on {new} alone."
             failure = failure_span(f"{left_behind} cannot follow it.")
             return (f"{new} acknowledges {rate}, but ", failure), (reasons + no_replica_note,)
-        is_async = not trial.trial.replication.guaranteed_replicas
+        is_async = not trial.settings.replication.guaranteed_replicas
         if writers.per_s and last_step is failover_steps.REPOINT and is_followed and is_async:
             return (f"{new} has a replica again.",), ("Writes had already resumed: no commit waits for a replica.",)
         if writers.per_s:

@@ -15,7 +15,7 @@ from labkit.results.failover_steps import list_event_classes
 def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
     """Plot acknowledged rows per second around the fault, one line per node, and mark the main steps.
 
-    `rows` comes from `findings.acknowledged_write_rate`, and `steps` from `findings.load_step_times`.
+    `rows` comes from `findings.compute_acknowledged_write_rate`, and `steps` from `findings.load_step_times`.
     """
     with new_figure(3.2) as sheet:
         ax = sheet.subplots()

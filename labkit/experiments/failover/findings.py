@@ -101,8 +101,8 @@ def _find_step_event(
 
     Some events are stored only as a timestamp in `trial`. These are rebuilt from that timestamp.
     """
-    if event_class.fact:
-        at_ns = None if trial is None else getattr(trial, event_class.fact)
+    if event_class.time_field:
+        at_ns = None if trial is None else getattr(trial, event_class.time_field)
         return None if at_ns is None else event_class(kind=event_class.default_kind(), t_ns=at_ns)
     return next((event for event in reversed(events) if isinstance(event, event_class)), None)
 
@@ -262,7 +262,7 @@ def tabulate_unreplicated_transactions(run: Run) -> pd.DataFrame:
     )
 
 
-def acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
+def compute_acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFrame:
     """Return the acknowledged rows per second around the outage, in bins of `bin_ms`.
 
     Columns: at_ms (the time from the fault to the middle of the bin), node and rows_per_s.
@@ -289,7 +289,7 @@ def headline(run: Run) -> pd.DataFrame:
     audited = _audit_new_primary(run)
     row = {
         "workload": APPEND_ROWS,
-        "arm": block.cell,
+        "arm": block.conditions_key,
         "requests_per_s": block.rate_per_s,
         "p99_ms": block.commit_p99_ms,
         "rto_ms": block.rto_ms,

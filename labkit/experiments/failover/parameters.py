@@ -65,10 +65,10 @@ class Failover(PrimaryLossParameters, ClusterParameters):
         0.0, "your prediction: for how many milliseconds no row will be acknowledged; 0: none", low=0, high=1e6
     )
 
-    def conflicts(self) -> list[str]:
-        return super().conflicts() + find_sync_mode_problems("mode", [self.mode], self.replicas)
+    def find_conflicts(self) -> list[str]:
+        return super().find_conflicts() + find_sync_mode_problems("mode", [self.mode], self.replicas)
 
-    def needs(self) -> Mapping[type, str]:
+    def required_capabilities(self) -> Mapping[type, str]:
         return list_required_capabilities("fault", [self.fault])
 
     @property

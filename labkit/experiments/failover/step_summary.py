@@ -23,11 +23,11 @@ from labkit.results.store import Run
 class SummaryLine:
     """One line of a step's summary.
 
-    `at_s` is the time since the run started, `words` the event's description, and `took_ms` its duration, if timed.
+    `at_s` is the time since the run started, and `took_ms` is the event's duration, if it was timed.
     """
 
     at_s: float
-    words: str
+    description: str
     took_ms: float | None = None
 
 
@@ -37,24 +37,24 @@ class StepSummary(deprecation.LegacyAttributeSupport):
 
     step: StepDefinition
     lines: tuple[SummaryLine, ...]
-    otherwise: str = ""
+    empty_text: str = ""
     """The text to show instead of the table if the step recorded no events."""
 
     def __str__(self) -> str:
         rows = [
-            f"{x.at_s:,.3f} s  {x.words}" + (f"  ({format_measurement(x.took_ms)} ms)" if x.took_ms else "")
+            f"{x.at_s:,.3f} s  {x.description}" + (f"  ({format_measurement(x.took_ms)} ms)" if x.took_ms else "")
             for x in self
         ]
-        return "\n".join([self.step.name, *(f"  {row}" for row in rows or [self.otherwise])])
+        return "\n".join([self.step.name, *(f"  {row}" for row in rows or [self.empty_text])])
 
     def __iter__(self) -> Iterator[SummaryLine]:
         return iter(self.lines)
 
     def _repr_html_(self) -> str:
         if not self.lines:
-            return f"<p>{html.escape(self.otherwise)}</p>"
+            return f"<p>{html.escape(self.empty_text)}</p>"
         rows = "".join(
-            f"<tr><th>{x.at_s:,.3f}</th><td>{html.escape(x.words)}</td>"
+            f"<tr><th>{x.at_s:,.3f}</th><td>{html.escape(x.description)}</td>"
             f"<td>{'' if x.took_ms is None else format_measurement(x.took_ms)}</td></tr>"
             for x in self
         )
@@ -89,7 +89,9 @@ class DrillStatus:
     def _ipython_display_(self) -> None:
         """Show the servers, and below them the events as text, which remains visible without JavaScript."""
         diagrams = [CellOutput(build_replay_cell_output([Clip("", [self.frame])]))] if self.frame else []
-        event_items = [tag("li", f"{line.at_s:,.3f} s: {line.words}") for summary in self.summaries for line in summary]
+        event_items = [
+            tag("li", f"{line.at_s:,.3f} s: {line.description}") for summary in self.summaries for line in summary
+        ]
         caption = to_plain_text(self.frame.story) if self.frame else ""
         display_outputs([*diagrams, html_output(tag("ul", event_items) if event_items else "", caption)])
 
@@ -99,7 +101,7 @@ class DrillStatus:
 
 def summarize_step(run: Run, step: StepDefinition) -> StepSummary:
     """Summarize the events of `step` in a run. If the step ran more than once, include every attempt."""
-    kinds = (*(event_class.default_kind() for event_class in step.moments), step.failure_event_kind)
+    kinds = (*(event_class.default_kind() for event_class in step.event_classes), step.failure_event_kind)
     lines = tuple(
         line
         for event in run.events_of(Event)

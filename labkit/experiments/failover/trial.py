@@ -40,9 +40,9 @@ _DEADLINE_S = 60.0
 
 @dataclasses.dataclass(frozen=True)
 class FailoverTrialSettings:
-    """The settings of one failover trial. `p` holds the experiment's parameters, which all its trials share."""
+    """The settings of one failover trial. All trials of an experiment share the same `parameters`."""
 
-    p: PrimaryLossParameters
+    parameters: PrimaryLossParameters
     replication: Replication
     fault: PrimaryFault
     policy: Policy
@@ -77,7 +77,7 @@ class FailoverTrialSteps:
     def __init__(
         self, trial: FailoverTrialSettings, cluster: Cluster, run: Run, generators: GeneratorPool, sampler: Sampler
     ) -> None:
-        self.trial, self.cluster, self.run, self.generators = trial, cluster, run, generators
+        self.settings, self.cluster, self.run, self.generators = trial, cluster, run, generators
         self._sampler = sampler
         self.old = cluster.primary()
         self.trial_block: TrialBlock | None = None
@@ -101,9 +101,9 @@ class FailoverTrialSteps:
 
     def write(self) -> None:
         """Start the writers, and let them write for `before_s`."""
-        trial = self.trial
+        trial = self.settings
         if self._load is None:
-            workload = AppendRows(trial.p.rows_per_tx, trial.p.payload_bytes)
+            workload = AppendRows(trial.parameters.rows_per_tx, trial.parameters.payload_bytes)
             self._positions.start()
             self._recorder.prepare_cluster(self.cluster, workload, _DEADLINE_S)
             self._load = write_load.start_writers(
@@ -111,19 +111,19 @@ class FailoverTrialSteps:
                 self.run,
                 self.generators,
                 workload,
-                writers=trial.p.writers,
+                writers=trial.parameters.writers,
                 think_s=trial.think_s,
-                timeout_s=trial.p.timeout_s,
+                timeout_s=trial.parameters.timeout_s,
                 seed=trial.seed,
                 block=trial.block,
             )
         self._load.wait_acknowledged(deadline_s=_DEADLINE_S)
-        self._recorder.record_step(happened.WritersStarted, node=self.old.name, writers=trial.p.writers)
+        self._recorder.record_step(happened.WritersStarted, node=self.old.name, writers=trial.parameters.writers)
         time.sleep(trial.before_s)
 
     def lose_primary(self) -> None:
         """Let replicas fall behind if the fault requires it, inject the fault, and wait until it is detected."""
-        last_known_state: dict[str, Any] = {"replication": self.trial.replication}
+        last_known_state: dict[str, Any] = {"replication": self.settings.replication}
         if self._recorder.fault_timing is None:  # Skip the fault if an earlier, interrupted call injected it.
             replicas = self.cluster.replicas()
             with FailureDetector(self.old, replicas) as detector:
@@ -131,18 +131,18 @@ class FailoverTrialSteps:
                 self._let_replicas_fall_behind()
                 self._sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
                 detector.probe()
-                self._recorder.record_fault(self.old, fault_injection.inject_fault(self.old, self.trial.fault.does))
+                self._recorder.record_fault(self.old, fault_injection.inject_fault(self.old, self.settings.fault.does))
                 reason = detector.wait_for_failure(_DEADLINE_S)
                 self._recorder.record_step(happened.FailureDetected, node=self.old.name, reason=reason)
                 last_known_state = {"primary_lsn": detector.primary_lsn, "replication": detector.replication}
                 last_known_state["timeline"] = detector.timeline
                 last_known_state["sessions"] = detector.take_sessions()
         self._failover = FailoverSteps(
-            self.cluster, self.old, self.trial.policy, log=self._recorder.record_event, **last_known_state
+            self.cluster, self.old, self.settings.policy, log=self._recorder.record_event, **last_known_state
         )
 
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> None:
-        accepted = accept_data_loss or self.trial.policy.accept_data_loss
+        accepted = accept_data_loss or self.settings.policy.accept_data_loss
         self.failover.policy = dataclasses.replace(self.failover.policy, accept_data_loss=accepted, to=to)
         self.failover.decide()
 
@@ -172,7 +172,7 @@ class FailoverTrialSteps:
     def stop_writing(self) -> None:
         """Let the writers continue for `after_s`, then stop them."""
         if self.load.result is None:
-            time.sleep(self.trial.p.after_s)
+            time.sleep(self.settings.parameters.after_s)
         self._recorder.stop_writers(self.load)
 
     def read_back(self) -> None:
@@ -203,7 +203,7 @@ class FailoverTrialSteps:
 
     def rejoin(self) -> None:
         """If `trial.rejoin` is set, read the rows that only the old primary has, then make it a replica."""
-        if self.trial.rejoin:
+        if self.settings.rejoin:
             self._rejoin_old_primary()
         # Close the file of sampled WAL positions now, because its checksum is recorded when the trial is saved.
         self._positions.close()
@@ -223,16 +223,16 @@ class FailoverTrialSteps:
             self._recorder.record_step(
                 happened.UnreplicatedRowsFound, node=self.old.name, rows=rows, transactions=transactions
             )
-            unreplicated_rows.record_unreplicated_rows(self.run, self.trial.block, unreplicated)
+            unreplicated_rows.record_unreplicated_rows(self.run, self.settings.block, unreplicated)
             self._recorder.views["old"] = (self.old.name, old_rows[0], old_rows[1])
-            readback.record_rows(self.run, self.trial.block, "old", *self._recorder.views["old"])
+            readback.record_rows(self.run, self.settings.block, "old", *self._recorder.views["old"])
             self.trial_block = self.trial_block.changed(views=list(self._recorder.views), ghosts=rows)
         # A replica with more WAL than the new primary cannot follow it, and must be rejoined too.
         for ahead in rules.list_replicas_ahead_of(decision.chosen, decision.survivors):
             if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):
                 rejoining.rejoin(self.cluster, self.cluster.node(ahead.name), self.new, deadline_s=_DEADLINE_S)
         method = rejoining.rejoin(
-            self.cluster, self.old, self.new, self.trial.replication, _DEADLINE_S, self._recorder.record_event
+            self.cluster, self.old, self.new, self.settings.replication, _DEADLINE_S, self._recorder.record_event
         )
         self.cluster.wait_for_catchup(_DEADLINE_S)
         self.trial_block = self.trial_block.changed(rejoined=method, back_ns=self.run.now_ns())
@@ -281,15 +281,15 @@ class FailoverTrialSteps:
 
         The WAL receivers stay stopped when this returns.
         """
-        if not self.trial.fault.behind:
+        if not self.settings.fault.behind:
             return
         replicas = self.cluster.replicas()
-        affects_all = self.trial.fault.behind == "all"
-        lagging = replicas if affects_all else [random.Random(self.trial.seed).choice(replicas)]
+        affects_all = self.settings.fault.behind == "all"
+        lagging = replicas if affects_all else [random.Random(self.settings.seed).choice(replicas)]
         for node in lagging:
             fault_injection.stop_wal_receiver(node, _DEADLINE_S)
         self._recorder.record_step(happened.ReplicasHeldBack, nodes=[node.name for node in lagging])
-        time.sleep(self.trial.p.behind_s)
+        time.sleep(self.settings.parameters.behind_s)
 
     def _list_unpromoted_replicas(self) -> list[tuple[Node, int | None]]:
         """Return each responding, unpromoted replica whose replay is not paused or delayed, with its received LSN."""

@@ -23,7 +23,7 @@ from labkit.experiments.imported.parsed_log import (
     sanitize_name,
 )
 from labkit.results import run_labels
-from labkit.results.schema import UNEXPLAINED
+from labkit.results.schema import SQLSTATE_UNEXPLAINED
 from labkit.results.store import Run
 
 Unit = Literal["s", "ms", "us", "ns"]
@@ -122,7 +122,7 @@ def from_requests(
     # If the timestamps are whole seconds or coarser, assume that a request ended in the middle of its clock tick.
     # Adding the latency to such a start time would give a less accurate request rate.
     end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
-    state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", UNEXPLAINED]))
+    state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", SQLSTATE_UNEXPLAINED]))
     groups = parsed_log.build_request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
         [sides, rounds], observed=True
     )

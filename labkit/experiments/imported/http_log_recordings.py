@@ -14,7 +14,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.imported import log_parsing, parsed_log
 from labkit.experiments.imported.log_parsing import LogColumns
 from labkit.experiments.imported.parsed_log import DEFAULT_WORKLOAD, SECOND_NS, ParsedLog, RequestRecording
-from labkit.results.schema import UNEXPLAINED
+from labkit.results.schema import SQLSTATE_UNEXPLAINED
 
 Int64Array = npt.NDArray[np.int64]
 _CERTAIN_TEST_GAP_NS = 600 * SECOND_NS
@@ -68,7 +68,7 @@ def _build_error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]
 
 def _classify_error(status: str, message: str, assertion: str = "") -> tuple[str, str]:
     if not re.fullmatch(r"[1-5]\d\d", status):
-        return UNEXPLAINED, log_parsing.strip_url_secrets(message or assertion)
+        return SQLSTATE_UNEXPLAINED, log_parsing.strip_url_secrets(message or assertion)
     if int(status) < 400:  # The HTTP status is a success, so the request failed for another reason.
         return f"LK{status}", log_parsing.strip_url_secrets(
             assertion or f"marked as failed in spite of status {status}"

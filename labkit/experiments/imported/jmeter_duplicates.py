@@ -75,7 +75,7 @@ def find_duplicates(
     tick_ms = detect_coarse_clock_resolution_ns(start_ns) // _MS
     timeline = _build_timeline(columns, start_ns, latency_ns, tick_ms)
     has_no_message, labels = (columns.rows["responsemessage"] == "").to_numpy(), columns.rows["label"]
-    is_transaction = columns.matches("responsemessage", _TRANSACTION_MESSAGE)
+    is_transaction = columns.match_rows("responsemessage", _TRANSACTION_MESSAGE)
     # JMeter writes no message for a transaction that was still running when the test ended.
     is_transaction |= has_no_message & labels.isin(labels[is_transaction].unique()).to_numpy()
     is_sub_result = _find_sub_results(columns, timeline)
@@ -83,7 +83,7 @@ def find_duplicates(
     is_duplicate, is_unexplained = np.zeros((2, len(labels)), bool)
     if is_transaction.any():
         is_duplicate, is_unexplained = _classify_transactions(columns, timeline, is_transaction, is_sample, succeeded)
-    is_empty = is_transaction & ~is_duplicate & columns.matches("responsemessage", rf"{_TRANSACTION_MESSAGE}\D*0\b")
+    is_empty = is_transaction & ~is_duplicate & columns.match_rows("responsemessage", rf"{_TRANSACTION_MESSAGE}\D*0\b")
     is_empty &= succeeded & is_sample.any()
     warning = ""
     if tick_ms or not _has_thread_names(columns):

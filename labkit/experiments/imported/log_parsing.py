@@ -118,7 +118,7 @@ class LogColumns:
         starts = range(0, max(1, len(texts)), _BATCH_ROWS)
         return np.concatenate([convert(texts.iloc[at : at + _BATCH_ROWS].astype(object)) for at in starts])
 
-    def matches(self, column: str, pattern: str) -> npt.NDArray[np.bool_]:
+    def match_rows(self, column: str, pattern: str) -> npt.NDArray[np.bool_]:
         """Return a mask of the rows whose value in `column` begins with a match of the regular expression."""
         return np.asarray(self._convert_column(column, lambda texts: texts.str.match(pattern)), bool)
 
@@ -143,7 +143,9 @@ class LogColumns:
         ms = self.parse_numbers(column)
         self._reject_rows(column, ~((ms >= 0) & (ms < 20 * _DAY_MS)), "which is not a number of milliseconds")
         if integers_only:
-            self._reject_rows(column, self.matches(column, r"[1-9]\d*[.,]\d{3}$"), "but must be a plain whole number")
+            self._reject_rows(
+                column, self.match_rows(column, r"[1-9]\d*[.,]\d{3}$"), "but must be a plain whole number"
+            )
         return (ms * 1e6).round().astype(np.int64)
 
     def parse_times_ns(self, column: str) -> npt.NDArray[np.int64]:
@@ -161,8 +163,8 @@ class LogColumns:
         return convert_to_ns(numbers, unit_ns)
 
     def parse_booleans(self, column: str) -> npt.NDArray[np.bool_]:
-        self._reject_rows(column, ~self.matches(column, "(?i)(true|false)$"), "which is neither true nor false")
-        return self.matches(column, "(?i)true")
+        self._reject_rows(column, ~self.match_rows(column, "(?i)(true|false)$"), "which is neither true nor false")
+        return self.match_rows(column, "(?i)true")
 
     def parse_workload_names(self, column: str) -> pd.Categorical[str]:
         """Return the values of the `--by` column as workload names, without credentials or query strings in URLs."""

@@ -34,23 +34,25 @@ class RequestRecording:
     files: tuple[str, ...] = ()
     tick_ns: int = 0
     """The clock's resolution if it is 1 s or coarser, else 0. If it is set, end_ns is the middle of a clock tick."""
-    one_in: float = 1.0  # The sampling factor: 100 if the tool logged only one in 100 requests.
-    paced: bool = False  # Whether the tool sent its requests at a fixed rate.
+    sampling_factor: float = 1.0  # The sampling factor: 100 if the tool logged only one in 100 requests.
+    is_fixed_rate: bool = False  # Whether the tool sent its requests at a fixed rate.
     errors_recorded: bool = True
-    doubts: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
     from_ns: int | None = None  # The end of the warm-up, if there was one.
-    undecided: Mapping[str, str] = field(default_factory=dict)
+    unreliable_metrics: Mapping[str, str] = field(default_factory=dict)
     clients: pd.DataFrame | None = None  # For pgbench: each client's last transaction.
 
     def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> RequestRecording:
         """Return a copy with a warning.
 
-        `undecided` names the metrics that the warning makes unreliable: "errors", "latency" or "requests/s". A
+        `unreliable_metrics` names the metrics that the warning makes unreliable: "errors", "latency" or "requests/s". A
         threshold on such a metric cannot pass.
         """
         return replace(
-            self, doubts=(*self.doubts, warning), undecided=dict.fromkeys(undecided, warning) | {**self.undecided}
+            self,
+            warnings=(*self.warnings, warning),
+            unreliable_metrics=dict.fromkeys(undecided, warning) | {**self.unreliable_metrics},
         )
 
     @property
@@ -143,12 +145,14 @@ def merge_concurrent_recordings(recordings: Sequence[RequestRecording]) -> Reque
         rows.astype(dict.fromkeys(("workload", "state", "error"), "category")),
         files=tuple(name for recording in recordings for name in recording.files),
         tick_ns=max(recording.tick_ns for recording in recordings),
-        one_in=sum(recording.one_in * len(recording.rows) for recording in recordings) / len(rows),
-        paced=any(recording.paced for recording in recordings),
+        sampling_factor=sum(recording.sampling_factor * len(recording.rows) for recording in recordings) / len(rows),
+        is_fixed_rate=any(recording.is_fixed_rate for recording in recordings),
         errors_recorded=all(recording.errors_recorded for recording in recordings),
-        doubts=tuple(dict.fromkeys(text for recording in recordings for text in recording.doubts)),
+        warnings=tuple(dict.fromkeys(text for recording in recordings for text in recording.warnings)),
         remarks=tuple(dict.fromkeys(text for recording in recordings for text in recording.remarks)),
-        undecided={metric: reason for recording in recordings for metric, reason in recording.undecided.items()},
+        unreliable_metrics={
+            metric: reason for recording in recordings for metric, reason in recording.unreliable_metrics.items()
+        },
         clients=pd.concat(clients) if clients else None,
     )
 

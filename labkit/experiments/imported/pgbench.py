@@ -32,15 +32,15 @@ from labkit.experiments.imported.parsed_log import (
     check_request_limit,
     sanitize_name,
 )
-from labkit.results.schema import DROPPED, UNEXPLAINED
+from labkit.results.schema import SQLSTATE_DROPPED, SQLSTATE_UNEXPLAINED
 
 Int64Array = npt.NDArray[np.int64]
 _FAILURES = {
-    "skipped": (DROPPED, "skipped, as it was later than --latency-limit"),
-    "failed": (UNEXPLAINED, "failed; --failures-detailed says why"),
+    "skipped": (SQLSTATE_DROPPED, "skipped, as it was later than --latency-limit"),
+    "failed": (SQLSTATE_UNEXPLAINED, "failed; --failures-detailed says why"),
     "serialization": ("40001", "serialization failure"),
     "deadlock": ("40P01", "deadlock"),
-    "other": (UNEXPLAINED, "another SQL error"),
+    "other": (SQLSTATE_UNEXPLAINED, "another SQL error"),
 }
 _BASE_COLUMNS = rf"\d{{1,9}} +\d{{1,18}} +(?:\d{{1,14}}|{'|'.join(_FAILURES)}) +\d{{1,9}} +[1-3]\d{{9}} +\d{{1,6}}"
 _EXTRA_COLUMN = r" +-?\d{1,14}"
@@ -128,7 +128,12 @@ def _build_recording(file: Path, lines: Int64Array, by: str) -> RequestRecording
     one_in = _estimate_sampling_factor(file, client, number, skipped)
     clients = _summarize_clients(rows, client, number)
     return RequestRecording(
-        rows, (sanitize_name(file.name),), one_in=one_in, paced=paced, remarks=tuple(remarks), clients=clients
+        rows,
+        (sanitize_name(file.name),),
+        sampling_factor=one_in,
+        is_fixed_rate=paced,
+        remarks=tuple(remarks),
+        clients=clients,
     )
 
 
@@ -151,8 +156,8 @@ def warn_of_aborted_clients(recording: RequestRecording) -> RequestRecording:
         return recording
     slack_ns = max(_MIN_EARLY_NS, _UNLIKELY_GAPS * np.nan_to_num(clients["idle_ns"].dropna().median()))
     stopped_early = clients["end"] < clients["start"].max() - slack_ns
-    has_fewer = clients["number"] < clients["number"].max() - _UNLIKELY_GAPS * (recording.one_in - 1)
-    unlogged = int(clients.index.max()) + 1 - clients.index.nunique() if recording.one_in == 1 else 0
+    has_fewer = clients["number"] < clients["number"].max() - _UNLIKELY_GAPS * (recording.sampling_factor - 1)
+    unlogged = int(clients.index.max()) + 1 - clients.index.nunique() if recording.sampling_factor == 1 else 0
     if not (aborted := int((stopped_early & has_fewer).sum()) + unlogged):
         return recording
     ended = f"{aborted} of {format_quantity(len(clients) + unlogged, 'client')} ended early in {recording.files[0]}"

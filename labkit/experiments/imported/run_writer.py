@@ -33,7 +33,7 @@ from labkit.experiments.imported.parsed_log import (
     find_overlong_names,
 )
 from labkit.results import layout
-from labkit.results.schema import DROPPED, IMPORTED, Comparison, ImportedBlock, SettingDifference
+from labkit.results.schema import IMPORTED, SQLSTATE_DROPPED, Comparison, ImportedBlock, SettingDifference
 from labkit.results.store import Run, RunStore
 
 MAX_VARIANTS, MAX_WORKLOADS, MAX_BLOCKS = 12, 30, 2000
@@ -61,8 +61,8 @@ class RecordingSegment:
     rows: pd.DataFrame
     from_ns: int
     to_ns: int
-    cut: bool
-    widened_by: float = 1.0
+    is_time_window: bool
+    widening_factor: float = 1.0
 
 
 def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
@@ -105,7 +105,7 @@ def _split_variant_into_segments(
         factor = (
             max(compute_interval_widening_factor(figure, len(segments)) for figure in np.hstack(slices)) if cut else 1.0
         )
-        yield from (replace(segment, widened_by=min(20.0, math.ceil(100 * factor) / 100)) for segment in segments)
+        yield from (replace(segment, widening_factor=min(20.0, math.ceil(100 * factor) / 100)) for segment in segments)
 
 
 def _compute_interval_edges(recording: RequestRecording, parts: int) -> IntervalEdgesNs:
@@ -254,7 +254,7 @@ def _warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:
     threshold_ns = max(
         _MIN_PAUSE_SHARE * gaps.sum(), _MIN_PAUSE_GAPS * gaps.sum() / max(len(gaps), 1), SECOND_NS, recording.tick_ns
     )
-    if not len(gaps) or gaps.max() <= threshold_ns or "requests/s" in recording.undecided:
+    if not len(gaps) or gaps.max() <= threshold_ns or "requests/s" in recording.unreliable_metrics:
         return []
     of_side = "" if side == DEFAULT_VARIANT_NAME else f" of {side}"
     return [f"No request{of_side} ended for {math.floor(gaps.max() / SECOND_NS):,} s: that counts as measured time"]
@@ -274,19 +274,19 @@ def _build_block(number: int, segment: RecordingSegment, zero_ns: int, pause_war
         warm_until_ns=segment.from_ns - zero_ns,
         to_ns=segment.to_ns - zero_ns,
         requests=len(rows),
-        measured=len(rows) - states.get(DROPPED, 0),
-        dropped=states.get(DROPPED, 0),
+        measured=len(rows) - states.get(SQLSTATE_DROPPED, 0),
+        dropped=states.get(SQLSTATE_DROPPED, 0),
         sqlstates=states,
         problems={str(state): f"{source}: {message:.200}" for state, message in failed.first().items() if message},
         files=list(recording.files),
-        cut=segment.cut,
-        widened_by=segment.widened_by,
-        one_in=recording.one_in,
-        paced=recording.paced,
+        cut=segment.is_time_window,
+        widened_by=segment.widening_factor,
+        one_in=recording.sampling_factor,
+        paced=recording.is_fixed_rate,
         waits_recorded=bool(len(rows) and rows["wait_ns"].max() != UNKNOWN_NS),
         errors_recorded=recording.errors_recorded,
-        undecided=dict(recording.undecided),
-        doubts=[*recording.doubts, *pause_warnings],
+        undecided=dict(recording.unreliable_metrics),
+        doubts=[*recording.warnings, *pause_warnings],
         remarks=[*recording.remarks, *_build_coarse_clock_remarks(recording)],
     )
 

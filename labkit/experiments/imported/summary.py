@@ -46,8 +46,8 @@ def _build_summary(run: Run) -> Answer:
     rows = [row for _, row in changes] if others else list(_build_single_variant_rows(run))
     sides = group_by(changes, lambda pair: pair[0]).values()
     offered = [offered_rates.find_offered_load_rows([row for _, row in side], all_blocks) for side in sides]
-    offered_rate_rows = [row for side in offered for row in side.undeciding]
-    different_load_rows = [row for side in offered for row in side.other_loads]
+    offered_rate_rows = [row for side in offered for row in side.client_limited]
+    different_load_rows = [row for side in offered for row in side.different_rates]
     says, adds, short = (
         _describe_differences(rows, baseline, offered_rate_rows, different_load_rows)
         if others
@@ -55,7 +55,9 @@ def _build_summary(run: Run) -> Answer:
     )
     rounds = len({block.round for block in all_blocks})
     # The summary has room for only a few rows. Prefer significant changes, then the median latency, and the mean last.
-    by_priority = sorted(rows, key=lambda row: (row.shows == "nothing", row.measure == _MEAN, row.measure != _P50))
+    by_priority = sorted(
+        rows, key=lambda row: (row.significant_direction == "nothing", row.measure == _MEAN, row.measure != _P50)
+    )
     kept = by_priority[: paired_changes.MAX_SUMMARY_ROWS]
     return Answer(
         question=f"Does {others[0] if len(others) == 1 else 'a side'} differ from {baseline}?"
@@ -167,14 +169,15 @@ def _describe_differences(
             reason = "The rounds vary too much, or not at all: there is no useful confidence interval."
         return "Inconclusive.", reason, "inconclusive"
     significant = sorted(
-        (row for row in tested_rows if row.shows != "nothing"), key=lambda row: -abs(math.log1p(row.change or 0))
+        (row for row in tested_rows if row.significant_direction != "nothing"),
+        key=lambda row: -abs(math.log1p(row.change or 0)),
     )
     if not significant:
         reported = [row for row in tested_rows if row.measure == latency_measure] or tested_rows
         max_change = max(max(abs(row.low or 0), abs(row.high or 0)) for row in reported)
         where = f"in {_NOUNS[reported[0].measure]}"
         says, adds, short = paired_changes.describe_no_effect("difference", reported, max_change, where, f" {where}")
-        p99_rows = [row for row in with_interval if row.measure == _P99 and row.shows != "nothing"]
+        p99_rows = [row for row in with_interval if row.measure == _P99 and row.significant_direction != "nothing"]
         if other := next(iter([*p99_rows, *different_load_rows]), None):
             short = f"only {_describe_change(other)}" if p99_rows else f"no significant difference {where}"
             return f"No significant difference {where}.", f"But it has {_describe_change(other)}.", short
@@ -187,7 +190,7 @@ def _describe_differences(
         return f"Perhaps: {_describe_change(significant[0])}.", chance, f"perhaps {_describe_change(significant[0])}"
     p99_rows = [row for row in with_interval if row.measure == _P99]
     related = [row for row in (*significant, *different_load_rows, *p99_rows) if row.label == best.label]
-    second = next((row for row in related if row.shows != "nothing" and row is not best), None)
+    second = next((row for row in related if row.significant_direction != "nothing" and row is not best), None)
     return (
         f"Yes: {_describe_change(best)}.",
         f"It also has {_describe_change(second, with_label=False)}." if second else "",
@@ -225,7 +228,9 @@ def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) 
     if any(block.cut for block in all_blocks):
         phrase = "The rounds are pieces of one recording: they do not show the variation between tests"
         yield Caveat(phrase=phrase, tag="pieces")
-    elif (fewest := min(map(len, group_by(all_blocks, lambda block: block.cell).values()))) < intervals.MIN_ROUNDS:
+    elif (
+        fewest := min(map(len, group_by(all_blocks, lambda block: block.conditions_key).values()))
+    ) < intervals.MIN_ROUNDS:
         yield caveats.warn_about_too_few_rounds(fewest)
     yield from caveats.warn_about_failed_requests(run)
 

@@ -53,7 +53,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
     """The options of a load test, which are validated like the parameters of an experiment."""
 
     experiment = LOAD_TEST
-    named = (*READ_WORKLOADS, INSERT)
+    builtin_workloads = (*READ_WORKLOADS, INSERT)
 
     workload: str = param("get-user", "a built-in workload, or the name of a script")
     script: str = Field(default="", exclude=True)
@@ -67,24 +67,24 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
     payload_bytes: int = param(64, "bytes of text in each inserted row", low=0, high=1_000_000)
 
     @classmethod
-    def names(cls) -> list[str]:
+    def list_option_names(cls) -> list[str]:
         """Return the names of the keyword options that `labkit.load_test` accepts."""
         return [name for name in cls.model_fields if name not in (*_NOT_OPTIONS, *_FROM_ARGUMENTS)]
 
     @functools.cached_property
-    def own(self) -> ScriptMix | None:
+    def script_mix(self) -> ScriptMix | None:
         if not self.script:
-            return super().own
+            return super().script_mix
         script = parse_script(self.script, INLINE_SCRIPT_NAME, parse_variable_definitions(self.define))
         return ScriptMix(INLINE_SCRIPT_NAME, (script,), (1,), ((INLINE_SCRIPT_NAME, self.script),))
 
     @property
-    def measured(self) -> tuple[Arm, ...]:
+    def measured_arms(self) -> tuple[Arm, ...]:
         """No arms: a load test is given running nodes instead, and `validate_load_test` checks those."""
         return ()
 
     @property
-    def interleaves(self) -> bool:
+    def interleaves_arms(self) -> bool:
         is_default = self.comparison == "auto" and (self.rounds == 1 or bool(self.turns_s))
         return self.comparison == "turns" or is_default
 
@@ -92,8 +92,8 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
         unused = (*_NOT_OPTIONS, *(() if self.workload in READ_WORKLOADS else ("users", "hit_ratio")))
         return {name: value for name, value in super().as_dict().items() if name not in unused}
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if self.workload == INSERT and self.processes > 1:
             problems.append("processes: the workload insert logs all its keys in one process; set processes to 1")
         if self.workload != INSERT:
@@ -151,7 +151,7 @@ def validate_load_test(
         raise BadInput(f"cluster: {cluster!r:.60} is not a cluster; `labkit.up()` returns one")
     given = {name: value for name, value in arguments.items() if value is not None}
     executor, label, note = given.pop("executor", None), given.pop("label", ""), given.pop("note", "")
-    known = LoadTestOptions.names()
+    known = LoadTestOptions.list_option_names()
     problems = [notebook_parameters.describe_unknown_parameter(name, known) for name in given if name not in known]
     problems += run_labels.validate_label_and_note(label, note)
     values = {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
@@ -179,7 +179,7 @@ def validate_load_test(
     if "connections" not in given and options.vus and not options.stages:
         # Open at most one connection per user and node, because more would stay idle. For a user's script, count all
         # nodes: if it writes, it connects to the primary as well as to the target nodes.
-        max_nodes = len(cluster.nodes) if options.own and on != "primary" else max(map(len, targets.values()))
+        max_nodes = len(cluster.nodes) if options.script_mix and on != "primary" else max(map(len, targets.values()))
         options = options.model_copy(update={"connections": min(options.connections, options.vus * max_nodes)})
     serving: dict[Arm, ServingNodes] = {}
     for name, nodes in targets.items():

@@ -79,10 +79,12 @@ def load_test(
     arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
     request = validate_load_test(cluster, workload, on, arguments, in_background=False)
     p, targets = request.options, len(request.serving)
-    interleaved_s = (p.warmup_s + p.interleaved_duration_s) * (p.interleaves and targets > 1)
+    interleaved_s = (p.warmup_s + p.interleaved_duration_s) * (p.interleaves_arms and targets > 1)
     target_names = on if isinstance(on, str) else p.on
     bar = Progress(
-        f"{p.asked[0]} on {target_names}", targets * (p.duration_s + p.rounds * p.warmup_s + interleaved_s), "s"
+        f"{p.workload_names[0]} on {target_names}",
+        targets * (p.duration_s + p.rounds * p.warmup_s + interleaved_s),
+        "s",
     )
     with _open_load_session(request, bar) as load, bar:
         _run_load_rounds(load, request)
@@ -131,7 +133,8 @@ class BackgroundLoad:
         self._run: Run | None = None
 
     def __repr__(self) -> str:
-        return f"<BackgroundLoad {self._request.options.asked[0]}: {self._run.state if self._run else 'not started'}>"
+        state = self._run.state if self._run else "not started"
+        return f"<BackgroundLoad {self._request.options.workload_names[0]}: {state}>"
 
     @property
     def run(self) -> Run:
@@ -227,7 +230,7 @@ def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[Re
         stack.callback(_save_logs_after_operation_or_error, run, cluster)
         scripts, serving = user_scripts.prepare_workload(p, run, cluster, request.serving)
         data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
-        loads: Mapping[str, Workload] = {p.asked[0]: scripts or _prepare_built_in_workload(request, run, data)}
+        loads: Mapping[str, Workload] = {p.workload_names[0]: scripts or _prepare_built_in_workload(request, run, data)}
         if request.seeded:
             stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
 

@@ -79,4 +79,4 @@ def _describe_change(row: KeyFigure, noun: str) -> str:
     if row.low is None:
         return f"inconclusive, as there is no confidence interval for the {noun}"
     change = f"{formatting.format_relative_change(row.change)} {noun} (95 % CI {formatting.format_row_interval(row)} %)"
-    return change if row.shows != "nothing" else f"{change}, no significant difference"
+    return change if row.significant_direction != "nothing" else f"{change}, no significant difference"

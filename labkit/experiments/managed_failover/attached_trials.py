@@ -59,7 +59,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
     labkit itself never starts, stops, promotes or configures these servers. It only runs the user's commands, if any.
     """
     problems = [problem for command in list_user_commands(p) for problem in command.find_syntax_problems()]
-    problems += [f"through: {problem}" for problem in proxy_uri.validate_uri(p.through)] if p.through else []
+    problems += [f"through: {problem}" for problem in proxy_uri.find_uri_problems(p.through)] if p.through else []
     if problems:
         raise BadInput(problems)
     cluster = attach_cluster(p.cluster)
@@ -78,7 +78,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
         GeneratorPool() as generators,
         Progress("trials", p.trials, "trials")
         if p.fault_command
-        else Progress("watching", p.trials * p.watched_s, "s") as bar,
+        else Progress("watching", p.trials * p.effective_watch_s, "s") as bar,
     ):
         declaration = MANAGER_DECLARATIONS[EXTERNAL_MANAGER]
         run.update(
@@ -108,9 +108,11 @@ def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) 
     observer.record_fault(old, SignalTiming(time.monotonic_ns()))
     print_notice(
         f"now: cause the fault that you want to test. {old.name} ({old.host}:{old.port}) is primary; labkit "
-        f"writes to {SCRATCH_TABLE} and watches for {p.watched_s:g} s"
+        f"writes to {SCRATCH_TABLE} and watches for {p.effective_watch_s:g} s"
     )
-    observer.keep_writing(p.watched_s, lambda waited_s: bar.update(observer.block * p.watched_s + waited_s))
+    observer.keep_writing(
+        p.effective_watch_s, lambda waited_s: bar.update(observer.block * p.effective_watch_s + waited_s)
+    )
     print_notice("done: stopping the writers and reading the rows back")
     observer.run.note_block(_stop_and_audit(observer, cluster))
 
@@ -141,7 +143,7 @@ def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedFailove
     for node in map(cluster.node, observer.claims.current_primaries()):
         if node is not final_primary:
             observer.read_rows_from_second_primary(node)
-    return observer.read_back(
+    return observer.audit_rows(
         final_primary, why_no_primary, manager=EXTERNAL_MANAGER, preset=DEFAULT_PRESET, timings={}, phases=[]
     )
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment
-from labkit.analysis.frames.managed_trials import trials
+from labkit.analysis.frames.managed_trials import tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.analysis.summaries import formatting
@@ -38,7 +38,7 @@ def adapt_summary_to_own_cluster(run: Run, general_summary: Answer) -> Answer:
     outage = format_outage(result.rto_p50_ms)
     if not result.timed or math.isinf(result.rto_p50_ms):
         heading = "Writes did not come back." if result.timed else "How long writes stopped is unknown."
-    elif not trials(run)["failed_over"].any() and result.rto_max_ms <= PAUSE_NS / 1e6:
+    elif not tabulate_managed_trials(run)["failed_over"].any() and result.rto_max_ms <= PAUSE_NS / 1e6:
         heading = f"Writes continued: their longest pause took {format_outage(result.rto_max_ms)}."
     elif result.timed == 1:
         heading = f"Writes stopped for {outage}."
@@ -71,7 +71,7 @@ def _get_median_outage_with_ci(result: Any) -> dict[str, float | None]:
 
 def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
     warnings, trial_count = [], format_quantity(result.trials, "trial")
-    if count := int((~trials(run)["failed_over"]).sum()):
+    if count := int((~tabulate_managed_trials(run)["failed_over"]).sum()):
         warnings.append(Caveat(phrase=f"In {count} of {trial_count} no other server became primary", tag="no failover"))
     # Look at the outages that ended after the repair command had started. Each entry is True if the whole outage came
     # after that start, and False if the outage was already in progress.
@@ -109,7 +109,7 @@ def _build_longest_outage_follow_up(result: Any) -> FollowUp:
 
 def build_outage_per_trial_chart(run: Run) -> Chart | None:
     """Chart each trial's outage, shortest first. If there are many trials, show an evenly spaced selection."""
-    all_trials = trials(run)
+    all_trials = tabulate_managed_trials(run)
     is_timed = ~all_trials["disturbed"] & np.isfinite(all_trials["rto_ms"])
     timed = list(iter_rows(all_trials[is_timed].sort_values("rto_ms")))
     if not timed:

@@ -45,7 +45,7 @@ _SEGMENT_COLOURS = dict(zip(PHASES, (VERMILLION, ORANGE, SKY), strict=True)) | {
 def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> Sheet:
     """Plot the outage of every manager and preset, with one panel per fault and the shortest outage first.
 
-    Pass `findings.trials(run)` as `trials`, and `findings.summarize_by_manager_and_fault(run)` as `cells`. With
+    Pass `tabulate_managed_trials(run)` as `trials`, and `findings.summarize_by_manager_and_fault(run)` as `cells`. With
     `fatal=True`, show the faults that took the old primary down. With `fatal=False`, show the faults that left it
     running but still stopped writes.
 
@@ -238,7 +238,9 @@ def plot_split_brain(block: ManagedFailoverBlock) -> Sheet:
         ax.set_xlim(_get_seconds_since_fault(block, block))
         ax.grid(visible=False, axis="y")
         ax.set_xlabel(f"time since {block.fault}, s")
-        sheet.suptitle(f"{wrap_text(_describe_primaries(block), 66)}\n{block.cell}", x=0.01, ha="left", fontsize=10)
+        sheet.suptitle(
+            f"{wrap_text(_describe_primaries(block), 66)}\n{block.conditions_key}", x=0.01, ha="left", fontsize=10
+        )
         sheet.legend(handles=handles, loc="outside lower right", ncols=3, handlelength=1.2)
     sheet.alt = f"When each node claimed to be primary, and when it acknowledged rows. {_describe_primaries(block)}"
     return sheet

@@ -24,7 +24,7 @@ from labkit.analysis.frames.managed_trials import (
     PHASES,
     get_manager_presets,
     longest_dual_primary_ns,
-    trials,
+    tabulate_managed_trials,
 )
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -43,7 +43,7 @@ __all__ = [
     "summarize_by_manager_preset",
     "summarize_primary_restarts",
     "table",
-    "trials",
+    "tabulate_managed_trials",
     "validity",
     "worst_split_brain_trial",
 ]
@@ -106,7 +106,7 @@ def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
     """
     presets = get_manager_presets(run)
     return summarize_trials_by_settings(
-        trials(run).sort_values("block"),
+        tabulate_managed_trials(run).sort_values("block"),
         _GROUPING_COLUMNS,
         lambda group: _compute_trial_counts(group) | _compute_timing_columns(group, presets),
     )
@@ -238,7 +238,7 @@ def summarize_primary_restarts(run: Run) -> pd.DataFrame:
         lost_max: the most rows lost in one trial.
         rto_min_ms, rto_max_ms: the shortest and longest outage of the trials that no other program disturbed.
     """
-    all_trials = trials(run)
+    all_trials = tabulate_managed_trials(run)
     all_trials = all_trials.assign(
         outcome=classify_recovery_actions(all_trials),
         judged=all_trials["verdict"] != "unknown",
@@ -267,7 +267,7 @@ def worst_split_brain_trial(run: Run) -> ManagedFailoverBlock:
         rows_per_node = block.split_brain.acknowledged.values() if block.split_brain else ()
         return sum(rows_per_node), longest_dual_primary_ns(block.claims)
 
-    trials(run)  # This raises RunUnreadable if there is no trial.
+    tabulate_managed_trials(run)  # This raises RunUnreadable if there is no trial.
     return max(run.blocks_of(ManagedFailoverBlock), key=rank_split_brain_severity)
 
 
@@ -335,7 +335,7 @@ def headline(run: Run) -> pd.DataFrame:
 
 def validity(run: Run) -> list[str]:
     """Return the problems that invalidate the run: rows that should not exist, or inconclusive row audits."""
-    return list_trial_validity_problems(trials(run))
+    return list_trial_validity_problems(tabulate_managed_trials(run))
 
 
 @dataclass(frozen=True)

@@ -71,6 +71,9 @@ class TrialCombination:
         return f"{self.manager} {self.preset} {self.fault} {self.replication}/{self.replication.level}"
 
 
+@deprecation.accept_legacy_members(
+    drawn="sample_delay_and_seed", cells="combinations", left_out="skipped_cases", watched_s="effective_watch_s"
+)
 class ManagedFailover(ServerParameters):
     """Test cluster managers under write load and faults, for outages, lost rows and split brain.
 
@@ -125,8 +128,8 @@ class ManagedFailover(ServerParameters):
     through: ProxyUri = param("", f"with external: URI of the pooler or proxy that writers use; {_NOT_FROM_FILE_HINT}")
     seed: int = param(20230604, "seed of every random choice", low=0, high=2**31 - 1)
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if EXTERNAL_MANAGER in self.manager:
             if len(self.manager) > 1:
                 problems.append("manager: external is tested alone, on existing servers")
@@ -153,8 +156,8 @@ class ManagedFailover(ServerParameters):
             if preset not in available
         ]
         problems += find_sync_mode_problems("modes", self.modes, self.replicas)
-        if not problems and not self.cells:
-            problems += [f"{skipped.what}: {skipped.reason}" for skipped in self.left_out]
+        if not problems and not self.combinations:
+            problems += [f"{skipped.what}: {skipped.reason}" for skipped in self.skipped_cases]
         return problems
 
     def _find_external_manager_conflicts(self) -> list[str]:
@@ -174,23 +177,25 @@ class ManagedFailover(ServerParameters):
             )
         return problems
 
-    def outlook(self) -> str:
+    def describe_expected_duration(self) -> str:
         if EXTERNAL_MANAGER not in self.manager:
             return ""
         if self.fault_command:
             trials = format_quantity(self.trials, "trial")
             return f"Next: {trials} with your commands, each as long as your cluster needs."
-        return f"Next: write to your servers, prompt you to cause the fault, and watch for {self.watched_s:g} s."
+        return (
+            f"Next: write to your servers, prompt you to cause the fault, and watch for {self.effective_watch_s:g} s."
+        )
 
     def _list_available_presets(self) -> list[str]:
         return list(dict.fromkeys(preset for name in self.manager for preset in MANAGER_DECLARATIONS[name].presets))
 
     @property
-    def watched_s(self) -> float:
+    def effective_watch_s(self) -> float:
         """`watch_s` or its default: how long a non-fatal fault lasts, or how long the user's cluster is observed."""
         return self.watch_s or (_EXTERNAL_WATCH_S if EXTERNAL_MANAGER in self.manager else _DEFAULT_WATCH_S)
 
-    def drawn(self, number: int, cell: TrialCombination) -> tuple[float, int]:
+    def sample_delay_and_seed(self, number: int, cell: TrialCombination) -> tuple[float, int]:
         """Return the random seconds of writing before the fault of trial `number`, and that trial's random seed."""
         rng = random.Random(f"{self.seed}:{number}")
         # Randomize the delay, or the fault would always occur at the same point of the manager's health check cycle.
@@ -198,7 +203,7 @@ class ManagedFailover(ServerParameters):
         return self.before_s + spread_s * rng.random(), rng.randrange(2**31)
 
     @property
-    def cells(self) -> list[TrialCombination]:
+    def combinations(self) -> list[TrialCombination]:
         """All supported combinations of manager, preset, mode and fault, ordered by manager and preset."""
         return [
             TrialCombination(manager, preset, fault, mode.with_level(self.level))
@@ -211,7 +216,7 @@ class ManagedFailover(ServerParameters):
         ]
 
     @property
-    def left_out(self) -> list[SkippedCase]:
+    def skipped_cases(self) -> list[SkippedCase]:
         """The requested presets, modes and faults that a manager does not support, each with the reason."""
         skipped = []
         for manager in self.manager:

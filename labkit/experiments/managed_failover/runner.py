@@ -64,7 +64,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     elif EXTERNAL_MANAGER in p.manager:
         return run_attached_trials(p)
     versions, missing = _check_managers_installed(p)
-    schedule = [(number, trial) for number, trial in enumerate(p.cells * p.trials) if trial.manager in versions]
+    schedule = [(number, trial) for number, trial in enumerate(p.combinations * p.trials) if trial.manager in versions]
     names = list_parallel_cluster_names(p)
     description = f"{format_quantity(len(schedule), 'trial')}: a fault, then waiting for the manager"
     total_s = sum(_BUILTIN_TRIAL_S if trial.manager == "labkit" else _TRIAL_S for _, trial in schedule)
@@ -78,7 +78,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
         finished_trials = {block.block for block in run.blocks}
         bar.update(len(finished_trials))
         remaining = [(number, combination) for number, combination in schedule if number not in finished_trials]
-        queue = TrialQueue(remaining, len(p.cells), len(names))
+        queue = TrialQueue(remaining, len(p.combinations), len(names))
 
         def run_queued_trials(worker: TrialWorker) -> None:
             while trials := queue.take_next_trials(worker.arm):
@@ -95,7 +95,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
 
 def _start_cluster(p: ManagedFailover, name: str, combination: TrialCombination) -> ManagedCluster:
     """Start a healthy cluster under the combination's manager and preset."""
-    needs_relays = any(other.fault.kind.links for other in p.cells if other.manager == combination.manager)
+    needs_relays = any(other.fault.kind.links for other in p.combinations if other.manager == combination.manager)
     dcs_members = p.stores if combination.manager == "patroni" else 1
     return managers.get_manager(combination.manager).up(
         ManagedClusterSpec(name, p.replicas, combination.preset, stores=dcs_members, links=needs_relays)
@@ -168,14 +168,16 @@ def _record_schedule(
     missing: Sequence[SkippedCase],
 ) -> None:
     """Record the planned trials and the skipped combinations in the run, and print the skipped ones."""
-    left_out = [*missing, *p.left_out]
+    left_out = [*missing, *p.skipped_cases]
     for skipped in left_out:
         print_notice(f"not tried: {skipped.what} ({skipped.reason})")
     arms = dict.fromkeys(combination.arm for _, combination in schedule)
     run.update(
         planned=Counter(str(combination) for _, combination in schedule),
         managers=[_describe_manager(manager, preset, versions[manager]) for manager, preset in arms],
-        faults=[FaultKind(fault=str(f), does=f.kind.does, serves=f.kind.keeps_serving) for f in p.faults],
+        faults=[
+            FaultKind(fault=str(f), does=f.kind.description, serves=f.kind.leaves_postgres_running) for f in p.faults
+        ],
         left_out=left_out,
     )
 

@@ -16,7 +16,7 @@ import pandas as pd
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment, SideBySide
 from labkit.analysis.frames.failover_trials import is_synchronous
-from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, get_manager_presets, trials
+from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, get_manager_presets, tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.analysis.summaries import formatting
@@ -106,7 +106,7 @@ def _select_rows_of_main_fault(results: pd.DataFrame) -> list[pd.DataFrame]:
     is_builtin = results["manager"] == BUILTIN_MANAGER
 
     def rank_fault_and_mode(group: pd.DataFrame) -> tuple[int, ...]:
-        managers, first = group[(group["manager"] != BUILTIN_MANAGER) | is_builtin.all()], group.iloc[0]
+        managers, first = group[(group["manager"] != BUILTIN_MANAGER) | bool(is_builtin.all())], group.iloc[0]
         timed = managers.loc[managers["timed"] > 0, "manager"].nunique()
         tie_breakers = (
             first["fatal"],
@@ -204,7 +204,7 @@ def _build_outage_row(row: Any) -> KeyFigure:
 
 
 def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
-    all_trials, timed, warnings = trials(run), shown[shown["timed"] > 0], []
+    all_trials, timed, warnings = tabulate_managed_trials(run), shown[shown["timed"] > 0], []
     if len(endless := all_trials[np.isinf(all_trials["rto_ms"])]):
         waited = formatting.format_duration(float(endless["watched_ms"].min()), math.floor)
         phrase = f"In {len(endless)} of {format_quantity(len(all_trials), 'trial')} writes were not back after {waited}"

@@ -15,7 +15,7 @@ from labkit.analysis.formatting import (
     format_measurement,
     format_percent_one_decimal,
 )
-from labkit.analysis.frames.managed_trials import PHASES, get_manager_presets, trials
+from labkit.analysis.frames.managed_trials import PHASES, get_manager_presets, tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.experiments.managed_failover.findings import (
@@ -157,7 +157,7 @@ def tabulate_manager_settings(run: Run) -> pd.DataFrame:
 
 def tabulate_injected_faults(run: Run) -> pd.DataFrame:
     """Return the injected faults with their numbers of trials, and the combinations that were skipped."""
-    trial_counts = trials(run)["fault"].value_counts()
+    trial_counts = tabulate_managed_trials(run)["fault"].value_counts()
     injected = {
         kind.fault: {"what": kind.does, "trials": f"{trial_counts.get(kind.fault, 0)}"} for kind in run.record.faults
     }

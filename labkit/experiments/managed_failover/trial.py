@@ -101,7 +101,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
         if self.old.name in primaries and len(primaries) > 1:
             self.read_rows_from_second_primary(self.old)
 
-    def read_back(self, final_primary: Node | None, why_no_primary: str, **extra_fields: Any) -> ManagedFailoverBlock:
+    def audit_rows(self, final_primary: Node | None, why_no_primary: str, **extra_fields: Any) -> ManagedFailoverBlock:
         """Check which acknowledged rows the final primary has, and return the trial's record.
 
         Call this after `stop_writers`. If `final_primary` is None, `why_no_primary` gives the reason. `extra_fields`
@@ -133,7 +133,7 @@ class ManagedTrial(TrialObserver):
     def __init__(
         self, p: ManagedFailover, run: Run, block: int, cell: TrialCombination, cluster: ManagedCluster
     ) -> None:
-        self._before_s, seed = p.drawn(block, cell)
+        self._before_s, seed = p.sample_delay_and_seed(block, cell)
         super().__init__(p, run, block, cell.replication, str(cell.fault), seed)
         self.cell, self.cluster, self.healthy = cell, cluster, False
 
@@ -166,7 +166,7 @@ class ManagedTrial(TrialObserver):
         other_claims = [
             claim for claim in self.claims.list_claims() if claim.node != old.name and claim.to_ns > self.fault_ns
         ]
-        return self.read_back(
+        return self.audit_rows(
             final_primary,
             why_no_primary,
             manager=cell.manager,
@@ -174,7 +174,7 @@ class ManagedTrial(TrialObserver):
             timings=MANAGER_DECLARATIONS[cell.manager].timings(cell.preset),
             healed_ns=healed_ns,
             phases=self._read_logged_phases(began_s),
-            false_failover=cell.fault.kind.keeps_serving and bool(other_claims),
+            false_failover=cell.fault.kind.leaves_postgres_running and bool(other_claims),
             by_itself=returned if failed_over else None,
             back_ns=back_ns if failed_over and not problem else None,
         )
@@ -184,8 +184,8 @@ class ManagedTrial(TrialObserver):
     def _keep_writing_during_fault(self) -> None:
         """Keep writing for a fixed time if the primary survives the fault, and otherwise until writes resume."""
         fault = self.cell.fault
-        if fault.kind.keeps_serving:
-            self.keep_writing(fault.amount if fault.kind.unit == "s" else self.p.watched_s)
+        if fault.kind.leaves_postgres_running:
+            self.keep_writing(fault.amount if fault.kind.unit == "s" else self.p.effective_watch_s)
         elif self._wait_for_writes(self.p.outage_s):
             self.keep_writing(self.p.after_s)
 

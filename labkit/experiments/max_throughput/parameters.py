@@ -39,20 +39,20 @@ class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
         1000, "maximum requests in flight; further ones are dropped, which fails the trial", low=1, high=1e6
     )
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
-        yield from super().fitting()
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
+        yield from super().adjust_defaults()
         if self.rate_low >= self.rate_high:
             yield "rate_low", max(1.0, self.rate_high / 4), "because rate_low must be below rate_high"
             yield "rate_high", min(1e6, 4 * self.rate_low), "because rate_high must be above rate_low"
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if self.rate_low >= self.rate_high:
             problems.append(f"rate_low: {self.rate_low:g} must be below rate_high, which is {self.rate_high:g}")
         return problems + find_process_count_problems(self.processes, max_in_flight=self.max_in_flight)
 
     @property
-    def measured(self) -> tuple[Arm, ...]:
+    def measured_arms(self) -> tuple[Arm, ...]:
         return (self.arm,)
 
 

@@ -15,7 +15,7 @@ from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, read_latencies_ms
 from labkit.results.checkers import offered_load
-from labkit.results.schema import DROPPED, BlockSchedulePosition, LoadBlock
+from labkit.results.schema import SQLSTATE_DROPPED, BlockSchedulePosition, LoadBlock
 from labkit.results.store import Run
 
 
@@ -39,7 +39,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
         run_on_cluster(p) as (run, cluster),
         prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
     ):
-        ((name, load),) = reads.loads.items()
+        ((name, load),) = reads.workloads.items()
         blocks = replace(reads, warmup_s=warmup_s)
 
         def trial_passes(rate: float, phase: str) -> bool:
@@ -65,7 +65,7 @@ def _list_failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[s
         reasons.append(f"p99 {format_measurement(p99)} ms")
     if block.dropped:
         reasons.append(f"{block.dropped:,} dropped")
-    failed = sum(count for state, count in block.sqlstates.items() if state != DROPPED)
+    failed = sum(count for state, count in block.sqlstates.items() if state != SQLSTATE_DROPPED)
     if failed:
         reasons.append(f"{failed:,} failed")
     if not offered_load.kept_up_with_rate(block.measured, offered_per_s, block.measured_s):

@@ -18,8 +18,7 @@ from labkit.analysis.frames.measured_blocks import (
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
-from labkit.results.checkers.arm_comparisons import CLOSED as CLOSED
-from labkit.results.checkers.arm_comparisons import OPEN, SELF_COMPARISON
+from labkit.results.checkers.arm_comparisons import OPEN_LOOP, SELF_COMPARISON
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run
 
@@ -35,7 +34,7 @@ def table(run: Run) -> pd.DataFrame:
     return pd.DataFrame({"arm": frame["arm"], **columns}).set_index("arm")
 
 
-WARM_AFTER_S = 1.0
+COLD_PERIOD_S = 1.0
 """The length of the cold period after a restart, which `cold_start_table` shows separately."""
 
 
@@ -45,7 +44,10 @@ def cold_start_table(run: Run) -> pd.DataFrame:
     latency = np.concatenate([rows.successful_ms("latency") for rows in parts])
     due_s = np.concatenate([rows.due_s[rows.ok] for rows in parts])
     rows = {}
-    periods = {f"first {WARM_AFTER_S:g} s": latency[due_s < WARM_AFTER_S], "after it": latency[due_s >= WARM_AFTER_S]}
+    periods = {
+        f"first {COLD_PERIOD_S:g} s": latency[due_s < COLD_PERIOD_S],
+        "after it": latency[due_s >= COLD_PERIOD_S],
+    }
     for name, latencies in periods.items():
         p50, p99, slowest = map(format_measurement, percentiles(latencies, 50, 99, 100).tolist())
         requests = format_measurement(len(latencies))
@@ -55,7 +57,7 @@ def cold_start_table(run: Run) -> pd.DataFrame:
 
 def averaged_p99_table(run: Run) -> pd.DataFrame:
     """Tabulate the open workload's true p99 beside the mean of the p99s of short time spans."""
-    frame = compare_averaged_p99(run, OPEN)
+    frame = compare_averaged_p99(run, OPEN_LOOP)
     return pd.DataFrame(
         {
             "span, s": frame["span_s"].map("{:g}".format),
@@ -117,7 +119,7 @@ def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def find_stall_interval(run: Run, arm: str = OPEN) -> tuple[float, float] | None:
+def find_stall_interval(run: Run, arm: str = OPEN_LOOP) -> tuple[float, float] | None:
     """Return the start and end of the stall in an arm's block, in seconds after the warm-up; None if there was none."""
     facts = _find_block_of_arm(run, arm).facts
     for event in run.events_of(Stall):
@@ -128,7 +130,7 @@ def find_stall_interval(run: Run, arm: str = OPEN) -> tuple[float, float] | None
 
 
 def compare_server_with_itself(run: Run, metric: str = "requests_per_s") -> pd.DataFrame:
-    """Return one row per A/A test, in which `compare.paired` compares two identical loads on the same server.
+    """Return one row per A/A test, in which `compare_paired_blocks` compares two identical loads on the same server.
 
     Columns:
         comparison: the number of the test. n: the number of paired rounds.
@@ -142,7 +144,7 @@ def compare_server_with_itself(run: Run, metric: str = "requests_per_s") -> pd.D
     rows = []
     for i in range(comparisons):
         before, after = (blocks[i * pairs : (i + 1) * pairs] for blocks in blocks_by_arm.values())
-        (row,) = compare.paired(before, after, [metric])
+        (row,) = compare.compare_paired_blocks(before, after, [metric])
         rows.append({"comparison": i, **row, "differs": row["relative_low"] > 0 or row["relative_high"] < 0})
     return pd.DataFrame(rows, columns=["comparison", "metric", *compare.COMPARISON_COLUMNS, "differs"])
 

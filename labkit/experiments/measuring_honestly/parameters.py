@@ -31,16 +31,16 @@ class MeasuringHonestly(SingleWorkloadParameters):
     pairs: int = param(5, "number of paired rounds in each comparison", low=3, high=100)
     pair_block_s: float = param(0.25, "measured seconds of each arm in a paired round", low=0.1, high=60)
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
-        yield from super().fitting()
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
+        yield from super().adjust_defaults()
         if self.timeout_s <= self.stall_s:
             yield "stall_s", max(0.05, self.timeout_s / 2), "because timeout_s must exceed stall_s"
             yield "timeout_s", 2 * self.stall_s, "because timeout_s must exceed stall_s"
         if self.stall_s > self.block_s / 2:
             yield "block_s", 2 * self.stall_s, "because block_s must be at least twice stall_s"
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if self.stall_s > self.block_s / 2:
             problems.append(f"stall_s: {self.stall_s:g} s is more than half of a block; raise block_s or lower stall_s")
         if self.timeout_s <= self.stall_s:
@@ -49,7 +49,7 @@ class MeasuringHonestly(SingleWorkloadParameters):
             )
         return problems
 
-    def needs(self) -> Mapping[type, str]:
+    def required_capabilities(self) -> Mapping[type, str]:
         return {Killable: "stall_s: a stall"}
 
 

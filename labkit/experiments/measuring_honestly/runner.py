@@ -19,7 +19,7 @@ from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing.arms import PRIMARY_ONLY
-from labkit.results.checkers.arm_comparisons import CLOSED, OPEN, SELF_COMPARISON
+from labkit.results.checkers.arm_comparisons import CLOSED_LOOP, OPEN_LOOP, SELF_COMPARISON
 from labkit.results.schema import BlockSchedulePosition
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run
@@ -39,7 +39,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
     seconds = (3 + len(p.little_levels) / 2) * p.block_s + p.comparisons * p.pairs * 2 * (p.pair_block_s + 0.1)
     activity = "stalling the server in two load tests, then comparing it with itself"
     with run_on_cluster(p) as (run, cluster), prepare_read_load(p, run, cluster, seconds, doing=activity) as reads:
-        ((name, load),) = reads.loads.items()
+        ((name, load),) = reads.workloads.items()
 
         def run_block(
             arm: str, arrivals: Arrivals, duration_s: float, round_number: int = 0, warmup_s: float = p.warmup_s
@@ -48,7 +48,12 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
             primary_only = reads.serving[PRIMARY_ONLY]
             replace(reads, warmup_s=warmup_s).run_block(ScheduledBlock(cell, load, primary_only, arrivals, duration_s))
 
-        single_block_arms = ("cold start", CLOSED, OPEN, *(format_quantity(users, "user") for users in p.little_levels))
+        single_block_arms = (
+            "cold start",
+            CLOSED_LOOP,
+            OPEN_LOOP,
+            *(format_quantity(users, "user") for users in p.little_levels),
+        )
         block_counts = dict.fromkeys(single_block_arms, 1) | dict.fromkeys(SELF_COMPARISON, p.comparisons * p.pairs)
         run.update(
             planned={
@@ -63,7 +68,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
         run_block("cold start", open_loop, p.block_s, warmup_s=0.0)
         # Match the open workload's rate, so that the only difference is that users wait for their responses.
         closed_loop = ClosedLoop(p.vus, think_s=p.vus / p.rate)
-        for arm, arrivals in ((CLOSED, closed_loop), (OPEN, open_loop)):
+        for arm, arrivals in ((CLOSED_LOOP, closed_loop), (OPEN_LOOP, open_loop)):
             with _schedule_server_stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):
                 run_block(arm, arrivals, p.block_s)
         for users in p.little_levels:

@@ -12,16 +12,16 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import binomial_upper_quantile
 from labkit.analysis.summaries import formatting
 from labkit.experiments.measuring_honestly import findings
-from labkit.results.checkers.arm_comparisons import CLOSED, OPEN
+from labkit.results.checkers.arm_comparisons import CLOSED_LOOP, OPEN_LOOP
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 SLOW_SHARE_OF_STALL = 0.1
 """A request counts as affected by a stall if its latency exceeds this share of the stall's duration."""
-_ARM_LABELS = {CLOSED: "closed loop", OPEN: "constant rate"}
+_ARM_LABELS = {CLOSED_LOOP: "closed loop", OPEN_LOOP: "constant rate"}
 _TITLES: dict[str, tuple[str, Tone]] = {
-    CLOSED: ("Closed loop: users wait", "blue"),
-    OPEN: ("Constant rate: requests keep coming", "red"),
+    CLOSED_LOOP: ("Closed loop: users wait", "blue"),
+    OPEN_LOOP: ("Constant rate: requests keep coming", "red"),
 }
 _CHART_COLUMNS = 100
 
@@ -48,7 +48,7 @@ def summarize_run(run: Run) -> Answer:
     stall_ms = [1e3 * (end - begin) for begin, end in stalls.values()]
     slow_ms = SLOW_SHARE_OF_STALL * min(stall_ms)
     slow = [findings.count_slower_than(run, arm, slow_ms) for arm in _ARM_LABELS]
-    closed, open_load = loads[CLOSED], loads[OPEN]
+    closed, open_load = loads[CLOSED_LOOP], loads[OPEN_LOOP]
     p99 = [formatting.format_duration(load.p99_ms) for load in (closed, open_load)]
     says, adds = _describe_stall_in_p99(closed.p99_ms, open_load.p99_ms, slow_ms)
     slow_counts = (
@@ -68,7 +68,7 @@ def summarize_run(run: Run) -> Answer:
             KeyFigure(label="all", measure="requests", before=int(closed.requests), value=int(open_load.requests)),
             _build_comparison_row("stall", "ms", *stall_ms),
         ),
-        sides=(_ARM_LABELS[CLOSED], _ARM_LABELS[OPEN]),
+        sides=(_ARM_LABELS[CLOSED_LOOP], _ARM_LABELS[OPEN_LOOP]),
         doubts=_warn_of_littles_law_deviation(run),
         next=(
             FollowUp(question="How many requests hit the stall?", answer=slow_counts, section="Coordinated omission"),
@@ -96,7 +96,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 
 def _index_results_by_arm(run: Run) -> dict[str, Any]:
-    """Return the throughput and latency of the closed and the open workload, keyed by `CLOSED` and `OPEN`.
+    """Return the throughput and latency of the closed and the open workload, keyed by `CLOSED_LOOP` and `OPEN_LOOP`.
 
     A key is missing if the run ended before that workload was measured.
     """
@@ -131,9 +131,9 @@ def _build_comparison_row(label: str, measure: str, closed: float, open_value: f
 
 
 def _build_averaged_p99_follow_ups(run: Run, loads: dict[str, Any]) -> list[FollowUp]:
-    if OPEN not in loads or not loads[OPEN].requests:
+    if OPEN_LOOP not in loads or not loads[OPEN_LOOP].requests:
         return []
-    spans = iter_rows(findings.compare_averaged_p99(run, OPEN))
+    spans = iter_rows(findings.compare_averaged_p99(run, OPEN_LOOP))
     worst = max(spans, key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)))
     text = (
         f"No. The mean p99 of {worst.span_s:g} s spans was {formatting.format_duration(worst.averaged_ms)}; "

@@ -25,7 +25,7 @@ class PromotionCrash(ServerParameters):
         ",".join(CAUSES), "ways to prevent PostgreSQL from deleting standby.signal"
     )
 
-    def needs(self) -> Mapping[type, str]:
+    def required_capabilities(self) -> Mapping[type, str]:
         return {SupportsFileDamage: "causes: damage to a data directory"}
 
 

@@ -101,7 +101,7 @@ def _restart_and_promote(replica: Node) -> str:
 def start_as_replica(replica: Node) -> None:
     """Put an ordinary standby.signal back, and start the server. Raises ClusterError, WaitTimeout."""
     assert isinstance(replica.control, SupportsOfflineFileAccess)
-    replica.control.put("standby.signal", "")
+    replica.control.write_file("standby.signal", "")
     replica.control.start()
     replica.wait_ready(60)
 
@@ -136,12 +136,12 @@ def temporarily_damage_standby_signal(replica: Node, cause: TamperingCause) -> I
 def damage_standby_signal(replica: Node, cause: TamperingCause) -> None:
     """Put standby.signal into the state that `cause` names. Raises ClusterError."""
     assert isinstance(replica.control, SupportsFileDamage)
-    replica.control.run_as_root(_DAMAGE_COMMANDS[cause][0].format(owner=replica.control.owner))
+    replica.control.run_as_root(_DAMAGE_COMMANDS[cause][0].format(owner=replica.control.owner_uid))
 
 
 def _undo_damage(replica: Node, cause: TamperingCause) -> None:
     assert isinstance(replica.control, SupportsFileDamage)
-    replica.control.run_as_root(_DAMAGE_COMMANDS[cause][1].format(owner=replica.control.owner))
+    replica.control.run_as_root(_DAMAGE_COMMANDS[cause][1].format(owner=replica.control.owner_uid))
 
 
 @dataclass(frozen=True)

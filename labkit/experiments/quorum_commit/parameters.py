@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import LEVELS, REMOTE_LEVELS, Replication, SyncCommitLevel
 from labkit.clusters.providers.provider_metadata import SupportsServerControl
 from labkit.experiments.experiment_declaration import Experiment
@@ -13,6 +14,7 @@ from labkit.experiments.server_parameters import ClusterParameters, SyncMode, fi
 from labkit.results.schema import QuorumCommitBlock
 
 
+@deprecation.accept_legacy_members(arms="replication_settings")
 class QuorumCommit(ClusterParameters):
     """Measure the cost of each level of synchronous replication, and show which commits block when replicas stop."""
 
@@ -33,14 +35,14 @@ class QuorumCommit(ClusterParameters):
         0.0, "your prediction: by what factor waiting for a replica slows a commit; 0: none", low=0, high=1000
     )
 
-    def conflicts(self) -> list[str]:
-        return super().conflicts() + find_sync_mode_problems("modes", self.modes, self.replicas)
+    def find_conflicts(self) -> list[str]:
+        return super().find_conflicts() + find_sync_mode_problems("modes", self.modes, self.replicas)
 
-    def needs(self) -> Mapping[type, str]:
+    def required_capabilities(self) -> Mapping[type, str]:
         return {SupportsServerControl: "deadline_s: a replica that is stopped"}
 
     @property
-    def arms(self) -> list[Replication]:
+    def replication_settings(self) -> list[Replication]:
         """The settings to measure: async with `off` and `local`, and each synchronous mode with the other levels."""
         return [
             mode.with_level(level)

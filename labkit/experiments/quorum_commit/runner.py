@@ -42,10 +42,13 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
         return open_recorded_run(p)
     with run_on_cluster(p) as (run, cluster), preserve_sync_replication(cluster), GeneratorPool() as generators:
         schedule = [
-            (round_number, arm) for round_number in range(p.rounds) for arm in order_in_round(round_number, p.arms)
+            (round_number, arm)
+            for round_number in range(p.rounds)
+            for arm in order_in_round(round_number, p.replication_settings)
         ]
         run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in schedule))
-        activity = f"measuring {format_quantity(p.rounds, 'round')} of {format_quantity(len(p.arms), 'setting')}"
+        settings_text = format_quantity(len(p.replication_settings), "setting")
+        activity = f"measuring {format_quantity(p.rounds, 'round')} of {settings_text}"
         about_s = len(schedule) * (p.warmup_s + p.block_s + _BLOCK_OVERHEAD_S)
         bar = Progress(activity, len(schedule), "blocks", about_s=about_s)
         with sample_host_cpu(run, cluster, generators.pids), bar:

@@ -71,7 +71,7 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
     if without_interval := [row for row in rows if row.low is None]:
         reason = paired_changes.explain_no_interval(len(without_interval[0].rounds))
         return "Inconclusive.", reason, "waiting for a replica: inconclusive"
-    if slower := [row for row in rows if row.shows == "worse"]:
+    if slower := [row for row in rows if row.significant_direction == "worse"]:
         percent = formatting.format_min_to_max((row.change or 0.0 for row in slower), formatting.format_abs_percent)
         adds = f"That is {_format_latencies(slower)} instead of {formatting.format_number(slower[0].before, 2)} ms."
         scope = ""
@@ -163,7 +163,9 @@ def build_summary_chart(run: Run) -> Chart | None:
     for name in latencies.columns if len(latencies) else ():
         _, low, high = map(float, intervals.paired_ratio(np.ones(len(latencies)), latencies[name]))
         ms, row = paired_changes.geometric_mean(latencies[name]), change_by_setting.get(name)
-        change_text = formatting.format_relative_change(row.change) if row and row.shows != "nothing" else ""
+        change_text = (
+            formatting.format_relative_change(row.change) if row and row.significant_direction != "nothing" else ""
+        )
         tone: Tone = "grey" if name.startswith(ASYNC) else "blue"
         bars.append(Bar(name, ms, formatting.format_duration(ms), change_text, low, high, tone))
     hint = "median, with its 95 % CI; grey: waits for no replica"

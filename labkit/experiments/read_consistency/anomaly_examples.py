@@ -28,7 +28,7 @@ class AnomalyExample:
     operations: tuple[ExampleOperation, ...]
 
     @property
-    def overlaps(self) -> bool:
+    def has_overlap(self) -> bool:
         """Whether any operation began before an earlier one had ended."""
         return any(later.start_ns < earlier.end_ns for earlier, later in itertools.combinations(self.operations, 2))
 

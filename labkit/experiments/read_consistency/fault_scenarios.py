@@ -36,7 +36,7 @@ class FaultScenario:
     kind: ReadScenario
     cluster: Cluster
     now_ns: Callable[[], int]
-    follow: Callable[[Node], None]
+    on_new_primary: Callable[[Node], None]
     disturbances: list[Disturbance] = field(default_factory=list)
     promoted: Node | None = None
     promoted_ns: int | None = None
@@ -157,7 +157,7 @@ class FaultScenario:
 
     def _redirect_sessions(self, new: Node) -> None:
         self.promoted_ns = self.now_ns()
-        self.follow(new)
+        self.on_new_primary(new)
 
 
 def _has_conflict_table(replica: Node) -> bool:

@@ -141,7 +141,7 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
         ax.set_ylim(len(nodes) - 0.5, -0.5)
         ax.set_yticks(range(len(nodes)), [f"{node}, {found.roles[node]}".replace(", ", "\n") for node in nodes])
         ax.set_xticks([])
-        ax.set_xlabel("time →  (some of these operations overlap)" if found.overlaps else "time →")
+        ax.set_xlabel("time →  (some of these operations overlap)" if found.has_overlap else "time →")
         ax.grid(visible=False)
         ax.spines["left"].set_visible(False)
         ax.tick_params(axis="y", length=0)

@@ -91,8 +91,8 @@ class ReadConsistency(ScriptParameters):
         "", "your guess: policies under which a read misses a write that is older than bound_ms"
     )
 
-    def fitting(self) -> Iterator[DefaultAdjustment]:
-        yield from super().fitting()
+    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
+        yield from super().adjust_defaults()
         if self.registers > self.sessions:
             yield "registers", self.sessions, "because each register needs a session that writes it"
             yield "sessions", self.registers, "because each register needs a session that writes it"
@@ -103,8 +103,8 @@ class ReadConsistency(ScriptParameters):
         if self.think_s >= self.after_write_s and "primary-after-write" in self.policies:
             yield "after_write_s", 2 * self.think_s, "because after_write_s must exceed think_s"
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if not self.replicas:
             hint = "" if PROVIDER_DECLARATIONS[self.provider].owns_servers else ", and list them in LABKIT_ATTACH"
             problems.append(f"replicas: with 0, all reads go to the primary; use at least 1{hint}")
@@ -140,7 +140,7 @@ class ReadConsistency(ScriptParameters):
         return problems
 
     @property
-    def pace(self) -> str:
+    def rate_description(self) -> str:
         """A description of the load on the servers, for messages."""
         pauses = f" and {self.think_s:g} s of think time before each" if self.think_s else ""
         observers = f" and up to {max(OBSERVER_CONNECTIONS, 1 + self.replicas)} observers" if self.observers else ""
@@ -148,19 +148,19 @@ class ReadConsistency(ScriptParameters):
         return f"as much as they can serve to {clients}, each with one request at a time{pauses}"
 
     @property
-    def asking(self) -> int:
+    def session_count(self) -> int:
         return self.sessions
 
     @property
-    def to_each_node(self) -> int:
+    def session_connections_per_node(self) -> int:
         """The maximum number of connections per node.
 
         Each session has one for its test rows, and a second one if it runs the user's scripts. The observers, which are
         extra readers that look for long forks, add their own.
         """
-        return self.sessions * (2 if self.own else 1) + OBSERVER_CONNECTIONS
+        return self.sessions * (2 if self.script_mix else 1) + OBSERVER_CONNECTIONS
 
-    def needs(self) -> Mapping[type, str]:
+    def required_capabilities(self) -> Mapping[type, str]:
         delayed: dict[type, str] = {SupportsServerControl: f"delay_s: {self.delay_s:g}"} if self.delay_s else {}
         return delayed | {
             _REQUIRED_CAPABILITY[scenario]: f"scenarios: {scenario}"

@@ -10,12 +10,12 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY, Anomaly
-from labkit.analysis.frames.diagnostics import ERROR_LIMIT
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
 from labkit.errors import RunUnreadable
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, list_ruled_out_anomalies
 from labkit.results.checkers.consistency import PAUSE_NS
+from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, AnomalySummary, ConsistencyBlock
 from labkit.results.store import Run
 
@@ -57,7 +57,7 @@ def describe_failures(block: ConsistencyBlock) -> str:
         return ""
     failed = sum(block.sqlstates.values())
     attempted = block.reads + block.commits + failed
-    if block.sqlstates.get(SQLSTATE_WRONG_RESPONSE) or failed > ERROR_LIMIT * attempted:
+    if block.sqlstates.get(SQLSTATE_WRONG_RESPONSE) or failed > MAX_ERROR_SHARE * attempted:
         worst = max(block.sqlstates, key=lambda state: (state == SQLSTATE_WRONG_RESPONSE, block.sqlstates[state]))
         return (
             f"with {block.policy} {failed:,} of {attempted:,} operations failed in round {block.round + 1}, such as "

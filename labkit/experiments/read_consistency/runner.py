@@ -70,7 +70,7 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         GeneratorPool() as generators,
     ):
         check_session_connection_limit(p, cluster)
-        scripts = user_scripts.prepare_session_scripts(p, run, cluster) if p.own else None
+        scripts = user_scripts.prepare_session_scripts(p, run, cluster) if p.script_mix else None
         run.update(planned=Counter(f"{policy} {scenario}" for _, scenario, policy in schedule))
         policy_count = format_quantity(len(p.policies), "policy", "policies")
         activity = f"measuring {format_quantity(p.rounds, 'round')} of {policy_count}"
@@ -213,7 +213,7 @@ def _check_servers(p: ReadConsistency) -> None:
         problems = _check_wait_for_lsn_version(p, version)
     else:
         # With attached servers, `up` starts nothing and only connects.
-        attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds)
+        attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds_users_table)
         problems = _check_wait_for_lsn_version(p, attached.version)
         registers.check_table_replaceable(attached)
         stall_diagnosis.check_sync_replicas(attached.primary())

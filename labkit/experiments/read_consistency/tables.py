@@ -134,12 +134,12 @@ def tabulate_guarantee_violations(run: Run) -> pd.DataFrame:
 class AnomalyPrediction:
     """The user's prediction for one anomaly (an `expect_…` parameter), next to what the run found.
 
-    `what` is the anomaly's label. Of all `policies` in the run, the user named those in `expected`, and the anomaly
+    Of all `policies` in the run, the user named those in `expected`, and the anomaly
     occurred under those in `found`. It is not a mistake to name a policy that permits the anomaly, even if the anomaly
     did not occur in this run.
     """
 
-    what: str
+    anomaly_label: str
     policies: Sequence[str]
     expected: frozenset[str]
     found: frozenset[str]
@@ -149,17 +149,17 @@ class AnomalyPrediction:
     """Policies that guarantee that the anomaly cannot occur."""
 
     @property
-    def is_known(self) -> bool:
+    def is_conclusive(self) -> bool:
         """Whether at least one policy ran enough operations to tell if the anomaly occurs."""
         return len(self.unknown) < len(self.policies)
 
     @property
-    def missed(self) -> frozenset[str]:
+    def not_predicted(self) -> frozenset[str]:
         """The policies under which the anomaly occurred but was not predicted."""
         return self.found - self.expected
 
     @property
-    def false(self) -> frozenset[str]:
+    def wrongly_predicted(self) -> frozenset[str]:
         """The policies that the user named by mistake: they guarantee to prevent the anomaly, and they did."""
         return (self.expected & self.ruled_out) - self.found
 
@@ -194,10 +194,10 @@ def tabulate_predictions(run: Run) -> pd.DataFrame:
             "you expected it with": prediction.expected,
             "it was seen with": prediction.found,
             "unknown for": prediction.unknown,
-            "you left out": prediction.missed,
-            "you named, but it rules that out": prediction.false,
+            "you left out": prediction.not_predicted,
+            "you named, but it rules that out": prediction.wrongly_predicted,
         }
-        rows[prediction.what] = {
+        rows[prediction.anomaly_label] = {
             title: _format_list(policy for policy in prediction.policies if policy in policies)
             for title, policies in columns.items()
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from labkit._internal import deprecation
 from labkit.clusters.capabilities import MIN_CPUS
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
@@ -20,6 +21,7 @@ from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICA
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 
 
+@deprecation.accept_legacy_members(load_s="total_load_s", workload_s="load_per_workload_s")
 class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionParameters):
     """Read load against the primary only and against the replicas, in interleaved rounds."""
 
@@ -40,45 +42,45 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionPa
     def can_be_interleaved(self) -> bool:
         return super().can_be_interleaved and not (self.within_percent or self.time_limit_s)
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if self.within_percent and self.rate:
             problems.append("within_percent: at a fixed rate all arms have the same throughput; set it to 0")
-        if self.within_percent and len(self.measured) < 2:
+        if self.within_percent and len(self.measured_arms) < 2:
             problems.append("within_percent: one arm has nothing to be compared with; list two in arms, or set it to 0")
         if 0 < self.quota_cpus < MIN_CPUS:
             problems.append(f"quota_cpus: {self.quota_cpus:g} is too low; use at least {MIN_CPUS}, or 0 for none")
         return problems
 
-    def outlook(self) -> str:
+    def describe_expected_duration(self) -> str:
         owns_servers = PROVIDER_DECLARATIONS[self.provider].owns_servers
         if self.comparison != "turns" or self.within_percent or self.time_limit_s or not owns_servers:
             return ""
-        return f"Next: set up the servers, measure for about {self.load_s:.0f} s, write the report."
+        return f"Next: set up the servers, measure for about {self.total_load_s:.0f} s, write the report."
 
     @property
-    def load_s(self) -> float:
+    def total_load_s(self) -> float:
         """The planned duration of the load in seconds, including warm-ups."""
         quota_comparison_s = 2 * self.interleaved_duration_s if self.quota_cpus else 0
-        return len(self.asked) * self.workload_s + quota_comparison_s + self.interventions_s
+        return len(self.workload_names) * self.load_per_workload_s + quota_comparison_s + self.interventions_s
 
     @property
-    def workload_s(self) -> float:
+    def load_per_workload_s(self) -> float:
         """The seconds of load for one workload, summed over all arms."""
-        in_turns_s = (self.warmup_s + self.interleaved_duration_s) * self.interleaves
-        return len(self.measured) * (self.rounds * (self.warmup_s + self.block_s) + in_turns_s)
+        in_turns_s = (self.warmup_s + self.interleaved_duration_s) * self.interleaves_arms
+        return len(self.measured_arms) * (self.rounds * (self.warmup_s + self.block_s) + in_turns_s)
 
-    def adapted(self) -> list[str]:
-        adjustments = super().adapted()
+    def list_adjustment_notices(self) -> list[str]:
+        adjustments = super().list_adjustment_notices()
         owns_servers = PROVIDER_DECLARATIONS[self.provider].owns_servers
-        if len(self.measured) < len(self.arms) and self.replicas > 1 and owns_servers:
+        if len(self.measured_arms) < len(self.arms) and self.replicas > 1 and owns_servers:
             adjustments.append(
                 f"arms: skipping {PRIMARY_ONLY_MORE}, which needs more connections than the servers allow"
             )
         return adjustments
 
     @property
-    def measured(self) -> tuple[Arm, ...]:
+    def measured_arms(self) -> tuple[Arm, ...]:
         """The `arms` that are actually measured.
 
         With the default `arms`, the one that gives the primary more connections is skipped in three cases:

@@ -47,7 +47,7 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     if p.run_id:
         return open_recorded_run(p)
     may_end_early = bool(p.within_percent or p.time_limit_s)
-    seconds = min(p.load_s, p.time_limit_s or math.inf)
+    seconds = min(p.total_load_s, p.time_limit_s or math.inf)
     activity = (
         f"measuring {'at most ' * may_end_early}{format_quantity(p.rounds, 'round')}" if p.rounds > 1 else "measuring"
     )
@@ -56,7 +56,7 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
     ):
         plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s)
-        watched = cluster.nodes if isinstance(reads.own, ScriptWorkload) else []
+        watched = cluster.nodes if isinstance(reads.script_workload, ScriptWorkload) else []
         before = explain_statements.read_buffer_counts(watched)
         if may_end_early:
             widened = dataclasses.replace(reads, widened_by=_get_ci_widening_factor(p))
@@ -74,7 +74,7 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
 
 def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> None:
     """Compare primary and replicas in interleaved blocks with a CPU quota per node, or record why that was skipped."""
-    (name, load), *_ = reads.loads.items()
+    (name, load), *_ = reads.workloads.items()
     workload, cpus = cpu_quota.format_workload_label(name, p.quota_cpus), p.quota_cpus
     serving = {arm: reads.serving[arm] for arm in (PRIMARY_ONLY, REPLICAS) if arm in reads.serving}
     reason = f"it needs the arms {PRIMARY_ONLY} and {REPLICAS}"
@@ -83,13 +83,13 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
     if reason:
         _record_skipped_quota_comparison(reads.run, workload, cpus, reason)
         return
-    per_node = cpu_quota.choose_connections_per_node(serving, cpus, p.generators)
+    per_node = cpu_quota.choose_connections_per_node(serving, cpus, p.generator_count)
     arrivals = build_arrival_process(p)
     arms = [
         ScheduledBlock(
             BlockSchedulePosition(workload=workload, arm=str(arm), round=0),
             load,
-            cpu_quota.set_connections_per_node(nodes, per_node),
+            cpu_quota.with_connections_per_node(nodes, per_node),
             arrivals,
             0,
         )
@@ -125,7 +125,7 @@ def _run_explain(
     replicas = {
         node.name: node for serving in reads.serving.values() for node in serving.nodes if node.name != primary.name
     }
-    if not isinstance(reads.own, ScriptWorkload) or not replicas:
+    if not isinstance(reads.script_workload, ScriptWorkload) or not replicas:
         return
     replica = explain_statements.find_slowest_replica(run, list(replicas.values()))
     is_disabled = not (owns_servers or p.interventions_s)
@@ -137,7 +137,7 @@ def _run_explain(
     with show_step_in_notebook(
         "running EXPLAIN on the primary and on a replica", about_s=explain_statements.EXPLAIN_BUDGET_S
     ):
-        explain_statements.record_explain_results(run, reads.own, primary, replica, p.timeout_s, max_rate)
+        explain_statements.record_explain_results(run, reads.script_workload, primary, replica, p.timeout_s, max_rate)
         # The test of the servers' CPU speed loads them fully. Skip it on attached servers if the user has limited the
         # load with `rate` or `think_s`.
         run_cpu_test = owns_servers or not (p.rate or p.think_s)
@@ -154,7 +154,7 @@ def _yield_rounds_until_early_stop(
     at a favourable one.
     """
     run, began_s = reads.run, _get_elapsed_s(reads.run)
-    rates: dict[str, _PairedRates] = {name: ([], []) for name in reads.loads}
+    rates: dict[str, _PairedRates] = {name: ([], []) for name in reads.workloads}
     for rounds_done in range(1, p.rounds + 1):
         yield [planned for planned in plan if planned.cell.round == rounds_done - 1]
         pair = _add_round_rates(run, rounds_done - 1, rates)

@@ -113,7 +113,7 @@ def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
             yield SlowdownCause("replay conflicts", True, f"Replay conflicts cancelled {cancelled}.")
         # `ratio` compares the fastest executions. A replica that is short of CPU can match the primary in those and
         # still be slower on average (`is_held_up`), so report that separately.
-        if explained.is_held_up and not (differs and explained.ratio > 1):
+        if explained.is_short_of_cpu and not (differs and explained.ratio > 1):
             causes.remove("less CPU")
             sentence = f"{replica.node} gets less CPU: on average {name} takes longer there."
             yield SlowdownCause("less CPU", True, sentence)

@@ -59,7 +59,7 @@ def _build_summary(run: Run) -> Answer:
     verb = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
     predicate = "serve reads faster" if frames.is_open(run) else "serve more reads"
     # The bottleneck explains why throughput did not rise. It does not explain a latency at a fixed request rate.
-    limit_explains_result = gain.shown in ("no gain", "some loss", "loss") and not frames.is_open(run)
+    limit_explains_result = gain.outcome in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
         read_load_summary.build_margin_of_error_question(main_rows, "Did the replicas serve more requests?"),
@@ -68,8 +68,8 @@ def _build_summary(run: Run) -> Answer:
     subject = format_arm_with_article(pair.arm).replace("the replicas", "replicas")
     summary = Answer(
         question=f"{verb} {subject} {predicate} than {against}?",
-        says=gain.says,
-        adds=gain.adds,
+        says=gain.headline,
+        adds=gain.detail,
         short=f"{arm}: {gain.short}",
         setup=read_load_summary.describe_load(run),
         rows=tuple(all_rows),
@@ -143,7 +143,7 @@ def _add_speed_difference_follow_up(
     """
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
     is_primary_only = {block.arm: set(block.nodes) <= primaries for block in list_result_blocks(run)}
-    direction = next((row.shows for row in rows if row.shows != "nothing"), None)
+    direction = next((row.significant_direction for row in rows if row.significant_direction != "nothing"), None)
     if (
         direction
         and is_primary_only[pair.arm] != is_primary_only[pair.against]
@@ -250,7 +250,7 @@ def _describe_primary_cpu(run: Run) -> str:
 def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
     """Describe the change of throughput of each workload, with its confidence interval."""
     if all(row.low is None for row in rows):
-        return paired_changes.assess_gain(rows).adds
+        return paired_changes.assess_gain(rows).detail
     parts, is_named, rows = [], len(rows) > 1, [row for row in rows if row.low is not None]
     verbs = [_choose_verb_for_change(row) for row in rows]
     for number, row in enumerate(rows):
@@ -283,7 +283,7 @@ def _describe_cpu_quota_result(run: Run) -> str:
     replicas = format_quantity(len(result.arms[REPLICAS].nodes), "replica")
     is_named = len({block.workload for block in list_result_blocks(run)}) > 1
     start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
-    if row.shows == "nothing" or not _is_large_change(row):
+    if row.significant_direction == "nothing" or not _is_large_change(row):
         size = f"{formatting.format_relative_change(row.change)}, CI {formatting.format_row_interval(row)}"
         return f"{start} {name}throughput {_choose_verb_for_change(row)} ({size})."
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
@@ -334,8 +334,8 @@ def _describe_cpu_conditions(run: Run) -> str:
 
 
 def _choose_verb_for_change(row: KeyFigure) -> str:
-    if row.shows != "nothing":
-        return "rose" if row.shows == "better" else "fell"
+    if row.significant_direction != "nothing":
+        return "rose" if row.significant_direction == "better" else "fell"
     largest_possible_change = max(-(row.low or 0.0), row.high or 0.0)
     return _NO_CHANGE_PHRASE if largest_possible_change <= _LARGE_CHANGE else "gave an inconclusive result"
 

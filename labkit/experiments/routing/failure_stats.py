@@ -11,7 +11,7 @@ import pandas as pd
 from labkit._internal.names import RouteFault
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
-from labkit.analysis.frames.routing_trials import trials
+from labkit.analysis.frames.routing_trials import tabulate_routing_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import formatting
 from labkit.experiments.routing.route_costs import cost_per_route
@@ -60,7 +60,7 @@ def summarize_failure_trials(run: Run) -> pd.DataFrame:
         never: the number of those trials in which the load was not rebalanced.
     """
     rows = []
-    for (fault, route), group in trials(run).groupby(["trouble", "route"], sort=False):
+    for (fault, route), group in tabulate_routing_trials(run).groupby(["trouble", "route"], sort=False):
         rebalance_s = group["even_s"].dropna()
         rows.append(
             {"trouble": fault, "route": route, "trials": len(group)}

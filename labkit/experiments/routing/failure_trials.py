@@ -23,7 +23,7 @@ from labkit.experiments.metrics_sampling import record_host_cpu
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import lag_replica
-from labkit.experiments.routing.route_setup import OpenRoutes
+from labkit.experiments.routing.route_setup import RouteTargets
 from labkit.ha.failover import FailoverSteps
 from labkit.ha.failover.rejoining import rejoin
 from labkit.ha.managers.managed_cluster import ManagedCluster
@@ -68,7 +68,7 @@ class InjectedFault:
 
 
 def run_trial(
-    reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRoutes, failure: RouteFault, number: int, p: Routing
+    reads: ReadLoad, routes: Sequence[ReadRoute], active: RouteTargets, failure: RouteFault, number: int, p: Routing
 ) -> None:
     """Inject one failure while every route carries `rate` requests per second, then restore the cluster.
 
@@ -93,11 +93,11 @@ class _LoadStartFailed(Exception):
 
 
 def _attempt_trial(
-    reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRoutes, failure: RouteFault, number: int, p: Routing
+    reads: ReadLoad, routes: Sequence[ReadRoute], active: RouteTargets, failure: RouteFault, number: int, p: Routing
 ) -> None:
     run, first_block = reads.run, len(reads.run.blocks)
     stop_file = layout.make_stop_file_path(run.path)
-    read_workload = reads.loads[p.asked[0]]
+    read_workload = reads.workloads[p.workload_names[0]]
     streams: list[tuple[ReadRoute, TargetProvider, Workload]] = [
         (route, active.build_read_target(route, p.pool), read_workload) for route in routes
     ]
@@ -114,10 +114,10 @@ def _attempt_trial(
     ]
     loads = ConcurrentLoads(specs, stop_file.with_suffix(".begun"), stop_file)
     with contextlib.ExitStack() as stack:
-        stack.callback(loads.begun.unlink, missing_ok=True)
+        stack.callback(loads.started_file.unlink, missing_ok=True)
         job = BackgroundJob(reads.generators, run_concurrent_loads, loads, _STOP_TIMEOUT_S)
         future = stack.enter_context(job).future
-        wait_until(lambda: loads.begun.exists() or future.done(), _START_TIMEOUT_S, "the loads to begin")
+        wait_until(lambda: loads.started_file.exists() or future.done(), _START_TIMEOUT_S, "the loads to begin")
         if future.done() and isinstance(cause := future.exception(), LoadError):
             for spec in specs:
                 for part in (spec.part, layout.partial_part_path(spec.part)):
@@ -128,7 +128,7 @@ def _attempt_trial(
         began_s = time.monotonic()
         _sleep_until(began_s + p.before_s)
         with _FAULT_INJECTORS[failure](active.cluster, active.replicas[-1], run, p) as fault:
-            _sleep_until(began_s + p.trial_s(failure))
+            _sleep_until(began_s + p.trial_duration_s(failure))
             results = future.result(p.timeout_s + _START_TIMEOUT_S)
     fault_fields = {"trouble": failure, "node": fault.node, "trouble_ns": fault.from_ns, "back_ns": fault.recovered_ns}
     load_blocks = [
@@ -144,7 +144,7 @@ def _attempt_trial(
     # Record all blocks in one call, because each call rewrites the run's whole list of blocks.
     run.note_block(*checked_blocks)
     record_host_cpu(run, reads.sampler)
-    reads.bar.update(reads.bar.done + p.trial_s(failure))
+    reads.bar.update(reads.bar.done + p.trial_duration_s(failure))
 
 
 def _build_load_spec(
@@ -152,7 +152,7 @@ def _build_load_spec(
 ) -> LoadSpec:
     paced = OpenLoop(p.rate, "constant")
     spec = block_runner.build_block_spec(
-        run, block, load, target.targets, paced, p.trial_s(failure), p.timeout_s, p.seed + block
+        run, block, load, target.targets, paced, p.trial_duration_s(failure), p.timeout_s, p.seed + block
     )
     return target.apply_routing(spec) if isinstance(target, RoutingStrategy) else spec
 

@@ -16,7 +16,7 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import formatting
 from labkit.experiments.routing.failure_stats import format_failure_title, recommend_routes, summarize_failure_trials
 from labkit.experiments.routing.route_costs import cost_per_route
-from labkit.experiments.service.request_breakdown import format_change
+from labkit.experiments.service.request_breakdown import format_change_with_ci
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
@@ -30,7 +30,7 @@ def table(run: Run) -> pd.DataFrame:
     rows = {
         (row.workload, row.route): {
             "requests/s": format_measurement(row.requests_per_s),
-            f"against {ROUND_ROBIN}": "" if row.route == ROUND_ROBIN else format_change(row),
+            f"against {ROUND_ROBIN}": "" if row.route == ROUND_ROBIN else format_change_with_ci(row),
             "rounds": str(row.rounds),
             "p50, ms": format_measurement(row.p50_ms),
             "p99, ms": format_measurement(row.p99_ms),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from labkit._internal import deprecation
 from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import MultiWorkloadParameters, ReadWorkload, RepeatDisturbedParameters
@@ -17,6 +18,7 @@ from labkit.results.schema import RouteBlock
 AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]
 
 
+@deprecation.accept_legacy_members(trial_s="trial_duration_s")
 class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
     """Compare client-side routing and load balancers for reads from replicas, in normal operation and in failures."""
 
@@ -65,15 +67,15 @@ class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
     after_s: float = param(3.0, "seconds of reading after the failure", low=1, high=600)
 
     @property
-    def measured(self) -> tuple[Arm, ...]:
+    def measured_arms(self) -> tuple[Arm, ...]:
         return (REPLICAS,)
 
-    def trial_s(self, what: RouteFault) -> float:
+    def trial_duration_s(self, what: RouteFault) -> float:
         """Return the duration of one trial of this failure, in seconds."""
         return self.before_s + (self.behind_s if what == "behind" else self.trouble_s) + self.after_s
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if self.provider != "embedded":
             problems.append(f"provider: balancers need embedded servers; provider is {self.provider}")
         if ROUTES[ROUND_ROBIN] not in self.routes:

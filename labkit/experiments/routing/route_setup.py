@@ -41,7 +41,7 @@ def find_usable_routes(routes: Sequence[ReadRoute]) -> tuple[dict[ReadRoute, str
     return versions, missing
 
 
-class OpenRoutes:
+class RouteTargets:
     """Builds the load generator's connection targets for each route, while the routes' balancers are running.
 
     A route is a way to reach a replica, such as through HAProxy. `replicas` lists the nodes that were replicas when the
@@ -85,7 +85,7 @@ _ROUTE_FILE_NUMBERS = itertools.count()
 @contextlib.contextmanager
 def open_routes(
     run: Run, cluster: Cluster, routes: Sequence[ReadRoute], p: Routing, connections: int, pids: list[int]
-) -> Iterator[OpenRoutes]:
+) -> Iterator[RouteTargets]:
     """Run the balancers and the replica health checker that the routes need, during the with-block.
 
     While the balancers run, their process IDs are added to `pids`, so that their CPU use is sampled. Raises
@@ -107,4 +107,4 @@ def open_routes(
                 stack.callback(_remove_pids, pids, started.pids)  # Stop sampling a balancer before it exits.
         if any(route.watched for route in routes):
             stack.enter_context(watch_replicas(cluster.nodes, replicas, route_file, p.max_lag_bytes))
-        yield OpenRoutes(cluster, running, route_file)
+        yield RouteTargets(cluster, running, route_file)

@@ -44,7 +44,7 @@ def check_patroni_requirements(p: Routing) -> list[SkippedCase]:
     for the user's queries on that cluster, or if the user already has a cluster of the same name.
     """
     reason, name = "", _get_patroni_cluster_name(p)
-    if not p.makes_tables and not (p.own and p.own.is_built_in):
+    if not p.creates_tables and not (p.script_mix and p.script_mix.is_built_in):
         reason = "your queries need tables on a second cluster; `setup` creates them"
     if up_down.find(name, provider=p.provider) and not find_killed_run_of_cluster(p.provider, name):
         reason = f"its cluster would have the same name as your cluster {name}"
@@ -78,10 +78,10 @@ def start_patroni_cluster(
         try:
             cluster = managers.get_manager(PATRONI.name).up(ManagedClusterSpec(name, p.replicas, preset=FASTEST_PRESET))
             try:
-                if isinstance(reads.own, ScriptWorkload):
-                    create_tables(p.tables_from or str(dict(reads.own.variables)["scale"]), cluster)
+                if isinstance(reads.script_workload, ScriptWorkload):
+                    create_tables(p.table_source or str(dict(reads.script_workload.variables)["scale"]), cluster)
                 else:
-                    dataset.seed(cluster, reads.data)
+                    dataset.seed(cluster, reads.dataset_spec)
                     cluster.wait_for_catchup(CATCHUP_TIMEOUT_S)
                 with sample_host_cpu(run, cluster, reads.generators.pids, beside=pids) as sampler:
                     yield cluster, dataclasses.replace(reads, sampler=sampler)
@@ -145,13 +145,13 @@ def _run_failover_trials(
 
 def _check_reads_only(reads: ReadLoad) -> None:
     """Raise BadInput if any script writes, because every route leads to replicas."""
-    if isinstance(reads.own, ScriptWorkload):
-        named = zip(reads.own.scripts, reads.own.writing, strict=True)
+    if isinstance(reads.script_workload, ScriptWorkload):
+        named = zip(reads.script_workload.scripts, reads.script_workload.writes_by_script, strict=True)
         if writing := [script.name for script, writes in named if writes]:
             raise BadInput(f"workload: {', '.join(writing)} writes, but all routes lead to read-only replicas; omit it")
 
 
 def _estimate_run_duration_s(p: Routing, routes: int) -> float:
     """Estimate the run's seconds of load, assuming that no round is skipped or has to be repeated."""
-    normal_s = routes * len(p.asked) * len(p.conditions) * p.rounds * (p.warmup_s + p.block_s)
-    return normal_s + p.trials * sum(map(p.trial_s, p.troubles))
+    normal_s = routes * len(p.workload_names) * len(p.conditions) * p.rounds * (p.warmup_s + p.block_s)
+    return normal_s + p.trials * sum(map(p.trial_duration_s, p.troubles))

@@ -15,7 +15,7 @@ from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import ReadLoad
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import apply_replica_condition
-from labkit.experiments.routing.route_setup import OpenRoutes
+from labkit.experiments.routing.route_setup import RouteTargets
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing.routes import ReadRoute
@@ -39,14 +39,14 @@ def format_workload_label(load: str, state: ReplicaCondition) -> str:
     return f"{load}, {_CONDITION_LABELS[state]}"
 
 
-def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: OpenRoutes, p: Routing) -> None:
+def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: RouteTargets, p: Routing) -> None:
     """Measure each workload on every route for at most `rounds` rounds, stopping early once `precision` is reached.
 
     The conditions `slowed` and `behind` are applied to the last replica. Raises ClusterError, LoadError,
     LoadInterrupted.
     """
     targets = {route: active.build_read_target(route, p.connections) for route in routes}
-    pending = {(state, load): targets for state in p.conditions for load in reads.loads.values()}
+    pending = {(state, load): targets for state in p.conditions for load in reads.workloads.values()}
     repeats_left = p.repeat_disturbed
     for round_index in itertools.count():
         for state in p.conditions:
@@ -110,7 +110,7 @@ def _find_routes_needing_more_rounds(
     """
     rates: dict[str, dict[int, float]] = {}
     for block in _select_workload_blocks(reads, name):
-        if block.counts:
+        if block.counts_in_results:
             rates.setdefault(block.arm, {})[block.round] = block.measured / block.measured_s
     reference = rates.pop(ROUND_ROBIN)
     finished = set()

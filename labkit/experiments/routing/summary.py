@@ -110,7 +110,9 @@ def _compare_routes_with_round_robin(run: Run, condition: str) -> list[KeyFigure
 
 def _describe_throughput(rows: Sequence[KeyFigure]) -> str:
     """Describe the significant changes in throughput, such as `16 % fewer reads`."""
-    groups = [group for shows in ("better", "worse") if (group := [row for row in rows if row.shows == shows])]
+    groups = [
+        group for shows in ("better", "worse") if (group := [row for row in rows if row.significant_direction == shows])
+    ]
     if not groups or len(groups[0]) == len(rows):
         return paired_changes.assess_gain(rows).short
     return ", ".join(
@@ -169,7 +171,7 @@ def _build_slow_replica_follow_up(run: Run) -> list[FollowUp]:
     if not (rows := _compare_routes_with_round_robin(run, "slowed")):
         return []
     text = f"No significant gain over {ROUND_ROBIN} on any route."
-    if better := [row for row in rows if row.shows == "better"]:
+    if better := [row for row in rows if row.significant_direction == "better"]:
         best = max(better, key=lambda row: row.change or 0.0)
         gain = paired_changes.assess_gain([best]).short
         text = f"{best.label} serves {gain} than {ROUND_ROBIN} ({formatting.format_row_interval(best)} %)."

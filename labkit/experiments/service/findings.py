@@ -12,7 +12,7 @@ from labkit.analysis.frames import http_service, search_hit_ratio
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
-from labkit.experiments.service.request_breakdown import format_change
+from labkit.experiments.service.request_breakdown import format_change_with_ci
 from labkit.results.store import Run
 
 headline = frames.headline
@@ -58,7 +58,7 @@ def tabulate_multi_process_gain(run: Run) -> pd.DataFrame:
                     "one process, requests/s": format_measurement(row.baseline),
                     format_process_count(run): format_measurement(row.other),
                 }
-            cells[column] = format_change(row)
+            cells[column] = format_change_with_ci(row)
     if not rows:
         return build_placeholder_table("several processes", "not tried")
     return pd.DataFrame.from_dict(rows, orient="index")

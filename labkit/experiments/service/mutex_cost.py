@@ -25,7 +25,7 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.queueing import min_added_service_s
 from labkit.analysis.summaries import formatting
-from labkit.experiments.service.request_breakdown import format_change
+from labkit.experiments.service.request_breakdown import format_change_with_ci
 from labkit.results.schema.events import NodeSelectionTiming
 from labkit.results.store import Run
 
@@ -48,7 +48,7 @@ class ReferenceReportRates:
         return 1 - self.after_per_s / self.before_per_s
 
     @property
-    def needed_ns(self) -> float:
+    def implied_overhead_ns(self) -> float:
         """The minimum time that the balancer's mutex must add to each request to explain the drop in throughput."""
         return 1e9 * min_added_service_s(self.before_per_s, self.after_per_s)
 
@@ -66,7 +66,7 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
     The table also shows how many times slower a pick would have to be to explain the throughput drop in the 2023 report
     that labkit reproduces.
     """
-    needed_ns = read_reference_report_rates().needed_ns
+    needed_ns = read_reference_report_rates().implied_overhead_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(NodeSelectionTiming):
         median, low, high = map(float, intervals.median(cost.pick_ns))
@@ -79,7 +79,7 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
     if any(pair.arm in rows for pair in compare.comparisons(run)):
         for row in iter_rows(compare.arms(run, ["requests_per_s"])):
             if row.arm in rows:
-                rows[row.arm][f"requests/s against {row.against}"] = format_change(row)
+                rows[row.arm][f"requests/s against {row.against}"] = format_change_with_ci(row)
     return TextTable(pd.DataFrame.from_dict(rows, orient="index").fillna(""))
 
 
@@ -97,13 +97,13 @@ def build_mutex_cost_notes(run: Run) -> list[str]:
     if (slowest_ns := estimate_max_locked_pick_ns(run)) is None:
         return []
     original = read_reference_report_rates()
-    explained = slowest_ns / original.needed_ns
+    explained = slowest_ns / original.implied_overhead_ns
     verb = f"explains at most {formatting.format_percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [
         f"A mutex {verb} the original report's loss of "
         f"{formatting.format_percent(original.lost_share)}: that loss would need "
-        f"{formatting.format_number(original.needed_ns / 1e3, 2)} µs per request, and picking a replica takes up to "
-        f"{formatting.format_number(slowest_ns / 1e3, 2, math.ceil)} µs."
+        f"{formatting.format_number(original.implied_overhead_ns / 1e3, 2)} µs per request, "
+        f"and picking a replica takes up to {formatting.format_number(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]
 
 

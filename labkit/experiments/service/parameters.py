@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from labkit._internal import paths
+from labkit._internal import deprecation, paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
@@ -31,6 +31,11 @@ ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]
 
 
+@deprecation.accept_legacy_members(
+    goes_past="includes_direct_reads",
+    tries_several="includes_multi_process",
+    connections_at_once="count_peak_connections",
+)
 class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingParameters):
     """Read load through an HTTP service: with and without replicas, with several pool sizes and policies."""
 
@@ -69,11 +74,11 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
     step_rounds: int = param(4, "number of rounds for each pool size and each policy", low=1, high=1000)
 
     @property
-    def asked(self) -> tuple[str, ...]:
+    def workload_names(self) -> tuple[str, ...]:
         return self.workloads
 
     @property
-    def measured(self) -> tuple[Arm, ...]:
+    def measured_arms(self) -> tuple[Arm, ...]:
         return ARMS
 
     @property
@@ -81,12 +86,12 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         return super().can_be_interleaved and self.generator != "k6"
 
     @property
-    def goes_past(self) -> bool:
+    def includes_direct_reads(self) -> bool:
         """Whether the run also reads directly from the nodes, for comparison. k6 cannot, as it speaks only HTTP."""
         return self.generator != "k6"
 
     @property
-    def tries_several(self) -> bool:
+    def includes_multi_process(self) -> bool:
         """Whether the run also measures the HTTP service with several processes (`service_processes`)."""
         return self.service_processes > 1 and not self._explain_multi_process_unavailable()
 
@@ -104,23 +109,23 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
             return "the extra processes need more connections than the servers allow"
         return ""
 
-    def adapted(self) -> list[str]:
-        notes = super().adapted()
+    def list_adjustment_notices(self) -> list[str]:
+        notes = super().list_adjustment_notices()
         if self.service_processes > 1 and (reason := self._explain_multi_process_unavailable()):
             notes.append(f"service_processes: skipping the multi-process service, because {reason}")
         return notes
 
-    def connections_at_once(self) -> int:
+    def count_peak_connections(self) -> int:
         """Return the peak number of connections to any one node. Idle services keep their pools open."""
         per_replica = math.ceil(self.connections / max(1, self.replicas))
         # The single-process service, the direct reads and the multi-process service (if any) each hold `connections`.
-        peaks = [(2 + self.tries_several) * self.connections]
+        peaks = [(2 + self.includes_multi_process) * self.connections]
         if self.step_s:
             peaks += [per_replica + sum(self.pool_sizes), per_replica * len(self.policies)]
         return max(peaks)
 
-    def conflicts(self) -> list[str]:
-        problems = super().conflicts()
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
         if 0 < self.step_s < 0.5:
             problems.append(f"step_s: {self.step_s:g} s is too short to measure; use at least 0.5 s, or 0 for none")
         if any(a >= b for a, b in itertools.pairwise(self.pool_sizes)):
@@ -133,7 +138,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
                 )
             if self.processes > 1:
                 problems.append(f"processes: {self.processes}, but k6 is one process that uses all cores; set it to 1")
-        needed = self.connections_at_once() + SPARE_CONNECTIONS
+        needed = self.count_peak_connections() + SPARE_CONNECTIONS
         if (
             not problems
             and not self.run_id

@@ -36,11 +36,11 @@ NORMAL_LOAD_SHARE = 0.5
 class SufficientPoolSize:
     """An estimate of how many connections per node are enough: no other size gives over 10 % more requests/s."""
 
-    shown: int | None
+    smallest_confirmed: int | None
     """The smallest size that is sufficient with 95 % confidence. None if no size below the largest is."""
-    possible: int
+    smallest_possible: int
     """The smallest size that may be sufficient. All smaller sizes are significantly too small."""
-    tried: tuple[int, ...]
+    measured_sizes: tuple[int, ...]
 
 
 def list_pool_size_blocks(run: Run) -> list[MeasuredBlock]:
@@ -115,20 +115,20 @@ class QueueingModel:
     @property
     def fits_data(self) -> bool:
         """Whether the model matches the measured throughput. False if the measurements are too noisy to tell."""
-        return self.pool.fits and self.pool.scatter <= MISFIT_TOLERANCE
+        return self.pool.fits and self.pool.noise_margin <= MISFIT_TOLERANCE
 
-    def per_s(self, connections: int) -> float:
+    def predict_throughput(self, connections: int) -> float:
         """Return the predicted requests per second with this many connections per node."""
         return queueing.solve_closed_model(self.users, 0.0, self.pool.rates(self.nodes * connections)).per_s
 
-    def wait_ms(self, connections: int, arrivals_per_s: float) -> float:
+    def predict_wait_ms(self, connections: int, arrivals_per_s: float) -> float:
         """Return the mean wait for a connection under Poisson arrivals, or infinity if the pool cannot keep up."""
         solution = queueing.solve_open_model(arrivals_per_s, self.pool.rates(self.nodes * connections))
         return 1e3 * solution.wait_s if solution else np.inf
 
     def sufficient_size(self, max_size: int) -> int:
         """Return the smallest size from 1 to `max_size` whose predicted throughput is within `MIN_GAIN` of the best."""
-        rates = [self.per_s(connections) for connections in range(1, max_size + 1)]
+        rates = [self.predict_throughput(connections) for connections in range(1, max_size + 1)]
         return next(i for i, rate in enumerate(rates, start=1) if max(rates) <= rate * (1 + MIN_GAIN))
 
 
@@ -161,9 +161,11 @@ def tabulate_pool_sizes(run: Run) -> pd.DataFrame:
     }
     if model is not None and model.fits_data:
         normal_rate = NORMAL_LOAD_SHARE * stats["requests_per_s"].max()
-        columns["theory: requests/s"] = stats["connections"].map(lambda size: format_measurement(model.per_s(size)))
+        columns["theory: requests/s"] = stats["connections"].map(
+            lambda size: format_measurement(model.predict_throughput(size))
+        )
         columns["theory: wait at half the load, ms"] = [
-            _format_wait(model.wait_ms(size, normal_rate)) for size in stats["connections"]
+            _format_wait(model.predict_wait_ms(size, normal_rate)) for size in stats["connections"]
         ]
     return pd.DataFrame(columns).set_index("connections per node")
 
@@ -180,16 +182,16 @@ def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:
             f"not fitted: the model needs responses in every round, at {queueing.MIN_POOL_SIZES} pool sizes or more"
         )
     pool = model.pool
-    if not pool.determined:
+    if not pool.is_determined:
         return _build_model_fit_table("unknown: the measurements do not determine the model's three parameters")
-    if pool.scatter > MISFIT_TOLERANCE:
-        noise = formatting.format_percent(pool.scatter)
+    if pool.noise_margin > MISFIT_TOLERANCE:
+        noise = formatting.format_percent(pool.noise_margin)
         return _build_model_fit_table(f"unknown: noise alone may move a mean by {noise}")
     worst = (
-        f"{formatting.format_relative_change(pool.missed[pool.worst_point])} at "
+        f"{formatting.format_relative_change(pool.relative_errors[pool.worst_point])} at "
         f"{format_quantity(round(pool.worst_point), 'connection')} in all"
     )
-    errors = {"largest error": worst, "error allowed": formatting.format_percent(pool.allowed)}
+    errors = {"largest error": worst, "error allowed": formatting.format_percent(pool.tolerance)}
     if not pool.fits:
         return _build_model_fit_table("no", errors)
     largest_size = int(tabulate_throughput_by_round_and_size(run).columns[-1])

@@ -47,8 +47,8 @@ def plot_pool_size_sweep(run: Run) -> Sheet:
         if model is not None:
             sizes = np.arange(1, connections.max() + 1)
             dashes, label = ("-", "queueing theory") if model.fits_data else (":", "queueing theory, not confirmed")
-            top.plot(sizes, [model.per_s(int(size)) for size in sizes], dashes, color=GREY, label=label)
-        sufficient = find_sufficient_size(tabulate_throughput_by_round_and_size(run)).shown
+            top.plot(sizes, [model.predict_throughput(int(size)) for size in sizes], dashes, color=GREY, label=label)
+        sufficient = find_sufficient_size(tabulate_throughput_by_round_and_size(run)).smallest_confirmed
         if sufficient is not None:
             for ax in (top, bottom):
                 ax.axvline(sufficient, color=GREEN, linewidth=6, alpha=0.3, zorder=0)

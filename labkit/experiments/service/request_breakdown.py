@@ -22,7 +22,7 @@ from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import formatting
 from labkit.results.store import Run
 
-SUM_TOLERANCE = 0.02
+PARTS_SUM_TOLERANCE = 0.02
 """How far the latency parts may add up to more or less than the mean latency. They come from a sample of requests."""
 PART_LABELS: dict[http_service.LatencyPart, str] = {
     "way_in": "until the service begins",
@@ -88,7 +88,7 @@ def _format_share(row: Any) -> str:
     return f"{share} ({formatting.format_value_interval(100 * max(row.low, 0), 100 * row.high)} %)"
 
 
-def format_change(row: Any) -> str:
+def format_change_with_ci(row: Any) -> str:
     """Format the relative change between two arms with its confidence interval, such as `+2 % (−6 … +11 %)`."""
     change = formatting.format_relative_change(formatting.finite_or_none(row.relative))
     if np.isnan(row.relative_low):

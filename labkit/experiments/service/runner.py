@@ -69,13 +69,15 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                 running_services = {
                     str(arm): stack.enter_context(services.start(reads.serving[arm], p.policies[0])) for arm in ARMS
                 }
-                for arm in ARMS if p.tries_several else ():
+                for arm in ARMS if p.includes_multi_process else ():
                     multi_process = services.start(reads.serving[arm], p.policies[0], p.service_processes)
                     running_services[multiprocess_arm_name(str(arm))] = stack.enter_context(multi_process)
                 targets = running_services | {
-                    direct_arm_name(str(arm)): reads.serving[arm] for arm in ARMS if p.goes_past
+                    direct_arm_name(str(arm)): reads.serving[arm] for arm in ARMS if p.includes_direct_reads
                 }
-                plans = [[*services.plan_blocks(load, targets, p.rounds, p.block_s)] for load in reads.loads.values()]
+                plans = [
+                    [*services.plan_blocks(load, targets, p.rounds, p.block_s)] for load in reads.workloads.values()
+                ]
                 measure_rounds(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
                 main_blocks = [planned for plan in plans for planned in plan if planned.cell.arm in ARMS]
                 compare_arms_per_workload(reads, main_blocks, p)
@@ -84,7 +86,9 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
             for phase, arms in sweeps.items():
                 with contextlib.ExitStack() as stack:
                     targets = {arm: stack.enter_context(services.start(*setup)) for arm, setup in arms.items()}
-                    plan = services.plan_blocks(reads.loads[p.workloads[0]], targets, p.step_rounds, p.step_s, phase)
+                    plan = services.plan_blocks(
+                        reads.workloads[p.workloads[0]], targets, p.step_rounds, p.step_s, phase
+                    )
                     measure_rounds(short_warmup, list(plan), p.repeat_disturbed)
         for cost in measure_node_selection_costs():
             run.note(cost)
@@ -107,8 +111,8 @@ def _plan_pool_size_and_policy_sweeps(
 
 def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
     """Count the planned blocks of each combination of workload and arm."""
-    arms = [name for arm in ARMS for name in (str(arm), *[direct_arm_name(str(arm))] * p.goes_past)]
-    arms += [multiprocess_arm_name(str(arm)) for arm in ARMS if p.tries_several]
+    arms = [name for arm in ARMS for name in (str(arm), *[direct_arm_name(str(arm))] * p.includes_direct_reads)]
+    arms += [multiprocess_arm_name(str(arm)) for arm in ARMS if p.includes_multi_process]
     rounds = {(load, arm): p.rounds for load in p.workloads for arm in arms}
     if p.step_s:
         sweep_arms = (*map(pool_size_arm_name, p.pool_sizes), *p.policies)
@@ -120,9 +124,14 @@ def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
 
 def _estimate_run_duration_s(p: ThroughAService) -> float:
     """Return the total duration of all blocks, including warm-ups."""
-    arms_s = len(p.workloads) * (1 + p.goes_past + p.tries_several) * len(ARMS) * (p.warmup_s * p.rounds + p.duration_s)
+    arms_s = (
+        len(p.workloads)
+        * (1 + p.includes_direct_reads + p.includes_multi_process)
+        * len(ARMS)
+        * (p.warmup_s * p.rounds + p.duration_s)
+    )
     sweeps_s = (len(p.pool_sizes) + len(p.policies)) * p.step_rounds * (min(p.warmup_s, _STEP_WARMUP_S) + p.step_s)
-    interleaved_s = len(p.workloads) * len(ARMS) * p.interleaved_duration_s * p.interleaves
+    interleaved_s = len(p.workloads) * len(ARMS) * p.interleaved_duration_s * p.interleaves_arms
     return arms_s + interleaved_s + (sweeps_s if p.step_s else 0)
 
 

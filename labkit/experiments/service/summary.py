@@ -45,12 +45,14 @@ def summarize_run(run: Run) -> Answer:
     # The second sentence normally names the largest part of the latency. If replicas changed only some workloads, that
     # sentence is needed to describe the other workloads instead.
     breakdown = (
-        _describe_largest_latency_part(run) if has_intervals and gain.shown not in ("some gain", "some loss") else ""
+        _describe_largest_latency_part(run) if has_intervals and gain.outcome not in ("some gain", "some loss") else ""
     )
     return Answer(
         question="Do replicas serve more requests behind an HTTP service?",
-        says=f"{capitalize_first(gain.short)}." if breakdown and gain.shown in ("no gain", "nothing") else gain.says,
-        adds=breakdown or gain.adds,
+        says=f"{capitalize_first(gain.short)}."
+        if breakdown and gain.outcome in ("no gain", "nothing")
+        else gain.headline,
+        adds=breakdown or gain.detail,
         short=f"replicas behind a service: {gain.short}",
         setup=read_load_summary.describe_load(run),
         rows=(*rates, *multi_process, *paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, "p99_ms")),
@@ -114,7 +116,7 @@ def _warn_of_inconsistent_breakdown(run: Run) -> list[Caveat]:
             f"{formatting.format_percent(row.added_up)} of the latency",
             tag="parts unknown",
         )
-        for row in iter_rows(parts[(parts["added_up"] - 1).abs() > request_breakdown.SUM_TOLERANCE].head(1))
+        for row in iter_rows(parts[(parts["added_up"] - 1).abs() > request_breakdown.PARTS_SUM_TOLERANCE].head(1))
     ]
 
 
@@ -130,8 +132,8 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
         text = "Unknown: other programs used the machine."
     elif not multi_process:
         text = f"Unknown: only one process was tested. {_describe_direct_speedup(run)}"
-    elif gain.shown in ("gain", "some gain"):
-        word = "Yes" if gain.shown == "gain" else "In part"
+    elif gain.outcome in ("gain", "some gain"):
+        word = "Yes" if gain.outcome == "gain" else "In part"
         text = f"{word}: {format_process_count(run)} serve {gain.short}. {_describe_direct_speedup(run)}"
     else:
         text = f"No evidence. With {format_process_count(run)}: {gain.short}. {_describe_direct_speedup(run)}"
@@ -140,7 +142,7 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
 
 def _describe_direct_speedup(run: Run) -> str:
     rows = paired_changes.build_arm_comparison_rows(run, direct_arm_name(REPLICAS), REPLICAS, _RATE)
-    if not rows or any(row.shows != "better" for row in rows):
+    if not rows or any(row.significant_direction != "better" for row in rows):
         return ""
     times = formatting.format_min_to_max(
         (1 + (row.change or 0.0) for row in rows), formatting.format_two_significant_digits
@@ -169,19 +171,23 @@ def build_pool_size_follow_up(run: Run) -> FollowUp:
     if len(per_s.columns) < 2:
         return FollowUp(question=question, answer="This run did not vary the pool size.", command="labkit run service")
     sizes = pool_size.find_sufficient_size(per_s)
-    largest = sizes.tried[-1]
-    if sizes.possible == largest:
+    largest = sizes.measured_sizes[-1]
+    if sizes.smallest_possible == largest:
         text = f"At least {largest} per node: smaller pools were slower, and larger ones were not tested."
-    elif sizes.shown is None:
+    elif sizes.smallest_confirmed is None:
         rounds = format_quantity(len(per_s), "round")
-        text = f"Inconclusive after {rounds}: {sizes.possible} per node may or may not be enough."
+        text = f"Inconclusive after {rounds}: {sizes.smallest_possible} per node may or may not be enough."
     else:
         min_gain = formatting.format_percent(pool_size.MIN_GAIN)
-        text = f"{sizes.shown} per node: no pool size up to {largest} adds over {min_gain} throughput."
-        largest_pool_row = paired_changes.build_paired_row("", "requests/s", "more", per_s[sizes.shown], per_s[largest])
-        if largest_pool_row.shows == "worse":
+        text = f"{sizes.smallest_confirmed} per node: no pool size up to {largest} adds over {min_gain} throughput."
+        largest_pool_row = paired_changes.build_paired_row(
+            "", "requests/s", "more", per_s[sizes.smallest_confirmed], per_s[largest]
+        )
+        if largest_pool_row.significant_direction == "worse":
             text += f" With {largest} there are {paired_changes.assess_gain([largest_pool_row], 'requests').short}."
-        text += f" {sizes.possible} may be enough." if sizes.possible < sizes.shown else ""
+        text += (
+            f" {sizes.smallest_possible} may be enough." if sizes.smallest_possible < sizes.smallest_confirmed else ""
+        )
     return FollowUp(question=question, answer=text, section=question)
 
 

@@ -28,7 +28,7 @@ class StreamingReplication(ClusterParameters):
     )
     slot_keep_mb: int = param(64, "max_slot_wal_keep_size while a replica is down, in MB", low=32, high=4096)
 
-    def needs(self) -> Mapping[type, str]:
+    def required_capabilities(self) -> Mapping[type, str]:
         return {SupportsReplicaRebuild: "slot_keep_mb: rebuilding a replica"}
 
 

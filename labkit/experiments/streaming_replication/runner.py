@@ -42,7 +42,7 @@ from labkit.results.store import Run
 
 DEADLINE_S = 60.0
 SAMPLE_INTERVAL_S = 0.05
-MAX_SLOT_STEPS = 400
+MAX_WAL_SWITCHES = 400
 _SLOT_SQL = """
 SELECT wal_status, safe_wal_size, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint AS retained_bytes
 FROM pg_replication_slots WHERE slot_name = %s"""
@@ -297,7 +297,7 @@ def _invalidate_slot_and_rebuild_replica(run: Run, cluster: Cluster, p: Streamin
     replica.control.stop()
     limits = {"max_slot_wal_keep_size": f"{p.slot_keep_mb}MB", "wal_keep_size": "0"}
     with _apply_temporary_settings(primary, limits), primary.session() as connection:
-        for _ in range(MAX_SLOT_STEPS):
+        for _ in range(MAX_WAL_SWITCHES):
             status, safe, retained = connection.execute(_SLOT_SQL, (replica.name,)).fetchone() or (None, None, None)
             run.note(SlotSample(node=replica.name, wal_status=status, safe_wal_bytes=safe, retained_bytes=retained))
             if status in ("lost", None):

@@ -103,8 +103,8 @@ class FailedPrimaryEvidence:
 
     sync_settings: Sequence[Replication] = ()
     timeline: int | None = None
-    is_end: bool = True
-    lacks: Callable[[SurveyedReplica], UnreplicatedWal | None] | None = None
+    is_wal_end_known: bool = True
+    measure_loss: Callable[[SurveyedReplica], UnreplicatedWal | None] | None = None
     split_brain_nodes: Sequence[str] = ()
     why_unproven: Callable[[UnreplicatedWal | None], str] | None = None
 
@@ -134,7 +134,7 @@ def choose_candidate(
     sync_settings = primary.sync_settings or (replication,)
     lag_bytes = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
     timeline_problems = rules.find_timeline_refusals(chosen, survivors, primary.timeline)
-    loss = primary.lacks(chosen) if primary.lacks else UnreplicatedWal(lag_bytes) if lag_bytes else None
+    loss = primary.measure_loss(chosen) if primary.measure_loss else UnreplicatedWal(lag_bytes) if lag_bytes else None
     unconfirmed, unproven = None, ""
     # Synchronous replication guarantees every acknowledged commit only on the replica with the most WAL. `chosen` may
     # be another replica, for example because `to` names it.
@@ -145,11 +145,11 @@ def choose_candidate(
         if not unproven:
             loss, unconfirmed = None, loss if loss and loss.commits else None
     refusals = timeline_problems or rules.find_data_loss_refusals(
-        chosen, survivors, sync_settings, primary_lsn if primary.is_end else None, loss
+        chosen, survivors, sync_settings, primary_lsn if primary.is_wal_end_known else None, loss
     )
     # If commits may not have waited for replicas, treat the replication as asynchronous. The size of the loss is then
     # known only from the primary's WAL, so refuse to promote if that WAL cannot be read.
-    if unproven and not primary.is_end:
+    if unproven and not primary.is_wal_end_known:
         reason = f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read"
         refusals.append(FailoverSafetyRule.NO_DATA_LOSS.cite(reason))
     if lag_bytes > max_lag_bytes:
@@ -222,7 +222,9 @@ def _explain_no_candidate(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[s
     if not responsive:
         reason = FailoverSafetyRule.ELIGIBILITY.cite("no replica responds: there is nothing to promote")
         return (reason,), (make_text_remedy("start a replica"), make_text_remedy("start the primary again"))
-    reasons = "; ".join(f"{s.name}: {s.why_paused if s.replay_paused else 'its priority is 0'}" for s in responsive)
+    reasons = "; ".join(
+        f"{s.name}: {s.replay_pause_reason if s.replay_paused else 'its priority is 0'}" for s in responsive
+    )
     suggestions = [s.build_resume_replay_remedy("makes it eligible") for s in responsive if s.replay_paused]
     suggestions += [make_text_remedy(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]
     return (FailoverSafetyRule.ELIGIBILITY.cite(f"no replica is eligible ({reasons})"),), tuple(suggestions)

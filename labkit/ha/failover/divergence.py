@@ -28,7 +28,7 @@ def find_diverged_nodes(
     compared with that newer primary. Set `is_latest_primary` to rule this out.
     """
     histories = {
-        node.name: timeline_history.read_from_server(sessions[node.name])
+        node.name: timeline_history.read_server_history(sessions[node.name])
         if node.name in sessions
         else offline_state.read_timeline_history(node)
         for node in cluster.nodes

@@ -35,7 +35,7 @@ def cancel_promotion(node: Node) -> None:
     """
     if isinstance(control := node.control, SupportsOfflineFileAccess):
         control.remove_file(offline_state.PROMOTE_FILE)
-        control.put("standby.signal", "")
+        control.write_file("standby.signal", "")
 
 
 def keep_crashed_candidate_as_replica(node: Node) -> bool:
@@ -70,7 +70,7 @@ def write_standby_signal(node: Node) -> str:
     if not isinstance(control, SupportsOfflineFileAccess):
         return f"{node.name} cannot be fenced by its provider: it could come back as a second primary"
     try:
-        control.put("standby.signal", "")
+        control.write_file("standby.signal", "")
     except ClusterError as error:
         return f"{node.name} cannot be fenced, so it could come back as a second primary: {error}"
     return ""

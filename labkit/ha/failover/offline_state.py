@@ -23,7 +23,7 @@ from labkit.clusters import wal
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
-from labkit.clusters.timeline_history import TimelineHistory, read_from_files
+from labkit.clusters.timeline_history import TimelineHistory, read_history_from_files
 from labkit.clusters.wal import PAGE_BYTES, is_segment_file_name, page_header_size
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover.rules import SurveyedReplica, UnreplicatedWal
@@ -71,7 +71,7 @@ class SyncReplicationHistory:
     weaker_until: float | None = None
     external_standbys: set[str] = field(default_factory=set)
 
-    def why_unproven(self, missing_since: float | None, replayed_until: float | None) -> str:
+    def explain_unproven_quorum(self, missing_since: float | None, replayed_until: float | None) -> str:
         """Explain why unreplicated commits may have been acknowledged; "" if the log rules that out.
 
         Unreplicated commits are those that only the primary has, and `missing_since` is the earliest time at which they
@@ -192,7 +192,7 @@ def _scan_wal_to_end(node: Node) -> tuple[int | None, bool]:
     if not isinstance(control, SupportsOfflineFileAccess):
         return None, False
     with contextlib.suppress(ClusterError):
-        controldata = control.program("pg_controldata", f"--pgdata={control.data}")
+        controldata = control.run_program("pg_controldata", f"--pgdata={control.data}")
         redo, timeline, segment = (pattern.search(controldata) for pattern in (_REDO, _TIMELINE, _SEGMENT))
         if redo and timeline and segment:
             segment_bytes = int(segment[1])
@@ -260,7 +260,7 @@ def measure_unreplicated_wal(node: Node, end: int | None, survivor: SurveyedRepl
     newest_timeline = primary_history.timeline
     if survivor.timeline is not None and survivor.timeline < newest_timeline:
         replica_end = min(
-            [replica_end, *(fork.at for number, fork in primary_history.forks.items() if number > survivor.timeline)]
+            [replica_end, *(fork.lsn for number, fork in primary_history.forks.items() if number > survivor.timeline)]
         )
         if not primary_history.includes_timeline(survivor.timeline):
             return UnreplicatedWal(0, node=node.name)
@@ -288,7 +288,7 @@ def read_timeline_history(node: Node) -> TimelineHistory | None:
     control = node.control
     if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError, ValueError):
-            return read_from_files(control.list_files("pg_wal"), control.read_file)
+            return read_history_from_files(control.list_files("pg_wal"), control.read_file)
     return None
 
 
@@ -360,7 +360,7 @@ def run_waldump(control: SupportsOfflineFileAccess, timeline: int, start: int, e
 
 
 def _read_wal_segment_size(control: SupportsOfflineFileAccess) -> int:
-    size = _SEGMENT.search(control.program("pg_controldata", f"--pgdata={control.data}"))
+    size = _SEGMENT.search(control.run_program("pg_controldata", f"--pgdata={control.data}"))
     assert size is not None
     return int(size[1])
 

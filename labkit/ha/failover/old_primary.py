@@ -182,8 +182,8 @@ class OldPrimary:
         replayed_until = _query_last_replayed_commit_time(survivors, sessions) if weakest.guaranteed_replicas else None
         if self.was_monitored and rules.is_quorum_proven(survivors, weakest):
             history = _read_sync_replication_history(cluster, self.node, settings)
-            if not history.why_unproven(replayed_until, replayed_until):
-                self._evidence = FailedPrimaryEvidence(settings, self._timeline, is_end=False)
+            if not history.explain_unproven_quorum(replayed_until, replayed_until):
+                self._evidence = FailedPrimaryEvidence(settings, self._timeline, is_wal_end_known=False)
                 return
         # The setting in the configuration files may be newer than the one that the primary last reported.
         if self.was_monitored and (setting_on_disk := offline_state.read_sync_setting(self.node)) is not None:
@@ -242,7 +242,7 @@ class OldPrimary:
         if self._evidence.split_brain_nodes or (quorum_holds and why_unproven is None):
             return decision
         old_history = None if self.node.name in self.diverged else offline_state.read_timeline_history(self.node)
-        fork_lsn = timeline_history.read_from_server(promoted).common_wal_end(old_history) if old_history else 0
+        fork_lsn = timeline_history.read_server_history(promoted).common_wal_end(old_history) if old_history else 0
         # The timeline histories do not fork, so the old primary has already rejoined.
         if fork_lsn is None:
             return decision
@@ -297,4 +297,4 @@ def _explain_unproven_quorum(
         return log.find_evidence_of_acknowledged_loss(replayed_until)
     if loss is None or loss.commits == 0:
         return ""
-    return log.why_unproven(loss.oldest_commit_at or replayed_until, replayed_until)
+    return log.explain_unproven_quorum(loss.oldest_commit_at or replayed_until, replayed_until)

@@ -200,7 +200,7 @@ class FailoverTrialRecorder:
             "signalled_ms": self.fault_timing.took_ms,
             "from_ns": result.from_ns,
             "to_ns": result.to_ns,
-            "cut_off": load.cut_off,
+            "cut_off": load.unfinished_transactions,
             "sqlstates": result.sqlstates,
             "problems": result.problems,
             "read_ns": read_ns,

@@ -151,7 +151,10 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     if old_history is None or (has_diverged and not _timeline_shows_divergence(old, new)):
         return None
     with new.session() as connection:
-        new_history, flushed = timeline_history.read_from_server(connection), sql.read_wal_position(connection).flushed
+        new_history, flushed = (
+            timeline_history.read_server_history(connection),
+            sql.read_wal_position(connection).flushed,
+        )
     fork_lsn = new_history.common_wal_end(old_history)
     old_timeline = old_history.timeline
     new_timeline = new_history.timeline
@@ -310,7 +313,7 @@ def _lacks_program(node: Node, program: str) -> bool:
 def _timeline_shows_divergence(old: Node, new: Node) -> bool:
     """Return whether pg_rewind can detect that `old` has diverged. It compares only timeline IDs, not their WAL."""
     with new.session() as connection:
-        new_history = timeline_history.read_from_server(connection)
+        new_history = timeline_history.read_server_history(connection)
         old_history = offline_state.read_timeline_history(old)
     return (
         old_history is not None
@@ -324,12 +327,12 @@ def _stop_cleanly(old: Node, control: SupportsOfflineFileAccess, deadline_s: flo
 
     A server that was killed is started once more, as a replica without a primary. Raises ClusterError, WaitTimeout.
     """
-    control.put("standby.signal", "")
-    if _CLEAN_SHUTDOWN.search(control.program("pg_controldata", f"--pgdata={control.data}")):
+    control.write_file("standby.signal", "")
+    if _CLEAN_SHUTDOWN.search(control.run_program("pg_controldata", f"--pgdata={control.data}")):
         return
     # Pin the timeline: PostgreSQL will not start if a newer timeline forked before this node's end of WAL.
     standalone = "primary_conninfo = ''\nrecovery_target_timeline = 'current'\n"
-    control.put("postgresql.auto.conf", standalone, append=True)
+    control.write_file("postgresql.auto.conf", standalone, append=True)
     old.control.start()
     old.wait_ready(deadline_s)
     old.control.stop("fast")
@@ -339,7 +342,7 @@ def _rewind(new: Node, control: SupportsOfflineFileAccess) -> None:
     """Run pg_rewind against `new`. Raises ClusterError if it fails, which may leave the data unusable."""
     source = conninfo_to_dict(new.conninfo("admin")) | {"host": new.upstream[0], "port": new.upstream[1]}
     password = str(source.pop("password"))
-    control.program(
+    control.run_program(
         "pg_rewind",
         f"--target-pgdata={control.data}",
         f"--source-server={make_conninfo('', **source)}",
@@ -365,7 +368,7 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
             return
     source = conninfo_to_dict(old.source(new))
     parameters = {name: value for name, value in source.items() if name not in ("password", "passfile", "dbname")}
-    control.program(
+    control.run_program(
         "pg_basebackup",
         f"--pgdata={control.data}",
         f"--dbname={make_conninfo('', **parameters)}",
@@ -386,10 +389,10 @@ def _start_as_replica(
     `on_consistent` is called as soon as `old` has reached a consistent state and accepts connections. Raises
     WaitTimeout, and ClusterError if the node can never follow.
     """
-    control.put("standby.signal", "")
+    control.write_file("standby.signal", "")
     settings = old.following(new) | {"recovery_target_timeline": "latest"}
     lines = [f"{name} = '{value.replace(chr(39), chr(39) * 2)}'\n" for name, value in settings.items()]
-    control.put("postgresql.auto.conf", "".join(lines), append=True)
+    control.write_file("postgresql.auto.conf", "".join(lines), append=True)
     old.control.start()
     old.wait_ready(deadline_s)
     on_consistent()

@@ -76,7 +76,7 @@ class SurveyedReplica:
         return max(self.received or 0, self.replayed or 0, self.on_disk or 0)
 
     @property
-    def why_paused(self) -> str:
+    def replay_pause_reason(self) -> str:
         return replay_blockers.describe_replay_pause(self.lacks)
 
     def build_resume_replay_remedy(self, effect: str) -> Remedy:
@@ -225,7 +225,7 @@ def find_data_loss_refusals(
             f"{chosen.name} has {format_quantity(better.has - chosen.has, 'byte')} of WAL less than {better.name}"
         )
     elif ahead:
-        paused = [s.why_paused for s in ahead if s.replay_paused]
+        paused = [s.replay_pause_reason for s in ahead if s.replay_paused]
         reasons.append(
             f"{chosen.name} is the best eligible replica, but {', '.join(s.name for s in ahead)} has "
             f"{max(s.has for s in ahead) - chosen.has:,} bytes of WAL more and is not eligible"

@@ -80,4 +80,4 @@ def _read_timeline_history_and_wal_end(node: Node) -> tuple[TimelineHistory, int
             wait_until(
                 lambda: sql.read_wal_position(connection).furthest >= target, _ASYNC_FLUSH_S, "WAL to be written"
             )
-        return timeline_history.read_from_server(connection), sql.read_wal_position(connection).furthest
+        return timeline_history.read_server_history(connection), sql.read_wal_position(connection).furthest

@@ -44,7 +44,7 @@ def restore_cluster(name: str, manager: str) -> None:
         # Find the processes by folder: a server that was only just starting has no pid file yet.
         processes.kill_processes_in_folder(get_embedded_server(node).state.data)
         if (saved := _get_saved_state_path(node, manager, "conf")).exists():
-            get_embedded_server(node).put(_AUTO_CONF, saved.read_text(encoding="utf-8"))
+            get_embedded_server(node).write_file(_AUTO_CONF, saved.read_text(encoding="utf-8"))
     primary = max(
         cluster.nodes,
         key=lambda node: (
@@ -89,7 +89,7 @@ def _rank_by_latest_write(server: EmbeddedServer) -> tuple[int, bool, int]:
     """
     if not server.state.has_data:
         return 0, False, 0
-    control_data = server.program("pg_controldata", "-D", server.data)
+    control_data = server.run_program("pg_controldata", "-D", server.data)
     lsn = re.search(r"Latest checkpoint location:\s+(\w+)/(\w+)", control_data)
     assert lsn is not None
     return read_newest_timeline(server), server.starts_as_primary, int(lsn[1], 16) << 32 | int(lsn[2], 16)

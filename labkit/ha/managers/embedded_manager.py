@@ -38,7 +38,7 @@ class EmbeddedManager(ABC, Generic[C]):
     any.
     """
 
-    declared: ManagerDeclaration
+    declaration: ManagerDeclaration
     extension = ""
 
     @abstractmethod
@@ -73,7 +73,9 @@ class EmbeddedManager(ABC, Generic[C]):
         """Return the cluster, running or not; None if this manager has no cluster of that name."""
         cluster, stored = EmbeddedProvider().find(name), manager_record.read(name)
         return (
-            self.wrap_cluster(cluster, stored) if cluster and stored and stored.manager == self.declared.name else None
+            self.wrap_cluster(cluster, stored)
+            if cluster and stored and stored.manager == self.declaration.name
+            else None
         )
 
     def up(self, spec: ManagedClusterSpec) -> C:
@@ -83,10 +85,10 @@ class EmbeddedManager(ABC, Generic[C]):
         deleted and an unfinished adoption is undone. In a cluster that was already managed, running processes keep
         running.
         """
-        self.declared.timings(spec.preset, spec.timings)
+        self.declaration.timings(spec.preset, spec.timings)
         spec, embedded = self.validate_spec(spec), EmbeddedProvider(self.extension)
         name, timing_fields = spec.name, {"preset": spec.preset, "timings": dict(spec.timings)}
-        with _hold_lock(f"{name}.{self.declared.name}"):
+        with _hold_lock(f"{name}.{self.declaration.name}"):
             existing, stored = embedded.find(name), manager_record.read(name)
             if existing is not None and stored is not None:
                 self._check_cluster_matches_spec(spec, stored, existing)
@@ -99,7 +101,7 @@ class EmbeddedManager(ABC, Generic[C]):
             try:
                 with _hold_lock(name):
                     ready = existing is not None and stored is not None and stored.ready
-                    stored = ManagerRecord(self.declared.name, links=spec.links, ready=ready)
+                    stored = ManagerRecord(self.declaration.name, links=spec.links, ready=ready)
                     stored = stored.with_changes(**timing_fields, **self.build_manager_record_fields(cluster, spec))
                     manager_record.write(name, stored)
                     managed = self.adopt(cluster, stored)
@@ -132,7 +134,7 @@ class EmbeddedManager(ABC, Generic[C]):
 
     def _check_cluster_matches_spec(self, spec: ManagedClusterSpec, stored: ManagerRecord, cluster: Cluster) -> None:
         """Raise ClusterError if the existing cluster is incompatible with the request."""
-        declaration, replicas, is_fixed_size = self.declared, len(cluster.nodes) - 1, not self.declared.can_grow
+        declaration, replicas, is_fixed_size = self.declaration, len(cluster.nodes) - 1, not self.declaration.can_grow
         settings = {name: str(value) for name, value in spec.settings.items()}
         size_mismatch = f"it has {format_quantity(replicas, 'replica')}, but the request is for {spec.replicas}"
         dcs_mismatch = f"its DCS has {format_quantity(stored.stores, 'member')}, but the request is for {spec.stores}"

@@ -25,18 +25,18 @@ class FaultType:
         usual, max_amount: the default and the maximum amount.
     """
 
-    does: str
+    description: str
     server: Literal["", "kill", "pause"] = ""
     agent: Literal["", "kill", "pause"] = ""
     store: Literal["", "kill"] = ""
     links: Literal["", "cut", "slow", "lossy"] = ""
     to: Literal["primary", "replica"] = "primary"
     unit: str = ""
-    usual: float = 0
+    default_amount: float = 0
     max_amount: float = 0
 
     @property
-    def keeps_serving(self) -> bool:
+    def leaves_postgres_running(self) -> bool:
         """Whether PostgreSQL keeps running during the fault, so that a failover would be a false positive."""
         return not self.server
 
@@ -67,7 +67,7 @@ FAULT_TYPES: Mapping[str, FaultType] = {
         "the primary's HA agent is paused for the given time; PostgreSQL keeps running",
         agent="pause",
         unit="s",
-        usual=30,
+        default_amount=30,
         max_amount=3600,
     ),
     "store-gone": FaultType("every member of the manager's DCS is killed", store="kill"),
@@ -81,14 +81,14 @@ FAULT_TYPES: Mapping[str, FaultType] = {
         "the primary's traffic to and from the replicas and the DCS is delayed by the given time",
         links="slow",
         unit="ms",
-        usual=200,
+        default_amount=200,
         max_amount=60_000,
     ),
     "lossy-link": FaultType(
         "the given share of the connections between the primary, the replicas and the DCS breaks every second",
         links="lossy",
         unit="%",
-        usual=20,
+        default_amount=20,
         max_amount=100,
     ),
 }
@@ -121,9 +121,9 @@ class ManagedFault:
             raise BadInput(f"{text!r} is not possible: {hint}")
         if match[2] and not 0 < amount <= kind.max_amount:
             raise BadInput(f"{text!r} is out of range, it must be above 0 and at most {kind.max_amount:g}{kind.unit}")
-        return cls(name, amount or kind.usual)
+        return cls(name, amount or kind.default_amount)
 
     def why_unsupported(self, manager: names.Manager) -> str | None:
         """Return why this fault cannot be injected under that manager; None if it can."""
-        unsupported = MANAGER_DECLARATIONS[manager].lacks
+        unsupported = MANAGER_DECLARATIONS[manager].missing_components
         return next((unsupported[part] for part in self.kind.required_components if part in unsupported), None)

@@ -76,7 +76,7 @@ class ManagerDeclaration:
     majors: tuple[int, ...] = ()
     why_timings_invalid: Callable[[Mapping[str, int]], str] | None = None
     why_sync_unsupported: Callable[[Replication, int], str] = lambda _mode, _replicas: ""
-    lacks: Mapping[Component, str] = field(default_factory=dict)
+    missing_components: Mapping[Component, str] = field(default_factory=dict)
     can_grow: bool = False
 
     def timings(self, preset: str = DEFAULT_PRESET, changed: Mapping[str, int] | None = None) -> dict[str, int]:
@@ -259,7 +259,7 @@ BUILTIN = ManagerDeclaration(
         FASTEST_PRESET: TimingPreset({"interval_ms": 5, "patience_ms": 100}),
     },
     min_timings={"interval_ms": 5, "patience_ms": 100},
-    lacks={"agent": "the built-in manager has one watcher for all nodes"},
+    missing_components={"agent": "the built-in manager has one watcher for all nodes"},
 )
 PATRONI = ManagerDeclaration(
     "patroni",
@@ -304,7 +304,7 @@ REPMGR = ManagerDeclaration(
     },
     min_timings={"monitor_interval_secs": 1, "child_nodes_check_interval": 1, "wal_sender_timeout": 1},
     majors=(15,),
-    lacks={"store": "repmgr keeps its state in the database itself"},
+    missing_components={"store": "repmgr keeps its state in the database itself"},
     can_grow=True,
 )
 EXTERNAL = ManagerDeclaration(
@@ -312,7 +312,7 @@ EXTERNAL = ManagerDeclaration(
     "the servers' own manager",
     "unknown",
     {DEFAULT_PRESET: TimingPreset()},
-    lacks=dict.fromkeys(get_args(Component), "labkit injects no faults into attached servers"),
+    missing_components=dict.fromkeys(get_args(Component), "labkit injects no faults into attached servers"),
 )
 
 MANAGER_DECLARATIONS = {manager.name: manager for manager in (BUILTIN, PATRONI, PG_AUTO_FAILOVER, REPMGR, EXTERNAL)}

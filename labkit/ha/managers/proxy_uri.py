@@ -15,7 +15,7 @@ SELECT {START_TIME_SQL}, current_database(), current_setting('synchronous_commit
        to_regclass(%s)::oid, has_table_privilege(to_regclass(%s), 'INSERT')"""
 
 
-def validate_uri(through: str) -> list[str]:
+def find_uri_problems(through: str) -> list[str]:
     """Return the reasons why `through` is not a valid URI for a single host. They never quote its password."""
     if problem := find_syntax_problem(through):
         return [problem]

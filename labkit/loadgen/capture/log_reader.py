@@ -24,7 +24,7 @@ from labkit.loadgen.capture.normalization import INVALID_UTF8, StatementAggregat
 # The kinds of log entries. These strings are JSON keys in the output of `labkit capture --json`.
 STATEMENTS: Final = "statements"
 DURATIONS: Final = "durations of these statements"
-UNMATCHED: Final = "durations of parse, bind or an unknown statement"
+UNMATCHED_DURATIONS: Final = "durations of parse, bind or an unknown statement"
 AUDIT: Final = "pgAudit entries"
 OTHER: Final = "other server messages"
 _PROTOCOL_STEPS: Final = "parse, bind and fetch steps"
@@ -44,7 +44,7 @@ _TRUNCATED: Final = (
 _ENABLE_LOGGING: Final = "set log_min_duration_statement = 0"
 _NO_STATEMENT_CAUSES: Final = {
     AUDIT: f"labkit does not read pgAudit's entries; {_ENABLE_LOGGING}",
-    UNMATCHED: f"log_duration logs durations without their statements; {_ENABLE_LOGGING}",
+    UNMATCHED_DURATIONS: f"log_duration logs durations without their statements; {_ENABLE_LOGGING}",
     OTHER: f"{_ENABLE_LOGGING}, with messages in English (lc_messages = 'C')",
 }
 _UNKNOWN_FORMAT: Final = (
@@ -57,28 +57,28 @@ _UNKNOWN_FORMAT: Final = (
 class LogReader:
     """Counts the statements in log files. `encoding` applies to non-UTF-8 entries; by default it is guessed."""
 
-    counts: StatementAggregator
+    statements: StatementAggregator
     encoding: str = ""
     fastest_ms: float = math.inf
     untimed_calls: int = 0
     guessed_encodings: dict[str, str] = field(default_factory=dict)
     """The encodings that were guessed, by file name."""
-    tally: Counter[str] = field(default_factory=Counter)
+    entry_counts: Counter[str] = field(default_factory=Counter)
     """The number of entries of each kind."""
 
     def read(self, file: Path) -> int:
-        """Add the statement calls in a log file to `counts`, and return their number. Raises BadInput."""
-        before = self.tally[STATEMENTS]
+        """Add the statement calls in a log file to `statements`, and return their number. Raises BadInput."""
+        before = self.entry_counts[STATEMENTS]
         try:
             with text_decoding.open_text(file, "utf-8" if self.encoding else "") as text:
-                entries = parse_entries(_read_lines(file, text.stream), self.tally)
-                for call in assemble_logged_calls(entries, self.tally):
+                entries = parse_entries(_read_lines(file, text.stream), self.entry_counts)
+                for call in assemble_logged_calls(entries, self.entry_counts):
                     self._count_call(call)
         except sqlite3.Error as error:
             raise BadInput(f"{file} cannot be sorted in a temporary file: {error}; set TMPDIR") from error
         if text.guessed_encoding:
             self.guessed_encodings[file.name] = text.guessed_encoding
-        return self.tally[STATEMENTS] - before
+        return self.entry_counts[STATEMENTS] - before
 
     @property
     def notes(self) -> list[str]:
@@ -86,7 +86,9 @@ class LogReader:
             f"Warning: {name} is not in UTF-8, and {encoding} was guessed. If values look wrong, use --encoding."
             for name, encoding in self.guessed_encodings.items()
         ]
-        if 0 < self.untimed_calls < self.tally[STATEMENTS] or (self.untimed_calls and self.tally[UNMATCHED]):
+        if 0 < self.untimed_calls < self.entry_counts[STATEMENTS] or (
+            self.untimed_calls and self.entry_counts[UNMATCHED_DURATIONS]
+        ):
             notes.append(
                 f"{format_quantity(self.untimed_calls, 'statement has', 'statements have')} "
                 "no duration, so the shares of time are "
@@ -101,9 +103,12 @@ class LogReader:
 
     def make_no_statements_error(self, files: Iterable[Path]) -> BadInput:
         """Return the error for logs that hold no statement, with the cause that their entries suggest."""
-        cause = next((cause for kind, cause in _NO_STATEMENT_CAUSES.items() if self.tally[kind]), _UNKNOWN_FORMAT)
+        cause = next(
+            (cause for kind, cause in _NO_STATEMENT_CAUSES.items() if self.entry_counts[kind]), _UNKNOWN_FORMAT
+        )
         return BadInput(
-            f"no statement was found in {', '.join(map(str, files))}: {cause}\n{summarize_entry_counts(+self.tally)}"
+            f"no statement was found in {', '.join(map(str, files))}: {cause}\n"
+            f"{summarize_entry_counts(+self.entry_counts)}"
         )
 
     def _count_call(self, call: LoggedCall) -> None:
@@ -114,14 +119,14 @@ class LogReader:
         with contextlib.suppress(UnicodeError, LookupError):
             database = self._decode_entry_text(database)
         if not call.is_complete:  # do not replay a truncated statement: a DELETE may have lost its WHERE clause
-            return self.counts.add_unusable_calls(_TRUNCATED, 1, call.time_ms, database)
+            return self.statements.add_unusable_calls(_TRUNCATED, 1, call.time_ms, database)
         try:
             sql, detail = self._decode_entry_text(call.sql), self._decode_entry_text(call.detail)
         except (UnicodeError, LookupError):
             reason = f"not in {self.encoding or 'UTF-8'}; specify the encoding of the log, as in --encoding latin1"
-            return self.counts.add_unusable_calls(reason, 1, call.time_ms, database)
+            return self.statements.add_unusable_calls(reason, 1, call.time_ms, database)
         parameters = dict(_PARAMETER.findall(detail)) if detail[:11].lower() == "parameters:" else {}
-        return self.counts.add_logged_query(sql, parameters, call.time_ms, database)
+        return self.statements.add_logged_query(sql, parameters, call.time_ms, database)
 
     def _decode_entry_text(self, text: str) -> str:
         """Decode one entry's non-UTF-8 bytes. Each database logs in its own encoding, so a log may mix several."""
@@ -194,7 +199,7 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
         else:
             # Only the first duration after a statement belongs to it. log_duration also logs durations for the next
             # statement's parse and bind steps.
-            tally[DURATIONS if call and session.awaits_duration else UNMATCHED] += 1
+            tally[DURATIONS if call and session.awaits_duration else UNMATCHED_DURATIONS] += 1
             if call and session.awaits_duration:
                 call.time_ms += time_ms
             session.awaits_duration, awaiting_duration = False, max(0, awaiting_duration - (not entry.session))

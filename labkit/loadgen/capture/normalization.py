@@ -58,18 +58,18 @@ class StatementTotals:
     """The call count and total time of one statement, over all calls that differ only in their constants.
 
     `shape` is the statement's text with a placeholder for each constant. `samples` holds the constants of randomly
-    chosen calls, one tuple per call. `first` holds the constants of the first call, with `$1`, `$2`, … for unknown
-    values; it is used when there are no samples.
+    chosen calls, one tuple per call. `first_constants` holds the constants of the first call, with `$1`, `$2`, …
+    for unknown values; it is used when there are no samples.
     """
 
     shape: str
-    first: tuple[str, ...]
+    first_constants: tuple[str, ...]
     database: str = ""
     calls: int = 0
     time_ms: float = 0.0
     rows: int | None = None
     samples: list[tuple[str, ...]] = field(default_factory=list)
-    sampled_from: int = 0
+    calls_with_values: int = 0
     unusable_reason: str = ""
     """The reason why the statement cannot become a script, if that is already known."""
 
@@ -147,12 +147,12 @@ class StatementAggregator:
         return totals
 
     def _add_sample(self, totals: StatementTotals, constants: tuple[str, ...]) -> None:
-        totals.sampled_from += 1
+        totals.calls_with_values += 1
         has_memory = self._stored_chars < _MAX_STORED_CHARS / 2
         if len(totals.samples) < self._max_samples and (has_memory or not totals.samples):
             totals.samples.append(constants)
             self._stored_chars += _estimate_stored_size(constants)
-        elif (index := int(self._rng.random() * totals.sampled_from)) < len(totals.samples):
+        elif (index := int(self._rng.random() * totals.calls_with_values)) < len(totals.samples):
             self._stored_chars += _estimate_stored_size(constants) - _estimate_stored_size(totals.samples[index])
             totals.samples[index] = constants
 

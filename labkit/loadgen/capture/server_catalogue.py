@@ -92,7 +92,7 @@ class RelationInfo:
     """A table or view as the catalogue describes it."""
 
     schema: str
-    is_on_path: bool
+    is_on_search_path: bool
     is_unlogged: bool
     columns: Mapping[str, ColumnInfo]
     definition: str

@@ -34,7 +34,7 @@ _Role = tuple[ParameterUseKind, ColumnInfo | None]
 class ParameterUse:
     """The role of a parameter in a statement, and the column that it relates to.
 
-    `use` is one of:
+    `kind` is one of:
         equal, from, to: compared with the column, as in `a = $1`, `a > $1` and `a < $1` respectively.
         array, element: the array in `= ANY ($1)`, or one element of a list, as in `IN ($1, $2)`.
         pattern, wild: a LIKE pattern, or a wildcard that is concatenated to the pattern.
@@ -44,7 +44,7 @@ class ParameterUse:
         span: a time interval.
     """
 
-    use: ParameterUseKind
+    kind: ParameterUseKind
     column: ColumnInfo | None = None
     is_cast: bool = False
 

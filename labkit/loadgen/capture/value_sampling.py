@@ -96,11 +96,11 @@ def redact_secrets(totals: StatementTotals, catalogue: ServerCatalogue | None) -
     """Return the statement with its secrets replaced, or the same object if it has none. Raises UnusableStatement."""
     if _PGCRYPTO_CALL.search(totals.shape):
         raise UnusableStatement("the statement passes a password or a key to pgcrypto")
-    calls = [totals.first, *totals.samples]
-    text_indexes = {index for index in range(len(totals.first)) if any("'" in call[index] for call in calls)}
+    calls = [totals.first_constants, *totals.samples]
+    text_indexes = {index for index in range(len(totals.first_constants)) if any("'" in call[index] for call in calls)}
     if not text_indexes:
         return totals
-    numbered = [f"${index + 1}" if index in text_indexes else "1" for index in range(len(totals.first))]
+    numbered = [f"${index + 1}" if index in text_indexes else "1" for index in range(len(totals.first_constants))]
     shape = sql_analysis.rewrite_typed_literals(totals.shape, text_indexes)
     tree = sql_analysis.parse_sql(fill_placeholders(shape, numbered))
     if not tree:
@@ -122,7 +122,7 @@ def redact_secrets(totals: StatementTotals, catalogue: ServerCatalogue | None) -
         return make_dummy_literal(constant.partition("'")[2][:-1], numbers[n].setdefault(constant, len(numbers[n])))
 
     first, *samples = (tuple(redact(n, constant) for n, constant in enumerate(call, 1)) for call in calls)
-    return replace(totals, first=first, samples=samples)
+    return replace(totals, first_constants=first, samples=samples)
 
 
 def _touches_secret_column(node: exp.Expr) -> bool:
@@ -155,7 +155,7 @@ class ScriptBody:
 
 def parameterize_statement(totals: StatementTotals) -> tuple[str, list[int]]:
     """Return the SQL with $1, $2, … for the constants that vary or are unknown, and the indexes of those constants."""
-    samples = totals.samples or [totals.first]
+    samples = totals.samples or [totals.first_constants]
     positions = [
         index
         for index, constant in enumerate(samples[0])
@@ -185,7 +185,7 @@ class ScriptBodyBuilder:
         if self._totals.samples:
             self._build_from_log(self._totals.samples)
         else:
-            self._build_from_statistics(self._totals.first)
+            self._build_from_statistics(self._totals.first_constants)
         self._body.guesses = [*dict.fromkeys(self._body.guesses)]
         self._body.remarks = [*dict.fromkeys(self._body.remarks)]
         return self._body
@@ -221,7 +221,7 @@ class ScriptBodyBuilder:
 
     def _generate_unique_key_sql(self, use: ParameterUse | None) -> str | None:
         """If the parameter is stored in a unique key, return SQL for a random, probably unused value. Else None."""
-        column = use.column if use and use.use == "stored" else None
+        column = use.column if use and use.kind == "stored" else None
         if not column or not column.is_unique or column.is_foreign_key or not self._catalogue:
             return None
         if re.search(r"(?i)\bon\s+conflict\b", self._totals.shape):
@@ -298,7 +298,7 @@ class ScriptBodyBuilder:
             return "integer" if all(abs(int(constant)) < 2**31 for constant in literals) else "bigint"
         if all(re.fullmatch(f"-?{NUMBER}", constant) for constant in literals):
             return "numeric"
-        if not use.column or use.is_cast or (use.use == "step" and use.column.category != "N"):
+        if not use.column or use.is_cast or (use.kind == "step" and use.column.category != "N"):
             return None
         # Do not use an integer column's type if the client sent a fraction, or a number that is too large for it.
         highest = _MAX_BY_INTEGER_TYPE.get(use.column.type)
@@ -319,12 +319,14 @@ class ScriptBodyBuilder:
             return totals
         guessed: dict[str, str] = {}
         for keyword_pattern, (default, description) in _GUESS_BY_KEYWORD.items():
-            pieces = zip(totals.shape.split(PLACEHOLDER), totals.first, strict=False)
+            pieces = zip(totals.shape.split(PLACEHOLDER), totals.first_constants, strict=False)
             constants = {constant for before, constant in pieces if re.search(rf"(?i)\b{keyword_pattern}\s*$", before)}
             hidden = {*filter(is_parameter, constants)}
             if hidden and len(visible := constants - hidden) <= 1:
                 guessed |= dict.fromkeys(hidden, self._record_guess(min(visible, default=default), description))
-        return replace(totals, first=tuple(guessed.get(constant, constant) for constant in totals.first))
+        return replace(
+            totals, first_constants=tuple(guessed.get(constant, constant) for constant in totals.first_constants)
+        )
 
     def _build_from_statistics(self, constants: Sequence[str]) -> None:
         if self._positions and not self._catalogue:
@@ -335,7 +337,7 @@ class ScriptBodyBuilder:
             raise UnusableStatement("labkit cannot parse the statement and finds no values; capture from a log")
         if len(self._positions) > _MAX_VARIABLES:
             raise UnusableStatement(f"more than {_MAX_VARIABLES} parameters; capture their values from a log")
-        limiting = {use.use for use in self._uses.values()} - {"stored", "step", "shown"}
+        limiting = {use.kind for use in self._uses.values()} - {"stored", "step", "shown"}
         if limiting in ({"from"}, {"to"}) and self._tree and sql_analysis.modifies_existing_rows(self._tree):
             raise UnusableStatement(
                 "the statement changes all rows beyond a hidden bound, which is unsafe to guess; capture from a log"
@@ -383,28 +385,28 @@ class ScriptBodyBuilder:
 
     def _choose_value_for_parameter(self, use: ParameterUse) -> str:
         column = use.column
-        if use.use == "limit":
+        if use.kind == "limit":
             limit = 10 if self._totals.rows is None else max(self._rows_per_call, 1)
             return self._record_guess(str(limit), "Its LIMIT")
-        if use.use == "offset":
+        if use.kind == "offset":
             return self._record_guess("0", "Its OFFSET")
-        if use.use == "shown" and not use.is_cast:
+        if use.kind == "shown" and not use.is_cast:
             return self._record_guess("'1'", "A constant in the result")
-        if use.use == "span":
+        if use.kind == "span":
             return self._record_guess("'1 day'", "The time interval") + ("" if use.is_cast else "::interval")
-        if use.use == "wild":
+        if use.kind == "wild":
             return self._record_guess("'%'", "The wildcard in the pattern")
-        if not column or column.category != {"step": "N", "pattern": "S"}.get(use.use, column.category):
+        if not column or column.category != {"step": "N", "pattern": "S"}.get(use.kind, column.category):
             raise UnusableStatement(_NO_VALUE)
-        if use.use == "step":
+        if use.kind == "step":
             return self._record_guess("1", f"The amount added to or subtracted from {column}")
-        if use.use == "array":
+        if use.kind == "array":
             element_use = ParameterUse("element", column)
             elements = [self._choose_value_for_parameter(element_use) for _ in range(self._guessed_list_length)]
             return f"ARRAY[{', '.join(elements)}]"
         # Cast each list element. Without the cast, PostgreSQL would type a parameter in ARRAY[…] as text, and would
         # plan `IN ((SELECT …))` as a join.
-        if use.use == "element":
+        if use.kind == "element":
             return f"{self._choose_value_from_pg_stats(use, column)}::{column.type}"
         return self._generate_unique_key_sql(use) or self._choose_value_from_pg_stats(use, column)
 
@@ -413,7 +415,7 @@ class ScriptBodyBuilder:
         values, distinct = self._catalogue.values(column)
         if not values:
             default = _DEFAULT_BY_TYPE.get(column.type) or _DEFAULT_BY_CATEGORY.get(column.category)
-            if use.use != "stored" or column.is_foreign_key or not default:
+            if use.kind != "stored" or column.is_foreign_key or not default:
                 raise UnusableStatement(_NO_STATISTICS)
             return self._record_guess(default, f"The value stored in {column}")
         if is_secret_column(column.name) and column.category not in "BDENT":
@@ -421,30 +423,30 @@ class ScriptBodyBuilder:
             return make_dummy_literal(values[0])
         if column.category == "N" and all(re.fullmatch(f"-?{NUMBER}", value) for value in values):
             values = sorted(values, key=float)
-        if use.use == "pattern":
+        if use.kind == "pattern":
             guess = f"The pattern is not known; a value of {column} plus % is used. A leading % may cost far more."
             self._body.guesses.append(guess)
             patterns = [f"{value}%" for value in _pick_evenly_spaced(values, min(self._max_values, MAX_BRANCHES))]
             return self._add_per_branch_values(patterns, column)
-        if use.use in ("from", "to"):
+        if use.kind in ("from", "to"):
             # Take the lower and the upper bound from neighbouring histogram entries, so that the range is neither empty
             # nor half of the table.
             self._body.guesses.append(f"The range of {column} is not known; the bounds are values of pg_stats.")
             values = _pick_evenly_spaced(values, _HISTOGRAM_BOUNDS)
-            ends = (values[:-1] if use.use == "from" else values[1:]) or values
+            ends = (values[:-1] if use.kind == "from" else values[1:]) or values
             return self._add_per_branch_values(_pick_evenly_spaced(ends, min(self._max_values, MAX_BRANCHES)), column)
         if column.type in _MAX_BY_INTEGER_TYPE and len(values) > 1:
             span = int(values[-1]) - int(values[0]) + 1
-            may_miss = len(values) >= 100 and not (use.use == "stored" and column.is_foreign_key)
+            may_miss = len(values) >= 100 and not (use.kind == "stored" and column.is_foreign_key)
             if len(values) == span or (may_miss and distinct >= _DENSE_SHARE * span):
                 return self._add_variable(column.name, f"random({values[0]}, {values[-1]})")
         values = _pick_evenly_spaced(values, self._max_values)
         self._body.remarks.append(f"{column}: {format_quantity(len(values), 'value')} from pg_stats.")
-        if use.use in ("equal", "element") and len(values) <= MAX_BRANCHES:
+        if use.kind in ("equal", "element") and len(values) <= MAX_BRANCHES:
             self._body.guesses.append(f"The script uses common values of {column}; yours may match far fewer rows.")
         if len(values) == 1 or not _allows_array_lookup(use, len(values)):
             # Rotate the values differently for each element of an IN list, or all its elements would be equal.
-            rotation = len(self._choices) % len(values) if use.use == "element" else 0
+            rotation = len(self._choices) % len(values) if use.kind == "element" else 0
             return self._add_per_branch_values(values[rotation:] + values[:rotation], column)
         variable = self._add_variable(f"nth_{column.name}", f"random(1, {len(values)})")
         return _build_array_lookup(values, column.type, variable)
@@ -452,7 +454,7 @@ class ScriptBodyBuilder:
 
 def _allows_array_lookup(use: ParameterUse, distinct: int) -> bool:
     """Return whether a script may pick this parameter from an SQL array, which hides its value from the planner."""
-    return use.use in ("stored", "step", "shown") or (use.use in ("equal", "element") and distinct > MAX_BRANCHES)
+    return use.kind in ("stored", "step", "shown") or (use.kind in ("equal", "element") and distinct > MAX_BRANCHES)
 
 
 def _pick_evenly_spaced(values: list[str], limit: int) -> list[str]:
@@ -470,7 +472,7 @@ def _build_array_lookup(
     array = escape_for_pgbench(quote_literal(bounds + "{" + ",".join(map(_quote_array_element, values)) + "}"))
     if type_.endswith("[]"):  # there are no arrays of arrays
         return f"(SELECT ({array}::text[])[{variable}]::{type_})"
-    return f"(SELECT ({array}::{type_}[])[{variable}])" + (f"::{type_}" if use and use.use == "element" else "")
+    return f"(SELECT ({array}::{type_}[])[{variable}])" + (f"::{type_}" if use and use.kind == "element" else "")
 
 
 def _quote_array_element(value: str | None) -> str:

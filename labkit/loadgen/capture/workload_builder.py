@@ -284,7 +284,7 @@ def capture_workload(request: CaptureRequest, servers: Mapping[str, str]) -> Cap
             encoding = request.encoding or (catalogue.encoding if catalogue else "")
             reader = LogReader(counts, _find_python_codec(encoding))
             database, notes = _read_logs(request, reader, catalogue)
-            entries = dict(+reader.tally)
+            entries = dict(+reader.entry_counts)
         else:
             when = f"for {request.seconds:g} s" if request.seconds else "since the last reset"
             source = f"pg_stat_statements of {join_with_and(servers)}, {when}"
@@ -300,7 +300,7 @@ def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCata
     if len(empty) == len(request.logs):
         raise reader.make_no_statements_error(empty)
     calls: dict[str, int] = {}
-    for totals in reader.counts:
+    for totals in reader.statements:
         calls[totals.database] = calls.get(totals.database, 0) + totals.calls
     databases = [name for name in sorted(calls, key=lambda name: -calls[name]) if name]
     database = request.database or (catalogue.database if catalogue else "".join(databases[:1]))
@@ -421,7 +421,7 @@ def _build_script(
     tree = sql_analysis.parse_sql(sql)
     tables = sql_analysis.find_referenced_tables(tree) if tree else []
     for relation in (catalogue.relation(*table) for table in tables) if catalogue else ():
-        if not relation.is_on_path:
+        if not relation.is_on_search_path:
             notes.append(f"The scripts need the schema {relation.schema} in their user's search_path.")
     label = re.sub(r"[^a-z0-9]+", "_", " ".join([parse_statement_verb(sql), *(name for _, name in tables[:1])]).lower())
     name = f"{number:02}_{label[:40].strip('_')}.sql"

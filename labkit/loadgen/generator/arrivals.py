@@ -79,7 +79,7 @@ class RampSchedule:
         t0, t1, v0, v1 = self._times[i - 1], self._times[i], self._values[i - 1], self._values[i]
         return v0 + (v1 - v0) * (t - t0) / (t1 - t0)
 
-    def mean(self, begin: float, end: float) -> float:
+    def mean_between(self, begin: float, end: float) -> float:
         """Return the mean value from `begin` to `end`. The result is exact if the schedule is constant."""
         area = 0.0
         for t0, t1, _, _ in self.segments():

@@ -25,7 +25,7 @@ from labkit.loadgen.workloads.base import Workload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results import client_write_log, layout
 from labkit.results.layout import Table
-from labkit.results.schema import BLOCKS, BlockSchedulePosition, LoadBlock, LoadStats, OfferedLoad
+from labkit.results.schema import BLOCK_CLASSES, BlockSchedulePosition, LoadBlock, LoadStats, OfferedLoad
 from labkit.results.store import Run
 
 _KEYS_PER_BLOCK = 10**12
@@ -72,7 +72,9 @@ def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
     latencies = [np.empty(0)]
     for batch in run.batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
         latency_ns = batch["latency_ns"].to_numpy()
-        is_included = block.due_mask(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
+        is_included = (
+            block.scheduled_mask(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
+        )
         latencies.append(latency_ns[is_included] / 1e6)
     return np.concatenate(latencies)
 
@@ -81,16 +83,15 @@ def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
 class ScheduledBlock(Generic[S]):
     """A block that has not run yet: its position in the schedule, workload, targets, arrival process and duration.
 
-    `before` prepares the servers for the block. `checked_share` is the fraction of an HTTP service's responses that are
-    verified in full.
+    `checked_share` is the fraction of an HTTP service's responses that are verified in full.
     """
 
     cell: BlockSchedulePosition
     load: Workload
     serving: S
-    when: Arrivals
+    arrivals: Arrivals
     duration_s: float
-    before: Callable[[], None] = lambda: None
+    prepare_servers: Callable[[], None] = lambda: None
     checked_share: float = 0.05
 
 
@@ -122,7 +123,7 @@ class BlockRunner:
         With an HTTP service, the run's table `timings` also gets a latency breakdown for a sample of the responses.
         With several scripts, the table `scripts` records which one each request ran. Raises LoadError, LoadInterrupted.
         """
-        planned.before()
+        planned.prepare_servers()
         run, block_number = self.run, len(self.run.blocks)
         cell, load, serving = planned.cell, planned.load, planned.serving
         extra_table: Table | None = "scripts" if isinstance(load, ScriptWorkload) and len(load.scripts) > 1 else None
@@ -132,12 +133,12 @@ class BlockRunner:
         live = self.live if self.live and self.live.shows_each_second(planned.duration_s) else None
         spec = replace(
             build_block_spec(
-                run, block_number, load, serving.targets, planned.when, planned.duration_s, self.timeout_s, seed
+                run, block_number, load, serving.targets, planned.arrivals, planned.duration_s, self.timeout_s, seed
             ),
             warmup_s=self.warmup_s,
             live_file=live.get_stats_path(block_number) if live else None,
             checked_share=planned.checked_share,
-            beside=run.tables.new(extra_table, block_number) if extra_table else None,
+            extra_table_file=run.tables.new(extra_table, block_number) if extra_table else None,
         )
         if self.stop_file is not None:
             spec = replace(spec, stop_file=self.stop_file)
@@ -148,7 +149,7 @@ class BlockRunner:
             spec = serving.apply_routing(spec)
         files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
         if live:
-            live.begin_block(cell, planned.when, files)
+            live.begin_block(cell, planned.arrivals, files)
         length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.done
         extra = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
 
@@ -190,7 +191,7 @@ def build_block_record(
     merged = merge_shard_results(shards)
     if spec.policy != "round-robin":
         cell = cell.changed(policy=spec.policy)
-    block_class = BLOCKS.get(run.experiment, LoadBlock)
+    block_class = BLOCK_CLASSES.get(run.experiment, LoadBlock)
     block = (block_class if issubclass(block_class, LoadBlock) else LoadBlock)(
         block=spec.block,
         nodes=list(dict.fromkeys(name for target in spec.targets for name in target.behind or (target.name,))),
@@ -216,7 +217,7 @@ def _compute_offered_load(spec: LoadSpec, result: LoadStats) -> OfferedLoad:
     end_s = (result.to_ns - result.from_ns) / 1e9
     if end_s <= begin_s:  # The load was interrupted during the warm-up.
         begin_s, end_s = 0.0, max(end_s, 1e-9)
-    mean = spec.arrivals.schedule().mean(begin_s, end_s)
+    mean = spec.arrivals.schedule().mean_between(begin_s, end_s)
     if isinstance(spec.arrivals, OpenLoop):
         return OfferedLoad(vus=None, offered_per_s=mean, arrival=spec.arrivals.kind)
     return OfferedLoad(vus=mean, think_s=spec.arrivals.think_s, offered_per_s=None)

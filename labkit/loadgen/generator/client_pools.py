@@ -44,7 +44,7 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
     """Build the connection pools of a load: one per target, or one for all `spec.clients`. Raises BadInput."""
     if spec.clients is None:
         node_pools = [
-            NodeConnectionPool(i, t.name, transport.slots(t), poller, spec.fails_fast)
+            NodeConnectionPool(i, t.name, transport.create_connections(t), poller, spec.fails_fast)
             for i, t in enumerate(spec.targets)
         ]
         if isinstance(spec.workload, ScriptWorkload) and isinstance(spec.arrivals, OpenLoop):
@@ -66,7 +66,7 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
             for session_attrs in _SESSION_ATTRS_BY_PASS[spec.clients.session]
         ]
         hosts = MultiHostSelector(passes, spec.clients.lifetime_s, in_order=spec.clients.session == "primary")
-    slots = transport.slots(Target(spec.clients.name, "", spec.clients.connections), hosts)
+    slots = transport.create_connections(Target(spec.clients.name, "", spec.clients.connections), hosts)
     return [ClientPool(spec.clients, slots, poller)]
 
 
@@ -154,7 +154,7 @@ class ClientPool(NodeConnectionPool):
         return failed
 
     def _on_connect_failure(self, slot: ConnectionSlot, problem: str, by_fd: dict[int, ConnectionSlot]) -> bool:
-        self.problem, self.index = problem, slot.node
+        self.connect_error, self.index = problem, slot.node
         self._retry_at_ns[slot] = time.monotonic_ns() + random.randint(*_RETRY_DELAY_NS)
         self.close(slot, by_fd)
         return False

@@ -45,7 +45,7 @@ class RequestFailure(NamedTuple):
     text: str
     rows: int = 0
     outcome: int = records.FAIL
-    lost: bool = False
+    connection_lost: bool = False
     """Whether the connection is broken."""
 
 
@@ -58,11 +58,13 @@ class ConnectionSlot(ABC):
 
     __slots__ = (
         "busy",
+        "connect_started_ns",
         "consume",
-        "direct",
+        "expires_ns",
         "fd",
         "flush",
         "get",
+        "is_bypassing_libpq",
         "node",
         "parameters",
         "pool",
@@ -70,11 +72,9 @@ class ConnectionSlot(ABC):
         "script",
         "send",
         "sent_ns",
-        "since_ns",
         "start_ns",
         "state",
         "unread",
-        "until_ns",
         "warning",
     )
 
@@ -98,10 +98,10 @@ class ConnectionSlot(ABC):
         """The index, among the load's targets, of the node that this connection reaches or last reached."""
         self.script = 0
         """The 1-based number of the script that the request runs, or 0 if the request is not a script."""
-        self.start_ns = self.sent_ns = self.since_ns = 0
-        self.until_ns = sys.maxsize
+        self.start_ns = self.sent_ns = self.connect_started_ns = 0
+        self.expires_ns = sys.maxsize
         """The monotonic time after which the connection accepts no more requests."""
-        self.direct = False
+        self.is_bypassing_libpq = False
         """Whether the request in flight bypassed libpq (see wire_protocol.py)."""
         self.unread = b""
         """Response bytes that were read from the socket without libpq and have not been processed yet."""
@@ -159,11 +159,11 @@ class NodeConnectionPool:
         self.idle: list[ConnectionSlot] = []
         self.waiting: deque[int] = deque()
         """The start times of the queued requests, in ns."""
-        self.live = 0
+        self.open_count = 0
         """The number of open connections, idle or busy."""
         self.latency_ns = 0.0
         """A moving average of the node's latency. Maintained only if the routing policy needs it."""
-        self.problem = ""
+        self.connect_error = ""
         """Why the last attempt to connect failed."""
         self.connect_timeout_ns = CONNECT_TIMEOUT_NS
         """The connect timeout for each host."""
@@ -174,12 +174,12 @@ class NodeConnectionPool:
     @property
     def is_refusing(self) -> bool:
         """Whether requests fail immediately, because no connection is open and the last connection attempt failed."""
-        return not self.live and self._failures > 0 and self._fails_fast
+        return not self.open_count and self._failures > 0 and self._fails_fast
 
     @property
     def in_flight(self) -> int:
         """The number of queued and running requests, or sys.maxsize if `is_refusing`, so that routing avoids it."""
-        return sys.maxsize if self.is_refusing else len(self.waiting) + self.live - len(self.idle)
+        return sys.maxsize if self.is_refusing else len(self.waiting) + self.open_count - len(self.idle)
 
     @property
     def connecting(self) -> Iterator[ConnectionSlot]:
@@ -193,7 +193,7 @@ class NodeConnectionPool:
         if not self.down or now < (self._probe_ns if self.is_refusing else self._retry_ns):
             return False
         opening = sum(1 for _ in self.connecting)
-        allowed = (self.down[0].max_parallel_connects if self.live or not self._failures else 1) - opening
+        allowed = (self.down[0].max_parallel_connects if self.open_count or not self._failures else 1) - opening
         failed = False
         for _ in range(min(allowed, len(self.down))):
             failed |= not self._start_connect(self.down.pop(), now, by_fd)
@@ -218,7 +218,7 @@ class NodeConnectionPool:
             return None
         slot.state = IDLE
         self.idle.append(slot)
-        self.live += 1
+        self.open_count += 1
         self._failures = 0
         return True
 
@@ -230,10 +230,10 @@ class NodeConnectionPool:
 
     def expire_connect_attempts(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
         """Move timed-out connection attempts on to their next host. Return True if an attempt has no host left."""
-        if self.live + len(self.down) == len(self.slots):
+        if self.open_count + len(self.down) == len(self.slots):
             return False
         failed = False
-        for slot in [slot for slot in self.connecting if now - slot.since_ns > self.connect_timeout_ns]:
+        for slot in [slot for slot in self.connecting if now - slot.connect_started_ns > self.connect_timeout_ns]:
             self._unregister_socket(slot, by_fd)  # Unregister the old socket now, because it may stay open for a while.
             try:
                 slot.try_next_host(f"no answer within {self.connect_timeout_ns / 1e9:g} s")
@@ -245,7 +245,7 @@ class NodeConnectionPool:
     def close(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> None:
         """Close a connection and mark it as down, so that the pool reopens it later."""
         if slot.state in (IDLE, BUSY):
-            self.live -= 1
+            self.open_count -= 1
         self._unregister_socket(slot, by_fd)
         slot.finish()
         if slot.state == IDLE:
@@ -259,7 +259,7 @@ class NodeConnectionPool:
         self._poller.modify(slot.fd, IN | OUT if enabled else IN)
 
     def _start_connect(self, slot: ConnectionSlot, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
-        slot.since_ns, slot.state = now, OPENING
+        slot.connect_started_ns, slot.state = now, OPENING
         try:
             slot.start_connect()
         except CONNECTION_ERRORS as error:
@@ -268,12 +268,12 @@ class NodeConnectionPool:
         return True
 
     def _on_connect_failure(self, slot: ConnectionSlot, problem: str, by_fd: dict[int, ConnectionSlot]) -> bool:
-        self.problem = problem.strip() or records.CANNOT_CONNECT
+        self.connect_error = problem.strip() or records.CANNOT_CONNECT
         min_backoff_ns, max_backoff_ns = _BACKOFF_NS
         backoff_ns = min(min_backoff_ns << min(self._failures, 10), max_backoff_ns)
         self._failures += 1
-        self._retry_ns = slot.since_ns + int(backoff_ns * random.uniform(0.5, 1.0))
-        self._probe_ns = min(self._retry_ns, slot.since_ns + _MAX_PROBE_INTERVAL_NS)
+        self._retry_ns = slot.connect_started_ns + int(backoff_ns * random.uniform(0.5, 1.0))
+        self._probe_ns = min(self._retry_ns, slot.connect_started_ns + _MAX_PROBE_INTERVAL_NS)
         self.close(slot, by_fd)
         return False
 
@@ -302,7 +302,7 @@ def open_all_connections(pools: Sequence[NodeConnectionPool], poller: Poller, by
     """Open every connection of every pool. Raises LoadError naming each node that cannot be reached, and why."""
     _raise_open_file_limit(sum(len(pool.slots) for pool in pools))
     deadline = time.monotonic_ns() + int(_OPEN_ALL_TIMEOUT_S * 1e9)
-    while any(pool.down or pool.live < len(pool.slots) for pool in pools):
+    while any(pool.down or pool.open_count < len(pool.slots) for pool in pools):
         now = time.monotonic_ns()
         for pool in pools:
             pool.open_due_connections(now, by_fd)
@@ -311,7 +311,7 @@ def open_all_connections(pools: Sequence[NodeConnectionPool], poller: Poller, by
                 by_fd[fd].pool.handle_event(by_fd[fd], by_fd)
         for pool in pools:
             pool.expire_connect_attempts(now, by_fd)
-        refused = [pool for pool in pools if pool.problem]
+        refused = [pool for pool in pools if pool.connect_error]
         if refused or now > deadline:
             failed_pools = refused or pools
             raise LoadError(
@@ -335,16 +335,18 @@ def _raise_open_file_limit(connections: int) -> None:
 
 
 def _describe_connect_failure(pool: NodeConnectionPool) -> str:
-    reason = pool.problem or f"no answer within {_OPEN_ALL_TIMEOUT_S:g} s"
+    reason = pool.connect_error or f"no answer within {_OPEN_ALL_TIMEOUT_S:g} s"
     name = f"{pool.name} is down" if "Connection refused" in reason and pool.name != "service" else pool.name
-    return f"{name}: connection {pool.live + 1} of {len(pool.slots)} could not be opened: {reason}"
+    return f"{name}: connection {pool.open_count + 1} of {len(pool.slots)} could not be opened: {reason}"
 
 
 def _suggest_connection_limit_remedies(pools: Sequence[NodeConnectionPool]) -> list[Remedy]:
     use_fewer = make_text_remedy("use fewer connections")
-    if any("too many connections for" in pool.problem for pool in pools):
+    if any("too many connections for" in pool.connect_error for pool in pools):
         return [use_fewer, make_text_remedy("have the server's owner raise that CONNECTION LIMIT")]
-    full_pools = [p for p in pools if "too many clients" in p.problem or "connection slots are reserved" in p.problem]
+    full_pools = [
+        p for p in pools if "too many clients" in p.connect_error or "connection slots are reserved" in p.connect_error
+    ]
     if not full_pools:
         return []
     needed = max(len(pool.slots) for pool in full_pools) + 20

@@ -143,9 +143,9 @@ class LoadEngine:
             from_ns=self._start_ns - epoch,
             warm_until_ns=warmup_end_ns - epoch,
             to_ns=self._to - epoch,
-            requests=self._recorder.rows,
+            requests=self._recorder.flushed_rows,
             measured=self._recorder.measured,
-            dropped=self._sqlstates[records.DROPPED],
+            dropped=self._sqlstates[records.SQLSTATE_DROPPED],
             generator_cpu_percent=cpu_percent,
             pool_busy_fraction=self._recorder.busy_ns / max(connections * (self._to - warmup_end_ns), 1),
             late_ns=self._late_ns,
@@ -191,7 +191,7 @@ class LoadEngine:
         """
         clock, wait, by_fd, pools = time.monotonic_ns, self._poller.wait, self._by_fd, self._pools
         recorder, check, pick, send, ledger = self._recorder, self._check, self._pick, self._send_request, self._ledger
-        pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
+        pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.record_size, recorder.limit
         epoch = self._spec.epoch_ns
         # With no think time and a constant user count, this loop sends a user's next request directly. Otherwise it
         # calls _schedule_next_user_request.
@@ -274,7 +274,7 @@ class LoadEngine:
 
     def _send_request(self, slot: ConnectionSlot, start: int, now: int, request: Any = None) -> None:
         slot.start_ns, slot.sent_ns, slot.state = start, now, BUSY
-        if now > slot.until_ns:
+        if now > slot.expires_ns:
             self._requeue_and_reconnect(slot, start, now)
             return
         slot.parameters = parameters = request or next(self._parameters)
@@ -344,7 +344,7 @@ class LoadEngine:
             else:
                 pool = self._pools[self._pick()]
                 self._outstanding += 1
-                self._record_failure(due, now - due, now, pool.index, records.DROPPED)
+                self._record_failure(due, now - due, now, pool.index, records.SQLSTATE_DROPPED)
             self._schedule_next_arrival()
 
     # -- failure handling -------------------------------------------------------------------------------------
@@ -360,10 +360,10 @@ class LoadEngine:
 
     def _fail_queued_requests(self, pool: NodeConnectionPool, now: int) -> None:
         """Fail the queued requests of a node that has no open connection and cannot be reached."""
-        if pool.live:
+        if pool.open_count:
             return
         if records.CANNOT_CONNECT not in self._problems:
-            self._problems[records.CANNOT_CONNECT] = f"{pool.name}: {pool.problem}"
+            self._problems[records.CANNOT_CONNECT] = f"{pool.name}: {pool.connect_error}"
         for start in [pool.waiting.popleft() for _ in range(len(pool.waiting))]:
             self._record_failure(start, now - start, now, pool.index, records.CANNOT_CONNECT)
 

@@ -37,12 +37,12 @@ class FastPath:
     recorder: RequestRecorder
     epoch_ns: int
     send: Callable[[ConnectionSlot, int, int, Any], None]
-    dispatch: Callable[[NodeConnectionPool, int], None]
+    send_queued: Callable[[NodeConnectionPool, int], None]
 
     def wrap_wait(self, wait: Callable[[float, bool], Events]) -> Callable[..., Events]:
         """Wrap a poller's `wait` so that it handles short, successful responses, and returns only the other events."""
         find, pools, pick, requests, recorder = self.by_fd.get, self.pools, self.pick, self.requests, self.recorder
-        pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.size, recorder.limit
+        pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.record_size, recorder.limit
         read, write, clock = os.read, os.write, time.monotonic_ns
         epoch, response = self.epoch_ns, SimpleResponseParser()
 
@@ -50,7 +50,7 @@ class FastPath:
             unhandled, to_send = [], []
             for fd, mask in wait(timeout_s, exact):
                 slot = find(fd)
-                if slot is None or not slot.direct:
+                if slot is None or not slot.is_bypassing_libpq:
                     unhandled.append((fd, mask))
                     continue
                 try:
@@ -65,7 +65,7 @@ class FastPath:
                 elif response.read(data) and self.check(response, request):
                     rows = response.ntuples
                     if rows == 1:
-                        statement.row_prefixes[len(data)] = response.row_prefix(key)
+                        statement.row_prefixes[len(data)] = response.get_row_prefix(key)
                 else:
                     slot.unread = data
                     unhandled.append((fd, mask))
@@ -81,15 +81,15 @@ class FastPath:
                     start, request = pool.waiting.popleft(), next(requests)
                     _, _, slot.script, statement, message, _ = request
                     slot.start_ns, slot.sent_ns, slot.parameters = start, now, request
-                    if message and not statement.libpq_countdown and now <= slot.until_ns:
+                    if message and not statement.libpq_countdown and now <= slot.expires_ns:
                         to_send.append((fd, message, slot))
                     else:
                         self._send_via_engine(slot)
                 else:
-                    slot.state, slot.direct = IDLE, False
+                    slot.state, slot.is_bypassing_libpq = IDLE, False
                     pool.idle.append(slot)
                 if target.idle and target.waiting:
-                    self.dispatch(target, now)
+                    self.send_queued(target, now)
             for fd, message, slot in to_send:
                 try:
                     if write(fd, message) < len(message):
@@ -102,5 +102,5 @@ class FastPath:
 
     def _send_via_engine(self, slot: ConnectionSlot) -> None:
         """Pass a connection's request to the regular event loop, which sends it or records the failure."""
-        slot.direct = False
+        slot.is_bypassing_libpq = False
         self.send(slot, slot.start_ns, slot.sent_ns, slot.parameters)

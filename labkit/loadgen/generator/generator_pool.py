@@ -103,11 +103,11 @@ class GeneratorPool:
                 stacklevel=2,
             )
         self.shards = processes
-        self.clocks: Mapping[str, ClockOffset] = {}
+        self.clock_offsets: Mapping[str, ClockOffset] = {}
         self.pids: list[int] = []
-        self.own = executor is None
+        self.is_local = executor is None
         """Whether the workers are local processes that this pool started."""
-        self.alone = run is not run_load
+        self.uses_external_generator = run is not run_load
         """Whether an external load generator such as k6 is used, whose load cannot be split among workers."""
         self._run_load = run
         self._closing = False
@@ -117,13 +117,13 @@ class GeneratorPool:
         self._barrier = MULTIPROCESSING_CONTEXT.Barrier(processes, _set_start_time)
         self._start_ns = MULTIPROCESSING_CONTEXT.Value("q")
         self._executor = executor or WorkerPool(processes, _init_worker, self._barrier, self._start_ns)
-        if self.own:
+        if self.is_local:
             with _block_sigint():
                 self._starting = [self._executor.submit(_wait_for_workers_and_get_pid) for _ in range(processes)]
             if wait:
                 self.wait_ready()
         else:
-            self.clocks = measure_clock_offsets(self._executor, processes)
+            self.clock_offsets = measure_clock_offsets(self._executor, processes)
 
     def wait_ready(self) -> None:
         """Wait until the local workers have started, and set `pids`."""
@@ -144,9 +144,11 @@ class GeneratorPool:
         on_start: Callable[[int], None] | None = None,
     ) -> list[LoadStats]:
         """Split a load among all workers, start the shards together and return their results. See `run` for errors."""
-        if self.shards > 1 or not self.own:
+        if self.shards > 1 or not self.is_local:
             self._initialise_on_workers(spec)
-        if not self.own:  # Remote workers need a start time. Local workers meet at a barrier once all are connected.
+        if (
+            not self.is_local
+        ):  # Remote workers need a start time. Local workers meet at a barrier once all are connected.
             lead_ns = _REMOTE_START_DELAY_NS + _DELAY_PER_CONNECTION_NS * spec.connections
             spec = replace(spec, start_ns=max(spec.start_ns, time.monotonic_ns() + lead_ns))
         return self.run(spec.split(self.shards), while_waiting, on_start)
@@ -177,16 +179,21 @@ class GeneratorPool:
         """
         futures: list[Future[Any]]
         uses_barrier = (
-            self.own and not self.alone and len(specs) == self.shards and (self.shards > 1 or on_start is not None)
+            self.is_local
+            and not self.uses_external_generator
+            and len(specs) == self.shards
+            and (self.shards > 1 or on_start is not None)
         )
-        if self.own:
+        if self.is_local:
             self._start_ns.value = 0
             run_shard = _run_local_shard if uses_barrier else self._run_load
             futures = [self._executor.submit(run_shard, spec) for spec in specs]
         else:
-            futures = [self._executor.submit(run_remote_shard, _strip_local_paths(spec), self.clocks) for spec in specs]
+            futures = [
+                self._executor.submit(run_remote_shard, _strip_local_paths(spec), self.clock_offsets) for spec in specs
+            ]
         try:
-            if on_start and (uses_barrier or not self.own):
+            if on_start and (uses_barrier or not self.is_local):
                 while (
                     uses_barrier
                     and not self._start_ns.value
@@ -255,7 +262,7 @@ class GeneratorPool:
         for future, spec in self._background_jobs:
             if not future.done() and spec.stop_file is not None:
                 spec.stop_file.touch()
-        if self.own:
+        if self.is_local:
             if not self._closing:
                 self._closing = True
                 if not self.are_workers_alive():
@@ -344,7 +351,7 @@ def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple
 
 
 def _strip_local_paths(spec: LoadSpec) -> LoadSpec:
-    return replace(spec, stop_file=None, live_file=None, beside=None, part=Path(spec.part.name))
+    return replace(spec, stop_file=None, live_file=None, extra_table_file=None, part=Path(spec.part.name))
 
 
 def _store_shard_result(outcome: LoadStats | tuple[LoadStats, bytes], spec: LoadSpec) -> LoadStats:

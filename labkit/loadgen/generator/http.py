@@ -57,9 +57,11 @@ class HttpTransport:
         """Return whether the next response belongs to the sample whose JSON body is parsed and verified."""
         self.check = workload.http_checker()
         self.check_json = workload.json_checker() if spec.checked_share else None
-        self.timings = TimingRecorder(spec.beside, spec.block, spec.epoch_ns) if spec.beside else None
+        self.timings = (
+            TimingRecorder(spec.extra_table_file, spec.block, spec.epoch_ns) if spec.extra_table_file else None
+        )
 
-    def slots(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
+    def create_connections(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
         """Create the connections to a service. Raises BadInput for an invalid URL, LoadError for an unknown host."""
         if hosts is not None:
             raise BadInput("an HTTP service picks the node itself, so its clients cannot use a list of hosts")
@@ -179,7 +181,7 @@ class HttpConnection(ConnectionSlot):
         self._headers: dict[bytes, bytes] | None = None
         self._unsent = b""
         self._server_closes = False  # This is set if the server will close the connection after the current response.
-        self._last_used_ns = self.since_ns
+        self._last_used_ns = self.connect_started_ns
         _check_errno(sock.connect_ex(self._address))
 
     def poll_connect(self) -> int:
@@ -224,7 +226,7 @@ class HttpConnection(ConnectionSlot):
         except BlockingIOError:
             sent = 0
         except OSError:
-            if self._last_used_ns > self.since_ns:
+            if self._last_used_ns > self.connect_started_ns:
                 raise RequestNotSent from None
             raise  # this is the connection's first request, so the cause cannot be an expired keep-alive
         self._last_used_ns = now

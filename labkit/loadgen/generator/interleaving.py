@@ -27,7 +27,7 @@ from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import ArmTimeSlices, InterleavedResult
 
-BATCHES = 10
+BATCHES_PER_ARM = 10
 """Each arm's time slices are summed into this many batches. Adjacent slices are correlated, but batches hardly are."""
 MIN_TIME_SLICE_S, MAX_TIME_SLICE_S = 0.02, 0.2
 _REQUESTS_PER_TURN = 8
@@ -107,7 +107,7 @@ class _PausableEngine(LoadEngine):
         return total - responses, (ended_ns - began_ns) / 1e9
 
     def result(self, slices: list[tuple[int, float]]) -> ArmTimeSlices:
-        batches = np.array_split(np.array(slices), min(BATCHES, len(slices)))
+        batches = np.array_split(np.array(slices), min(BATCHES_PER_ARM, len(slices)))
         nodes = (name for target in self._spec.targets for name in target.behind or (target.name,))
         return ArmTimeSlices(
             nodes=list(dict.fromkeys(nodes)),
@@ -157,7 +157,7 @@ def run_interleaved_loads(spec: InterleavedSpec) -> InterleavedResult:
         stack.enter_context(records.disable_garbage_collection())
         service_s = max(engine.warm_up() for engine in engines.values())
         slice_s, lead_in_s = max(MIN_TIME_SLICE_S, _REQUESTS_PER_TURN * service_s), 0.0
-        if slice_s > min(MAX_TIME_SLICE_S, spec.duration_s / BATCHES):
+        if slice_s > min(MAX_TIME_SLICE_S, spec.duration_s / BATCHES_PER_ARM):
             return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
         if spec.node_cpus is not None:
             # A server that was idle still has its full CPU quota, so the load first runs unmeasured to use it up.

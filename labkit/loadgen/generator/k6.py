@@ -37,7 +37,7 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
 from labkit.loadgen.workloads.base import HttpWorkload, ReadWorkload
 from labkit.results import k6_summary as summaries
-from labkit.results.schema import UNEXPLAINED, LoadStats
+from labkit.results.schema import SQLSTATE_UNEXPLAINED, LoadStats
 
 _TEMP_PREFIX = "labkit-k6-"
 # labkit's k6 scripts log this text when the load starts. Before that, k6 spends seconds initialising its users.
@@ -222,7 +222,9 @@ def _monitor_k6(process: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats
     reported = summaries.read_k6_summary(summary, "phase:measured", (to_ns - warmup_end_ns) / 1e9)
     if reported.errors:
         problem = process.first_error or "k6 counts responses with a status other than 200 as failed"
-        result = result.changed(sqlstates={UNEXPLAINED: reported.errors}, problems={UNEXPLAINED: problem})
+        result = result.changed(
+            sqlstates={SQLSTATE_UNEXPLAINED: reported.errors}, problems={SQLSTATE_UNEXPLAINED: problem}
+        )
     return result.changed(
         reported=reported, measured=reported.requests, requests=summaries.read_k6_summary(summary).requests
     )

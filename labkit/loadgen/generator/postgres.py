@@ -57,7 +57,7 @@ class PostgresTransport:
         check = self._workload.checker()
         return check if self._expected_keys is None else lambda result, request: check(result, request[0])
 
-    def slots(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
+    def create_connections(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
         selector = hosts or HostSelector(target.conninfo)
         return [PostgresConnection(selector, self._workload) for _ in range(target.connections)]
 
@@ -136,7 +136,7 @@ class PostgresConnection(ConnectionSlot):
             self.try_next_host(str(error))
             return OUT
         if not mask:
-            self.until_ns = self._hosts.compute_expiry_ns()
+            self.expires_ns = self._hosts.compute_expiry_ns()
         return mask
 
     def try_next_host(self, problem: str) -> None:
@@ -149,7 +149,7 @@ class PostgresConnection(ConnectionSlot):
         while self._remaining_hosts:
             node, conninfo = self._remaining_hosts.pop()
             self.node = self.node if node is None else node
-            self.since_ns = time.monotonic_ns()
+            self.connect_started_ns = time.monotonic_ns()
             try:
                 self._connect(conninfo)
                 return
@@ -252,7 +252,7 @@ class PostgresConnection(ConnectionSlot):
         """Classify an error, a wrong result, or a warning that the commit is not replicated and may still be lost."""
         del now
         if result is None:
-            return RequestFailure(records.CONNECTION_LOST, "the server closed the connection", lost=True)
+            return RequestFailure(records.CONNECTION_LOST, "the server closed the connection", connection_lost=True)
         if result.status <= pq.ExecStatus.TUPLES_OK:
             if self.warning:
                 return RequestFailure(records.COMMIT_WARNING, self.warning, result.ntuples, records.UNKNOWN)
@@ -263,7 +263,7 @@ class PostgresConnection(ConnectionSlot):
         # Omit the DETAIL field, which may quote a row.
         message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY)
         text = message.decode(errors="replace") if message else _decode_error_message(result)
-        return RequestFailure(sqlstate, text, lost=severity != b"ERROR" or not self._is_usable)
+        return RequestFailure(sqlstate, text, connection_lost=severity != b"ERROR" or not self._is_usable)
 
     def finish(self) -> None:
         pgconn, self._pgconn = self._pgconn, None
@@ -306,7 +306,7 @@ class PostgresConnection(ConnectionSlot):
             self.warning = notice.error_message.decode(errors="replace").strip()
         elif severity == b"FATAL":
             # The server is about to close this idle connection, as on idle_session_timeout, so send nothing more.
-            self.until_ns = 0
+            self.expires_ns = 0
 
 
 def _decode_error_message(source: pq.abc.PGconn | pq.abc.PGresult) -> str:

@@ -139,6 +139,6 @@ class ProxiedConnection(PostgresConnection):
         A pooler that loses its server returns an error of its own, although the commit may have succeeded.
         """
         failure = super().diagnose(result, now)
-        if failure is None or failure.lost or failure.sqlstate.startswith(_PRE_COMMIT_ERROR_CLASSES):
+        if failure is None or failure.connection_lost or failure.sqlstate.startswith(_PRE_COMMIT_ERROR_CLASSES):
             return failure
         return failure._replace(outcome=records.UNKNOWN)

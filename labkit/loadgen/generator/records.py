@@ -14,8 +14,8 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.parquet import PartWriter
 from labkit.results.schema import CANNOT_CONNECT as CANNOT_CONNECT
-from labkit.results.schema import DROPPED as DROPPED
 from labkit.results.schema import OUTCOMES
+from labkit.results.schema import SQLSTATE_DROPPED as SQLSTATE_DROPPED
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE as SQLSTATE_WRONG_RESPONSE
 
 # Client-side errors are recorded as SQLSTATEs of class LK, which the SQL standard leaves to implementations.
@@ -26,7 +26,7 @@ SCRIPT_ERROR = "LK008"
 CONNECTION_LOST = "08006"
 CLIENT_ERROR_MESSAGES = {
     DEADLINE_EXCEEDED: "no response before the deadline",
-    DROPPED: "dropped: max_in_flight requests were already awaiting a response",
+    SQLSTATE_DROPPED: "dropped: max_in_flight requests were already awaiting a response",
     SQLSTATE_WRONG_RESPONSE: "the response was wrong",
     COMMIT_WARNING: "the server warned that the commit is local only",
     ROUTED_AWAY: "the request was abandoned because the load was rerouted to another node",
@@ -64,7 +64,7 @@ class RequestRecorder:
     fields directly into `buffer` at `offset`, and calls `flush` when `offset` reaches `limit`.
     """
 
-    size = _FORMAT.size
+    record_size = _FORMAT.size
     pack_into: Callable[..., None] = _FORMAT.pack_into
 
     def __init__(
@@ -80,7 +80,7 @@ class RequestRecorder:
 
         If `scripts` is given as (writer, script names), that writer gets a copy of each record with its script's name.
         """
-        self.buffer = bytearray(_CAPACITY * self.size)
+        self.buffer = bytearray(_CAPACITY * self.record_size)
         self.limit = len(self.buffer)
         self.offset = 0
         self._view = np.frombuffer(self.buffer, dtype=REQUEST_RECORD_DTYPE)
@@ -90,7 +90,7 @@ class RequestRecorder:
         self._taken_rows = 0  # `take_new_records` has already returned this many rows of the buffer.
         self._keep_fresh = keep_fresh
         self._unseen: list[np.ndarray[Any, Any]] = []
-        self.rows = 0
+        self.flushed_rows = 0
         self.window = (0, 0)  # The start and end of the measurement window, on the same clock as start_ns.
         self.measured = 0  # the number of requests that completed in the measurement window
         # The total time that connections were busy. Of each request, only the part inside the window is counted.
@@ -99,7 +99,7 @@ class RequestRecorder:
     @property
     def count(self) -> int:
         """The number of records so far, flushed or not."""
-        return self.rows + self.offset // self.size
+        return self.flushed_rows + self.offset // self.record_size
 
     def add(
         self,
@@ -115,20 +115,20 @@ class RequestRecorder:
         """Record one request. This is the slow path, used for failures."""
         ended = self._codes.setdefault((sqlstate, outcome), len(self._codes))
         self.pack_into(self.buffer, self.offset, start_ns, wait_ns, latency_ns, rows, ended, node, script)
-        self.offset += self.size
+        self.offset += self.record_size
         if self.offset >= self.limit:
             self.flush()
 
     def take_new_records(self) -> np.ndarray[Any, Any]:
         """Return copies of the records added since the last call. The recorder must have `keep_fresh` set."""
-        end = self.offset // self.size
+        end = self.offset // self.record_size
         parts = [*self._unseen, self._view[self._taken_rows : end].copy()]
         self._unseen, self._taken_rows = [], end
         return np.concatenate(parts)
 
     def flush(self) -> None:
         """Write the buffer as one row group and empty it."""
-        end = self.offset // self.size
+        end = self.offset // self.record_size
         if not end:
             return
         view = self._view[:end]
@@ -158,7 +158,7 @@ class RequestRecorder:
         self.measured += int(((completed_ns >= begin) & (completed_ns < end_ns)).sum())
         busy_ns = np.minimum(completed_ns, end_ns) - np.maximum(view["start_ns"] + view["wait_ns"], begin)
         self.busy_ns += int(busy_ns.clip(min=0).sum())
-        self.rows += end
+        self.flushed_rows += end
         self.offset = self._taken_rows = 0
 
 
@@ -218,9 +218,9 @@ def open_recorder(spec: LoadSpec) -> Iterator[RequestRecorder]:
     """Yield the recorder of a load, and flush and close its Parquet files on exit."""
     with contextlib.ExitStack() as stack:
         writer, scripts = stack.enter_context(PartWriter(spec.part, "ops")), None
-        if spec.beside is not None and isinstance(spec.workload, ScriptWorkload):
+        if spec.extra_table_file is not None and isinstance(spec.workload, ScriptWorkload):
             names = ["", *(script.name for script in spec.workload.scripts)]
-            scripts = stack.enter_context(PartWriter(spec.beside, "scripts")), names
+            scripts = stack.enter_context(PartWriter(spec.extra_table_file, "scripts")), names
         nodes = [target.name for target in spec.targets]
         recorder = RequestRecorder(writer, spec.block, nodes, keep_fresh=spec.live_file is not None, scripts=scripts)
         try:

@@ -180,7 +180,7 @@ class ScriptConnection(PostgresConnection):
                 raise OperationalError("the server closed the connection")
             else:
                 result, self._last_result, self.pending = self._last_result, None, None
-                if result.status <= TUPLES_OK and step.is_plain:
+                if result.status <= TUPLES_OK and step.needs_no_check:
                     self._script_result.ntuples += result.ntuples
                     self._run_steps()
                     if self.pending is not None:
@@ -260,7 +260,7 @@ class ScriptConnection(PostgresConnection):
             while (next_index := steps[index].execute(self)) >= 0:
                 index = next_index
         except ScriptError as error:
-            self._fail_script(RequestFailure(records.SCRIPT_ERROR, f"{self._compiled.location(index)}: {error}"))
+            self._fail_script(RequestFailure(records.SCRIPT_ERROR, f"{self._compiled.format_location(index)}: {error}"))
         else:
             self._step_index = ~next_index
         if self.flush():
@@ -285,7 +285,7 @@ class ScriptConnection(PostgresConnection):
         if self._ready_pgconn.pipeline_status:
             self._ready_pgconn.pipeline_sync()
             self._pending_syncs += 1
-        elif not failure.lost and self._ready_pgconn.transaction_status != _NO_TRANSACTION:
+        elif not failure.connection_lost and self._ready_pgconn.transaction_status != _NO_TRANSACTION:
             self._ready_pgconn.send_query(b"ROLLBACK")
             self.pending, self._step_index = _ROLLBACK, len(self._compiled.steps) - 1
         else:

@@ -99,7 +99,7 @@ class CompiledScript:
                 self.steps.append(_RandomRowStep(step.names, step.rows, rng, i + 1))
         self.steps.append(_EndScriptStep(len(self.steps)))
 
-    def location(self, step: int) -> str:
+    def format_location(self, step: int) -> str:
         """Return the file name and line number of a step."""
         return f"{self.name}:{self._lines[step]}"
 
@@ -117,8 +117,8 @@ class StatementStep:
         "_one_row",
         "_sql",
         "_types",
-        "is_plain",
         "name",
+        "needs_no_check",
         "prepared",
         "result_format",
         "where",
@@ -131,8 +131,8 @@ class StatementStep:
         self._names, self._in_pipeline = statement.variables, in_pipeline
         self._sql, self._types = statement.sql.encode(), statement.types
         self._next_step = next_step if in_pipeline else ~next_step
-        self._expects, self._into, self._one_row = statement.expects, statement.into, statement.one_row
-        self.is_plain = not statement.expects and statement.into is None
+        self._expects, self._into, self._one_row = statement.expects, statement.variable_prefix, statement.one_row
+        self.needs_no_check = not statement.expects and statement.variable_prefix is None
         """Whether the result needs no check, because the statement has no `-- expect`, \\gset or \\aset."""
         self._columns: dict[str, int] = {}
         self.prepared = PreparedStatement(name, None, self.result_format)

@@ -22,7 +22,7 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 def list_setup_statements(workload: ScriptWorkload) -> list[SetupStatement]:
     """Return the statements that each new connection executes first, followed by the ones that it prepares."""
-    initial_statements: list[SetupStatement] = [(None, sql.encode()) for sql in workload.first]
+    initial_statements: list[SetupStatement] = [(None, sql.encode()) for sql in workload.session_statements]
     return initial_statements + [
         (make_statement_name(number, i), step.sql.encode(), *step.types)
         for number, script in enumerate(workload.scripts)
@@ -55,7 +55,7 @@ class ScriptTransport:
     def poller(self) -> Poller:
         return self._sleep_poller
 
-    def slots(self, target: Target, hosts: HostSelector | None = None) -> list[ScriptConnection]:
+    def create_connections(self, target: Target, hosts: HostSelector | None = None) -> list[ScriptConnection]:
         initial_variables, slots, selector = dict(self._workload.variables), [], hosts or HostSelector(target.conninfo)
         for _ in range(target.connections):
             variables = {**initial_variables, "client_id": next(self._client_ids)}
@@ -84,7 +84,7 @@ class ScriptTransport:
         """Return the function that checks a single-statement script's result. Other scripts are checked as they run."""
         if self._connection_class is ScriptConnection:
             return lambda _result, _request: True
-        return lambda result, request: request[0].is_plain or not request[0].check_result(result, {})
+        return lambda result, request: request[0].needs_no_check or not request[0].check_result(result, {})
 
     def close(self) -> None:
         """Do nothing: this transport holds no resources."""

@@ -34,7 +34,7 @@ def is_single_statement_script(script: Script) -> bool:
     return (
         all(isinstance(step, SetVariable | ValuesFromQuery) for step in earlier_steps)
         and isinstance(last, Statement)
-        and last.into is None
+        and last.variable_prefix is None
         and not last.is_transaction_control
     )
 
@@ -57,7 +57,7 @@ class SingleStatementConnection(ScriptConnection):
                 index = next_index
             self.parameters = (self.pending,)
         except ScriptError as error:
-            self._failure = RequestFailure(records.SCRIPT_ERROR, f"{compiled.location(index)}: {error}")
+            self._failure = RequestFailure(records.SCRIPT_ERROR, f"{compiled.format_location(index)}: {error}")
             self.sleep(0)
         return self.flush()
 
@@ -102,15 +102,15 @@ def encode_requests(batch: list[LookupRequest]) -> list[EncodedRequest]:
 class PresampledLookups:
     """Single-statement scripts whose values can be sampled in advance.
 
-    `limits` has the inclusive range of each script's variables, such as `[{"aid": (1, 100000)}]`.
+    `variable_ranges` has the inclusive range of each script's variables, such as `[{"aid": (1, 100000)}]`.
     """
 
     workload: ScriptWorkload
-    limits: Sequence[Mapping[str, tuple[int, int]]]
+    variable_ranges: Sequence[Mapping[str, tuple[int, int]]]
 
     def requests(self, rng: np.random.Generator) -> Iterator[LookupRequest]:
         """Yield requests forever, choosing among the scripts by their weights."""
-        streams = [self._generate_script_requests(i, rng) for i in range(len(self.limits))]
+        streams = [self._generate_script_requests(i, rng) for i in range(len(self.variable_ranges))]
         if len(streams) == 1:
             return streams[0]
         return (next(streams[i]) for i in self.workload.sample_script_indexes(rng, ""))
@@ -128,7 +128,7 @@ class PresampledLookups:
         while True:
             sampled = {
                 name: [b"%d" % value for value in rng.integers(low, high, BATCH_SIZE, endpoint=True).tolist()]
-                for name, (low, high) in self.limits[number].items()
+                for name, (low, high) in self.variable_ranges[number].items()
             }
             for values in zip(*(sampled[name] for name in statement.variables), strict=True):
                 yield step, values, number + 1

@@ -88,7 +88,7 @@ class LoadSpec:
     route: Path | None = None
     clients: ClientSpec | None = None
     checked_share: float = 0.05
-    beside: Path | None = None
+    extra_table_file: Path | None = None
     ledger_transactions: int | None = None
 
     @property
@@ -123,7 +123,7 @@ class LoadSpec:
                 ledger=self.ledger and layout.shard_path(self.ledger, i),
                 clients=self.clients
                 and replace(self.clients, connections=compute_even_share(self.clients.connections, i, n)),
-                beside=self.beside and layout.shard_path(self.beside, i),
+                extra_table_file=self.extra_table_file and layout.shard_path(self.extra_table_file, i),
             )
             for i, arrivals in enumerate(shards)
         ]

@@ -69,10 +69,10 @@ class EndlessLoad:
 
 @dataclass(frozen=True)
 class ConcurrentLoads:
-    """Loads that run at the same time. The file `begun` is created when they start. Create `stop_file` to end them."""
+    """Loads that run at the same time. `started_file` is created when they start. Create `stop_file` to end them."""
 
     specs: Sequence[LoadSpec]
-    begun: Path
+    started_file: Path
     stop_file: Path | None
 
 
@@ -82,7 +82,7 @@ def run_concurrent_loads(loads: ConcurrentLoads) -> list[LoadStats]:
     The loads connect one after another, because simultaneous logins would exceed the connect timeout. The threads share
     one core, so the combined load must be light. Raises LoadError.
     """
-    barrier, connecting = threading.Barrier(len(loads.specs), loads.begun.touch), threading.Lock()
+    barrier, connecting = threading.Barrier(len(loads.specs), loads.started_file.touch), threading.Lock()
 
     def run_one_load(spec: LoadSpec) -> LoadStats:
         with contextlib.ExitStack() as connect_lock:

@@ -23,7 +23,7 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 class Transport(typing.Protocol):
     """A way to send a load's requests: as a prepared statement, as scripts or over HTTP."""
 
-    def slots(self, target: Target, hosts: HostSelector | None = None) -> Sequence[ConnectionSlot]:
+    def create_connections(self, target: Target, hosts: HostSelector | None = None) -> Sequence[ConnectionSlot]:
         """Create the connection objects for a target, without connecting. Raises BadInput.
 
         If `hosts` is given, it chooses the server each time that a connection is opened.

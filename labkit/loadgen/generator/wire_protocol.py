@@ -135,7 +135,7 @@ class SimpleResponseParser:
             pass
         return False
 
-    def row_prefix(self, key: bytes) -> bytes:
+    def get_row_prefix(self, key: bytes) -> bytes:
         """Return the bytes of a single-row response that precede its first value, or b"" if that value is not `key`.
 
         These bytes include the length of the row and of the value. Any other response of the same length that starts
@@ -179,7 +179,7 @@ class DirectSocket:
             else:
                 if sent < len(message):
                     abort_connection(self._fd)
-                self._slot.direct = True
+                self._slot.is_bypassing_libpq = True
                 return 0
         self._pgconn.send_query_prepared(statement.name, values, statement.formats, statement.result_format)
         return self._pgconn.flush()
@@ -190,7 +190,7 @@ class DirectSocket:
         Raises OperationalError, OSError.
         """
         slot = self._slot
-        if not slot.direct:
+        if not slot.is_bypassing_libpq:
             self._pgconn.consume_input()
             return None
         try:
@@ -198,7 +198,7 @@ class DirectSocket:
         except OSError:
             data = b""  # libpq will report the error
         if self._response.read(data):
-            slot.direct = False
+            slot.is_bypassing_libpq = False
             return self._response
         slot.parameters[3].libpq_countdown = _LIBPQ_FALLBACK_REQUESTS
         slot.unread = data
@@ -213,10 +213,10 @@ class DirectSocket:
         libpq sends the request again, to a fake server that replies with those bytes. Raises OSError.
         """
         slot = self._slot
-        if not slot.direct:
+        if not slot.is_bypassing_libpq:
             return
         _, values, _, statement, _, _ = slot.parameters
-        received, slot.unread, slot.direct = slot.unread, b"", False
+        received, slot.unread, slot.is_bypassing_libpq = slot.unread, b"", False
         with _fake_server(self._fd) as server:
             self._pgconn.send_query_prepared(statement.name, values, statement.formats, statement.result_format)
             if received:

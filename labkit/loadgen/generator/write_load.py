@@ -40,7 +40,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
         self.run, self.spec = run, spec
         self.serving = serving
         """The node that the writers are routed to, or None if they find the primary themselves."""
-        self.cut_off = 0
+        self.unfinished_transactions = 0
         """The number of transactions whose outcome was never logged, because the load generator was killed."""
         self._ledger = layout.ledger_path(run.path, spec.block)
 
@@ -68,7 +68,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
     def _on_stopped(self) -> None:
         if self.route is not None:
             self.route.unlink()
-        self.cut_off = client_write_log.move_ledger_to_table(self._ledger, self.run, self.spec.block)
+        self.unfinished_transactions = client_write_log.move_ledger_to_table(self._ledger, self.run, self.spec.block)
 
 
 def recreate_append_table(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:

@@ -29,7 +29,10 @@ SettingsByArm = Mapping[str, Mapping[Hashable, Settings]]
 """Arm -> (workload, round, index in the round) -> that block's settings. Blocks with equal keys are compared."""
 
 NODES, CONNECTIONS = "nodes that serve reads", "connections"
-CLOSED, OPEN = "closed loop", "open, constant rate"  # the names of two arms of the measuring-honestly experiment
+CLOSED_LOOP, OPEN_LOOP = (
+    "closed loop",
+    "open, constant rate",
+)  # the names of two arms of the measuring-honestly experiment
 SELF_COMPARISON = ("A", "A again")  # the arm names of the A/A test, which compares a server with itself
 ACCESS_PATH_LABEL, POLICY, ROUTE = "way to them", "policy", "route"
 ROUND_ROBIN: Policy = "round-robin"  # the default policy; a load generator also uses it to query nodes directly
@@ -40,9 +43,11 @@ def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Compariso
     """Return a run's comparisons in the order of its arms; none if the experiment compares no arms."""
     if commit_blocks := [block for block in blocks if isinstance(block, QuorumCommitBlock)]:
         return _list_commit_level_comparisons(commit_blocks)
-    settings = _group_settings_by_arm([block for block in blocks if isinstance(block, LoadBlock) and block.counts])
+    settings = _group_settings_by_arm(
+        [block for block in blocks if isinstance(block, LoadBlock) and block.counts_in_results]
+    )
     pairs = {
-        "measuring-honestly": ((OPEN, CLOSED), SELF_COMPARISON),
+        "measuring-honestly": ((OPEN_LOOP, CLOSED_LOOP), SELF_COMPARISON),
         "service": _list_service_arm_pairs(settings),
         "routing": [(ROUND_ROBIN, arm) for arm in settings if arm != ROUND_ROBIN],
     }.get(experiment)

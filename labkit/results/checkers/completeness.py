@@ -21,7 +21,9 @@ def find_problems(run: Run) -> list[str]:
     elif run.state != "complete":
         reason = f"the run did not finish: {explain_incomplete(run)}"
         messages.append("; ".join([reason, *_describe_interrupted_blocks(run)]))
-    missing = Counter(run.record.planned or {}) - Counter(block.cell for block in run.blocks if block.has_figures)
+    missing = Counter(run.record.planned or {}) - Counter(
+        block.conditions_key for block in run.blocks if block.has_results
+    )
     if missing:
         messages.append(_describe_missing_blocks(run, missing))
     elif messages and run.record.planned is None:
@@ -37,7 +39,7 @@ def find_problems(run: Run) -> list[str]:
 
 def make_no_results_error(run: Run) -> RunUnreadable | None:
     """Return a "nothing to report" error if none of the run's blocks has results; otherwise None."""
-    if any(block.has_figures for block in run.blocks):
+    if any(block.has_results for block in run.blocks):
         return None
     reason = "still running" if run.state == "running" else explain_incomplete(run)
     return RunUnreadable(f"{run.id} holds no finished block ({reason}); there is nothing to report")
@@ -63,10 +65,10 @@ def _is_finished(block: Block) -> bool:
 def _describe_interrupted_blocks(run: Run) -> list[str]:
     """Describe the blocks that were interrupted but still have results."""
     return [
-        f"a block of {block.cell} was cut short after {format_measurement(block.measured_s)} s, "
+        f"a block of {block.conditions_key} was cut short after {format_measurement(block.measured_s)} s, "
         "and its figures cover that time"
         for block in run.blocks
-        if isinstance(block, LoadBlock) and block.has_figures and block.interrupted
+        if isinstance(block, LoadBlock) and block.has_results and block.interrupted
     ]
 
 

@@ -253,7 +253,7 @@ def _summarize_anomaly(
     )
     if not summary.count:
         return summary
-    worst = int(np.argmax(missed.for_ns))
+    worst = int(np.argmax(missed.stale_for_ns))
     read, first = int(missed.reads[worst]), int(missed.first[worst])
     rows = {read, first}
     if anomaly == "reply-before-original":
@@ -267,7 +267,7 @@ def _compute_staleness_fields(missed: StaleReads) -> dict[str, Any]:
     """Return the staleness fields of `AnomalySummary`: histograms by versions and by time, and the maximum."""
     if not len(missed.reads):
         return {"versions": {}, "ms": {}, "worst_ms": None}
-    ms = missed.for_ns / 1e6
+    ms = missed.stale_for_ns / 1e6
     version_bounds = np.unique(np.ceil([size for size in _BUCKET_BOUNDS_MS if size >= 1])).astype(np.int64)
     return {
         "versions": {int(size): reads for size, reads in _build_histogram(missed.versions, version_bounds)},

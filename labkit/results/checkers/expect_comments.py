@@ -8,15 +8,15 @@ from __future__ import annotations
 import re
 from typing import Final
 
-# _LETTER matches a letter, `_` or any non-ASCII character, and WORD also matches digits. The character classes are
-# negated because the equivalent positive range takes 20 ms to compile.
-_LETTER, WORD = r"[^\x00-@\[-^`{-\x7f]", r"[^\x00-/:-@\[-^`{-\x7f]+"
-NAME = rf"{_LETTER}(?:{WORD})?"
+# _LETTER matches a letter, `_` or any non-ASCII character, and WORD_PATTERN also matches digits. The character
+# classes are negated because the equivalent positive range takes 20 ms to compile.
+_LETTER, WORD_PATTERN = r"[^\x00-@\[-^`{-\x7f]", r"[^\x00-/:-@\[-^`{-\x7f]+"
+NAME_PATTERN = rf"{_LETTER}(?:{WORD_PATTERN})?"
 """The pattern for the name of a column or script variable."""
 _FORM: Final = re.compile(
     rf"""expect(?:s|ed)?:?\s+(?:
         rows\s*(?P<comparison>=|<>|<=|>=|<|>)\s*(?P<number>\d+)
-        | column\s+(?P<column>{NAME}|"[^"]+")\s+is\s+not\s+null)""",
+        | column\s+(?P<column>{NAME_PATTERN}|"[^"]+")\s+is\s+not\s+null)""",
     re.IGNORECASE | re.VERBOSE,
 )
 

@@ -29,10 +29,10 @@ class RouteRequests:
     asked_ns: npt.NDArray[np.int64]  # the intended send time
     latency_ns: npt.NDArray[np.int64]
     ok: npt.NDArray[np.bool_]
-    by_node: npt.NDArray[np.bool_]  # whether the faulted node served the request
+    by_faulted_node: npt.NDArray[np.bool_]  # whether the faulted node served the request
 
     def select(self, mask: npt.NDArray[Any]) -> RouteRequests:
-        return RouteRequests(self.asked_ns[mask], self.latency_ns[mask], self.ok[mask], self.by_node[mask])
+        return RouteRequests(self.asked_ns[mask], self.latency_ns[mask], self.ok[mask], self.by_faulted_node[mask])
 
 
 def measure_fault_impact(
@@ -65,13 +65,13 @@ def measure_fault_impact(
 
 def _compute_misrouted_share(reads: RouteRequests, from_ns: int, to_ns: int) -> float | None:
     responses = reads.select(reads.ok & (reads.asked_ns >= from_ns) & (reads.asked_ns < to_ns))
-    return float(responses.by_node.mean()) if len(responses.ok) else None
+    return float(responses.by_faulted_node.mean()) if len(responses.ok) else None
 
 
 def _measure_rebalance_time_s(reads: RouteRequests, back_ns: int, to_ns: int, replicas: int) -> float | None:
     """Return the seconds until a recovered node serves at least half its fair share of reads, over a 0.5 s window."""
     for begin_ns in range(back_ns, to_ns - _WINDOW_NS + 1, BIN_NS):
         window = reads.select(reads.ok & (reads.asked_ns >= begin_ns) & (reads.asked_ns < begin_ns + _WINDOW_NS))
-        if len(window.ok) and window.by_node.mean() >= 0.5 / replicas:
+        if len(window.ok) and window.by_faulted_node.mean() >= 0.5 / replicas:
             return (begin_ns - back_ns) / 1e9
     return None

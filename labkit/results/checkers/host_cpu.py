@@ -169,7 +169,7 @@ def find_disturbed_blocks(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, 
         if isinstance(block, LoadBlock) and block.intervention:
             key = block.workload, block.arm
         elif block.measured_s < _MIN_DURATION_S:
-            key = block.cell
+            key = block.conditions_key
         groups.setdefault(key, []).append((block, usage))
     by_block: dict[int, bool | None] = {}
     for group in groups.values():

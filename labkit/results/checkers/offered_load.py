@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 
 from labkit.results.checkers.host_cpu import compute_average_usage
-from labkit.results.schema import DROPPED, LoadBlock
+from labkit.results.schema import SQLSTATE_DROPPED, LoadBlock
 
-ERROR_LIMIT = 0.01  # the highest tolerated share of failed requests
+MAX_ERROR_SHARE = 0.01  # the highest tolerated share of failed requests
 _MIN_SERVED_SHARE = 0.99  # If less than this share of the offered requests is served, they queue up.
 _MIN_THINK_SHARE = 0.9  # If users pause for more than this share of their time, the servers are not the bottleneck.
 
@@ -22,8 +22,8 @@ def kept_up_with_rate(responses: float, offered_per_s: float, seconds: float) ->
 
 def has_too_many_errors(blocks: Sequence[LoadBlock]) -> bool:
     """Return whether so many sent requests failed that these blocks say nothing about the servers' capacity."""
-    failed = sum(count for block in blocks for state, count in block.sqlstates.items() if state != DROPPED)
-    return failed > ERROR_LIMIT * sum(block.requests for block in blocks)
+    failed = sum(count for block in blocks for state, count in block.sqlstates.items() if state != SQLSTATE_DROPPED)
+    return failed > MAX_ERROR_SHARE * sum(block.requests for block in blocks)
 
 
 def explain_why_limited_by_offered_load(blocks: Sequence[LoadBlock]) -> str | None:

@@ -42,7 +42,7 @@ class StaleReads:
     reads: Int64Array  # the row numbers of the stale reads
     first: Int64Array  # for each stale read, the row of the earliest write or read whose version it missed
     versions: Int64Array  # for each stale read, the number of versions by which it was behind
-    for_ns: Int64Array  # for each stale read, how long the earliest missed version had been due when it began
+    stale_for_ns: Int64Array  # for each stale read, how long the earliest missed version had been due when it began
 
 
 class SessionOperations:
@@ -117,7 +117,7 @@ def find_bounded_staleness_violations(ops: SessionOperations, bound_ns: int = 0)
     due = TimedVersions(ops.key[ops.writes], ops.end_ns[ops.writes] + bound_ns, ops.version[ops.writes], ops.writes)
     reads = ops.reads
     stale = find_stale_reads(due, TimedVersions(ops.key[reads], ops.start_ns[reads], ops.version[reads], reads))
-    return StaleReads(stale.chances, stale.reads, stale.first, stale.versions, stale.for_ns + bound_ns)
+    return StaleReads(stale.chances, stale.reads, stale.first, stale.versions, stale.stale_for_ns + bound_ns)
 
 
 def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
@@ -141,7 +141,7 @@ def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
         reads=returned.row[reads],
         first=due.row[first],
         versions=versions[needed - 1] - versions[seen - 1],
-        for_ns=returned.at_ns[reads] - due.at_ns[first],
+        stale_for_ns=returned.at_ns[reads] - due.at_ns[first],
     )
 
 

@@ -29,7 +29,7 @@ class KeyFigure(StoredModel):
     remark: str = ""  # a short note, such as `0 of 5 trials`
 
     @property
-    def shows(self) -> Literal["better", "worse", "nothing"]:
+    def significant_direction(self) -> Literal["better", "worse", "nothing"]:
         """Whether the confidence interval shows a change for the `better` or `worse`; `nothing` if not significant."""
         if self.before is None or self.low is None or self.high is None or not self.better:
             return "nothing"

@@ -56,10 +56,12 @@ ReplicationMode = Annotated[str, AfterValidator(_validate_replication_mode)]
 """The replicas that commits wait for: async, FIRST k or ANY k."""
 
 # The load generator's own SQLSTATEs use class LK, to distinguish them from those of servers.
-DROPPED = "LK002"  # an open-loop request was not sent, because `max_in_flight` requests were already pending
+SQLSTATE_DROPPED = "LK002"  # an open-loop request was not sent, because `max_in_flight` requests were already pending
 SQLSTATE_WRONG_RESPONSE = "LK003"
 SQLSTATE_LABKIT_KILLED = "LK006"  # no outcome was recorded, because labkit was killed first
-UNEXPLAINED = "LK007"  # a generator without per-request records, such as k6, counted a failure without a reason
+SQLSTATE_UNEXPLAINED = (
+    "LK007"  # a generator without per-request records, such as k6, counted a failure without a reason
+)
 CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 
 

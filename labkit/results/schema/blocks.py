@@ -35,7 +35,7 @@ class HostCpu(StoredModel):
     @property
     def disturbed(self) -> bool | None:
         """Whether other programs and the hypervisor took more than 10 % of the cores; None if unknown."""
-        return None if self.others is None else self.taken > SIGNIFICANT_CPU_SHARE * self.cores
+        return None if self.others is None else self.external_cores > SIGNIFICANT_CPU_SHARE * self.cores
 
     @property
     def is_disturbed_and_saturated(self) -> bool | None:
@@ -43,7 +43,7 @@ class HostCpu(StoredModel):
         return None if self.disturbed is None else self.disturbed and self.is_saturated
 
     @property
-    def taken(self) -> float:
+    def external_cores(self) -> float:
         """The cores known to have been used by other programs or taken by the hypervisor."""
         return (self.others or 0.0) + (self.stolen or 0.0)
 
@@ -72,7 +72,7 @@ class Block(StoredModel):
         return (to_ns - from_ns) / 1e9
 
     @property
-    def cell(self) -> str:
+    def conditions_key(self) -> str:
         """The conditions that this block measures, as a string such as "ANY 1/on kill".
 
         Repeated rounds or trials have the same string. It is the block's key in `planned` in run.json.
@@ -93,7 +93,7 @@ class Block(StoredModel):
         return True
 
     @property
-    def has_figures(self) -> bool:
+    def has_results(self) -> bool:
         """Whether the block contributes to the results, which an interrupted load can if it got past its warm-up."""
         return self.is_complete
 
@@ -247,7 +247,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         first_ns, end_ns = start_ns.clip(min=self.warm_until_ns), (start_ns + latency_ns).clip(max=self.to_ns)
         return (end_ns - first_ns).clip(min=0) / latency_ns.clip(min=1)
 
-    def due_mask(self, start_ns: Any, latency_ns: Any) -> Any:
+    def scheduled_mask(self, start_ns: Any, latency_ns: Any) -> Any:
         """Return a mask of the requests scheduled in the measured part. Latencies and errors are based on these.
 
         Selecting the requests by completion time instead would leave out the slowest requests. In an interrupted block,
@@ -257,21 +257,21 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return due & self.completed_mask(start_ns, latency_ns) if self.interrupted else due
 
     @property
-    def counts(self) -> bool:
+    def counts_in_results(self) -> bool:
         """Whether the block counts towards the run's results."""
         return not (self.intervention or self.replaced)
 
     @property
-    def cell(self) -> str:
+    def conditions_key(self) -> str:
         return self.name
 
     @property
     def is_complete(self) -> bool:
-        return self.counts and not self.interrupted
+        return self.counts_in_results and not self.interrupted
 
     @property
-    def has_figures(self) -> bool:
-        return self.counts and self.measured_s > 0
+    def has_results(self) -> bool:
+        return self.counts_in_results and self.measured_s > 0
 
 
 class StreamingReplicationBlock(Block):
@@ -290,7 +290,7 @@ class StreamingReplicationBlock(Block):
         return self.warm_until_ns, self.to_ns
 
     @property
-    def cell(self) -> str:
+    def conditions_key(self) -> str:
         return self.arm
 
 
@@ -339,7 +339,7 @@ class QuorumCommitBlock(Block, ReplicationFields, WriteStats):
         return self.from_ns if self.warm_until_ns is None else self.warm_until_ns, self.to_ns
 
     @property
-    def cell(self) -> str:
+    def conditions_key(self) -> str:
         return f"{self.mode}/{self.level}"
 
 
@@ -393,7 +393,7 @@ class AuditRowCounts(StoredModel):
     unexpected: int
 
     @property
-    def wrong(self) -> int:
+    def invalid_rows(self) -> int:
         """The number of rows that should not exist, or that exist more than once."""
         return self.contradicted + self.duplicated + self.unexpected
 
@@ -445,7 +445,7 @@ class TrialBlock(AuditedBlock):
     rejoined: str | None = None  # how the old primary became a replica: "pg_rewind", "pg_basebackup" or "a copy"
 
     @property
-    def cell(self) -> str:
+    def conditions_key(self) -> str:
         return f"{self.mode}/{self.level} {self.fault}"
 
 
@@ -481,7 +481,7 @@ class PromotionAttemptBlock(Block, PromotionAttempt):
         return self
 
     @property
-    def cell(self) -> str:
+    def conditions_key(self) -> str:
         return self.cause
 
     @property

@@ -142,7 +142,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
         return self.first_reads[0].both_p99_ms if len(self.first_reads) == 1 else None
 
     @property
-    def cell(self) -> str:
+    def conditions_key(self) -> str:
         return f"{self.policy} {self.scenario}"
 
     @property

@@ -49,6 +49,6 @@ class ImportedBlock(LoadBlock):
     def throughput_weights(self, start_ns: Any, latency_ns: Any) -> Any:
         return self.completed_mask(start_ns, latency_ns) * self.one_in
 
-    def due_mask(self, start_ns: Any, latency_ns: Any) -> Any:
+    def scheduled_mask(self, start_ns: Any, latency_ns: Any) -> Any:
         """Return a mask that selects every request, because the import has already assigned each to its block."""
         return np.ones_like(start_ns + latency_ns, dtype=bool)

@@ -104,5 +104,5 @@ class ManagedFailoverBlock(AuditedBlock):
         return True
 
     @property
-    def cell(self) -> str:
+    def conditions_key(self) -> str:
         return f"{self.manager} {self.preset} {self.fault} {self.mode}/{self.level}"

@@ -48,9 +48,9 @@ class RouteBlock(LoadBlock):
         return (self.trouble or "") + WRITES_SUFFIX * (self.workload == names.APPEND_ROWS)
 
     @property
-    def counts(self) -> bool:
+    def counts_in_results(self) -> bool:
         """Whether the block counts towards the load results, which cover only normal operation."""
-        return self.trouble is None and super().counts
+        return self.trouble is None and super().counts_in_results
 
     @property
     def is_wait_bound(self) -> bool:
@@ -58,5 +58,5 @@ class RouteBlock(LoadBlock):
         return self.trouble is not None
 
     @property
-    def cell(self) -> str:
+    def conditions_key(self) -> str:
         return self.name if self.trouble is None else f"{self.kind}, {self.arm}"

@@ -201,7 +201,7 @@ class Comparison(StoredModel):
     differs: list[SettingDifference]
 
     @property
-    def in_words(self) -> str:
+    def differences_text(self) -> str:
         """The differences as one line of text; empty if there are none."""
         return "; ".join(map(str, self.differs))
 
@@ -227,7 +227,7 @@ class RunRecord(StoredModel, Generic[B]):
     label: str = ""  # the user's name for the run; repeats of one measurement share it
     note: str = ""  # the user's free-text note
     blocks: list[B] = []
-    # `Block.cell` -> the number of blocks planned. None if the run decides as it goes, or did not record a plan.
+    # `Block.conditions_key` -> planned number of blocks. None if the run decides as it goes, or recorded no plan.
     planned: dict[str, int] | None = None
     digests: dict[str, str] | None = None  # Parquet file -> its digest; None: the run predates digests
     events: LinesDigest | None = None  # the digest of events.jsonl; None: the run predates digests
@@ -317,7 +317,7 @@ class Summary(StoredModel):
     answer: Answer | None = None  # None if the result is unknown, and in summaries of earlier releases
 
 
-BLOCKS: dict[str, type[Block]] = {
+BLOCK_CLASSES: dict[str, type[Block]] = {
     # generated: blocks
     "read-scaling": LoadBlock,
     "cpu-budget": LoadBlock,
@@ -343,4 +343,4 @@ BLOCKS: dict[str, type[Block]] = {
 @functools.cache
 def get_run_record_class(experiment: str) -> type[RunRecord[Any]]:
     """Return the model of an experiment's run.json, such as `RunRecord[LoadBlock]` for read-scaling."""
-    return cast(type[RunRecord[Any]], RunRecord[BLOCKS.get(experiment, Block)])  # type: ignore[misc]
+    return cast(type[RunRecord[Any]], RunRecord[BLOCK_CLASSES.get(experiment, Block)])  # type: ignore[misc]

@@ -22,7 +22,7 @@ class StepEvent(TrialEvent):
     caption: ClassVar[str] = ""  # the default result of `label()`
     mark: ClassVar[str] = ""  # the event's label in the outage chart; empty if the chart omits the event
     # Set only for an event that is not logged: the name of the trial block's field that holds the event's time.
-    fact: ClassVar[str] = ""
+    time_field: ClassVar[str] = ""
 
     def label(self) -> str:
         """Return the event's label in the failover's timeline; "" if it is not shown there."""
@@ -224,7 +224,7 @@ class FirstWrite(StepEvent):
     kind: str = "first_write"
     caption = "first row acknowledged by the new primary"
     mark = "first row"
-    fact = "first_after_ns"
+    time_field = "first_after_ns"
 
 
 class ReplicasRepointed(StepCompleted):

@@ -78,7 +78,7 @@ class _ServerFacts:
 class AttachProvider:
     """The provider of the servers in $LABKIT_ATTACH. They form one cluster, whatever name is requested."""
 
-    declared = ATTACH
+    declaration = ATTACH
     name = ATTACH.name
 
     def up(self, spec: ClusterSpec) -> Cluster:

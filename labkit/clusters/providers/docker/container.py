@@ -161,9 +161,9 @@ class ContainerServer:
         """Undo `isolate`. Raises ClusterError."""
         self._engine.connect(self.container(), self.network, [self.name, "nodes"])
 
-    def limit(self, cpus: float | None) -> None:
+    def set_cpu_limit(self, cpus: float | None) -> None:
         """Limit the node to `cpus` CPUs; None allows all CPUs of the Docker host. Raises ClusterError."""
-        available = self._engine.capacity().cpus
+        available = self._engine.read_capacity().cpus
         if cpus is not None and not MIN_CPUS <= cpus <= available:
             raise ClusterError(
                 f"the node cannot be limited to {cpus:g} CPUs: the engine has {available}", node=self.name
@@ -173,13 +173,13 @@ class ContainerServer:
 
     def cpu_limit(self) -> float | None:
         cpus = int(self.container().attrs["HostConfig"].get("NanoCpus") or 0) / 1e9
-        return cpus if 0 < cpus < self._engine.capacity().cpus else None
+        return cpus if 0 < cpus < self._engine.read_capacity().cpus else None
 
     # --- SupportsUsageMetrics -------------------------------------------------------------------------------------
 
     @property
     def not_measured(self) -> Mapping[str, str]:
-        if self.running() and stats.sum_block_io_bytes(self._stats.newest(), "write") is None:
+        if self.running() and stats.sum_block_io_bytes(self._stats.newest_reading(), "write") is None:
             return {"read_bytes": stats.NO_BLOCK_IO_REASON, "written_bytes": stats.NO_BLOCK_IO_REASON}
         return {}
 
@@ -197,7 +197,7 @@ class ContainerServer:
             error.node = error.node or self.name
             raise
         if self._cpu_limit_container_id != reading.get("id"):
-            self._cpu_limit = self.cpu_limit() or float(self._engine.capacity().cpus)
+            self._cpu_limit = self.cpu_limit() or float(self._engine.read_capacity().cpus)
             self._cpu_limit_container_id = str(reading.get("id"))
         return stats.parse_usage(reading, self._cpu_limit, read_at_ns)
 
@@ -218,7 +218,7 @@ class ContainerServer:
     def data(self) -> str:
         return DATA_DIRECTORY
 
-    def put(self, name: str, text: str, *, append: bool = False) -> None:
+    def write_file(self, name: str, text: str, *, append: bool = False) -> None:
         container = self.container()
         existing_text = (engine.read_text(container, f"{DATA_DIRECTORY}/{name}") or "") if append else ""
         engine.write_file(container, DATA_DIRECTORY, name, existing_text + text, owner=_POSTGRES_UID)
@@ -254,7 +254,7 @@ class ContainerServer:
             self._file_cache[key] = fingerprint, fetch()
         return self._file_cache[key][1]
 
-    def program(self, name: str, *arguments: str, password: str = "") -> str:
+    def run_program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user while the server is down, and return its output.
 
         The program has network access only if `password` is given. Raises ClusterError with its message if it fails.
@@ -266,7 +266,7 @@ class ContainerServer:
     def read_setting(self, name: str) -> str:
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
         # -D is enough, because the container's entrypoint, node.sh, puts postgresql.conf into the data directory.
-        return self.program("postgres", "-D", DATA_DIRECTORY, "-C", name).strip()
+        return self.run_program("postgres", "-D", DATA_DIRECTORY, "-C", name).strip()
 
     def copy_to(self, folder: Path) -> None:
         """Copy the data directory out of the container, into a new folder that the current user owns.
@@ -288,7 +288,7 @@ class ContainerServer:
     # --- SupportsFileDamage ---------------------------------------------------------------------------------------
 
     @property
-    def owner(self) -> int:
+    def owner_uid(self) -> int:
         return _POSTGRES_UID
 
     def run_as_root(self, script: str) -> None:

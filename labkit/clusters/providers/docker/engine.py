@@ -63,7 +63,7 @@ class Engine:
         version_info = self._client.version()
         version = str(version_info["ApiVersion"])
         endpoint = _find_endpoint()
-        self.described = f"engine {version_info['Version']} at {endpoint.host} ({endpoint.source})"
+        self.description = f"engine {version_info['Version']} at {endpoint.host} ({endpoint.source})"
         api = tuple(int(part) for part in version.split("."))
         self.has_stats_on_demand = api >= _STATS_ON_DEMAND_API
         if api < MIN_API_VERSION:
@@ -108,7 +108,7 @@ class Engine:
         labels = [container.labels for container in containers] + [volume.attrs["Labels"] or {} for volume in volumes]
         return sorted({str(label_set[CLUSTER_LABEL]) for label_set in labels})
 
-    def volumes(self, cluster: str) -> list[str]:
+    def list_volumes(self, cluster: str) -> list[str]:
         with translate_errors():
             volumes = self._client.volumes.list(filters={"label": f"{CLUSTER_LABEL}={cluster}"})
         return sorted(str(volume.name) for volume in volumes)
@@ -151,7 +151,7 @@ class Engine:
                         ],
                     ) from error
 
-    def capacity(self) -> EngineCapacity:
+    def read_capacity(self) -> EngineCapacity:
         """Return the CPUs and memory of the engine's host, and whether its kernel can limit them."""
         with translate_errors():
             info = self._client.info()

@@ -34,7 +34,7 @@ _SERVER_PORT = 5432
 class ComposeProvider:
     """The provider that brings clusters up with Docker Compose."""
 
-    declared = DOCKER
+    declaration = DOCKER
     name = DOCKER.name
     lock_deadline_s = 120.0
 
@@ -48,10 +48,10 @@ class ComposeProvider:
         startup_checks.check_spec(spec)
         engine = Engine()
         compose = compose_cli.find_compose_command()
-        container_limits.check_container_limits(os.environ, engine.capacity())
+        container_limits.check_container_limits(os.environ, engine.read_capacity())
         with startup_checks.lock_cluster(DOCKER.root(), spec.name, self.lock_deadline_s):
             existing = engine.containers(spec.name)
-            is_new = not existing and not engine.volumes(spec.name)
+            is_new = not existing and not engine.list_volumes(spec.name)
             shrink = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
             startup_checks.check_replica_count(spec, len(existing), shrink)
             ports = _assign_ports(spec, existing)
@@ -88,7 +88,7 @@ class ComposeProvider:
                 servers = [ContainerServer(engine, name, node) for node in containers]
                 for server in sorted(servers, key=lambda server: not server.starts_as_primary()):
                     server.stop()
-            elif purge and (containers or engine.volumes(name)):
+            elif purge and (containers or engine.list_volumes(name)):
                 _compose_down(compose_cli.find_compose_command(), self._build_compose_environment(name, {}))
                 shutil.rmtree(_password_file_path(name).parent, ignore_errors=True)
 

@@ -72,7 +72,7 @@ class StatsStream:
         self._read_at_ns, self._requested_at = 0, 0.0
         self._thread: threading.Thread | None = None
 
-    def newest(self) -> StatsReading:
+    def newest_reading(self) -> StatsReading:
         """Return the newest reading. Raises ClusterError if the container is not running."""
         return self.get_newest_reading_with_time()[0]
 

@@ -61,17 +61,17 @@ class ClusterTemplate:
 
 
 class TemplateCloner:
-    """Starts clusters as clones of a template. The template is a cluster named `spare`, created on first use."""
+    """Starts clusters as clones of the cluster `template_name`, which is created on first use."""
 
     def __init__(self, spare: str) -> None:
-        self.spare = spare
+        self.template_name = spare
         self._template: ClusterTemplate | None = None
 
     def up(self, name: str, replicas: int) -> Cluster:
         """Bring up a new clone with `replicas` replicas. Raises as `Provider.up` does."""
         provider = EmbeddedProvider()
         if self._template is None or self._template.replicas != replicas:
-            provider.down(self.spare, purge=True)
-            self._template = ClusterTemplate(self.spare, replicas)
+            provider.down(self.template_name, purge=True)
+            self._template = ClusterTemplate(self.template_name, replicas)
         self._template.copy(paths.clusters_folder(), name)
         return provider.up(ClusterSpec(name, replicas))

@@ -57,7 +57,7 @@ def run_initdb(
     try:
         write_secret(password_file, password, account)
         command = [
-            binaries.program("initdb"),
+            binaries.program_path("initdb"),
             f"--pgdata={node.data}",
             f"--username={admin}",
             f"--pwfile={password_file}",
@@ -69,7 +69,7 @@ def run_initdb(
             "--locale=C",
             *([] if sync else ["--no-sync"]),
         ]
-        with account.user_name_environment() as variables:
+        with account.nss_wrapper_environment() as variables:
             wait_for_programs([(node.name, start_program(command, account, node.folder, variables))])
     finally:
         password_file.unlink(missing_ok=True)
@@ -101,7 +101,7 @@ def run_pg_basebackup(
             **CONNECTION_OPTIONS,
         )
         command = [
-            binaries.program("pg_basebackup"),
+            binaries.program_path("pg_basebackup"),
             f"--pgdata={node.data}",
             f"--dbname={source}",
             "--write-recovery-conf",
@@ -206,8 +206,8 @@ def configure_replicas(cluster: Cluster) -> None:
     primary, *replicas = cluster.nodes
     for node in replicas:
         server = get_embedded_server(node)
-        server.put("standby.signal", "")
-        server.put("postgresql.auto.conf", conf_files.render_settings(node.following(primary)), append=True)
+        server.write_file("standby.signal", "")
+        server.write_file("postgresql.auto.conf", conf_files.render_settings(node.following(primary)), append=True)
 
 
 @connection_reuse.reuse_connections()

@@ -32,7 +32,7 @@ class OnDemandRelays:
     def __init__(self, folder: Path, nodes: Sequence[Node]) -> None:
         self._folder, self._nodes = folder, nodes
 
-    def address(self, node: str) -> tuple[str, int] | None:
+    def relay_address(self, node: str) -> tuple[str, int] | None:
         """Return the address of a node's relay; None while no relays run."""
         return relays.peer_address(node) if (relays := self._find_running_relays()) else None
 
@@ -90,7 +90,7 @@ class OnDemandRelays:
             if upstream := node_by_address.get((str(current.get("host")), str(current.get("port")))):
                 # Edit the file instead of using ALTER SYSTEM, because the server may be stopped or frozen.
                 line = conf_files.render_settings({"primary_conninfo": node.source(upstream)})
-                server.put("postgresql.auto.conf", line, append=True)
+                server.write_file("postgresql.auto.conf", line, append=True)
                 server.reload()
                 upstreams[node] = upstream
         return upstreams

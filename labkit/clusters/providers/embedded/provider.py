@@ -47,7 +47,7 @@ class EmbeddedProvider:
     `extension` names an extension that the PostgreSQL of new clusters must have. A cluster remembers this requirement.
     """
 
-    declared = EMBEDDED
+    declaration = EMBEDDED
     name = EMBEDDED.name
     lock_deadline_s = 120.0
     """The time that `up` and `down` wait for another process that is working on the same cluster."""
@@ -360,13 +360,13 @@ class EmbeddedProvider:
                 passwords,
                 startup_checks.CONNECTION_OPTIONS,
                 passfile=str(node.passfile),
-                socket=server.socket if int(recorded.version.split(".")[0]) < 16 else None,
+                socket=server.socket_folder if int(recorded.version.split(".")[0]) < 16 else None,
             )
             for node in nodes
         ]
         network = OnDemandRelays(recorded.servers, members)
         for member in members:
-            member.relay = functools.partial(network.address, member.name)
+            member.relay = functools.partial(network.relay_address, member.name)
         return Cluster(
             recorded.name,
             self.name,

@@ -25,7 +25,7 @@ UNMEASURED_METRIC_REASONS = {
     "throttled_s": "the servers run without a CPU limit",
     "cpu_limit": "the servers run without a CPU limit",
 }
-if not procfs.AVAILABLE:
+if not procfs.HAS_PROCFS:
     UNMEASURED_METRIC_REASONS |= {
         "memory_bytes": "this system does not distinguish a process's shared memory from its private memory",
         "read_bytes": "this system does not count storage I/O of a process",
@@ -52,7 +52,7 @@ class UsageMeter:
 
     def read(self) -> ResourceUsage:
         """Return the usage so far. Raises psutil.NoSuchProcess if the postmaster has exited."""
-        usage = self._read_from_proc() if procfs.AVAILABLE else self._read_from_psutil()
+        usage = self._read_from_proc() if procfs.HAS_PROCFS else self._read_from_psutil()
         # Until its parent reaps it, an exited postmaster can still be read, and would seem to use no memory.
         if self.process.status() == psutil.STATUS_ZOMBIE:
             raise psutil.NoSuchProcess(self.process.pid)

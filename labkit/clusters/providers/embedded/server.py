@@ -47,7 +47,7 @@ class EmbeddedServer:
     """
 
     not_measured: Mapping[str, str] = resource_usage.UNMEASURED_METRIC_REASONS
-    can_move = True
+    can_change_port = True
     """Whether `labkit up` may move the server to another port. False if an HA manager has stored the port."""
 
     def __init__(self, state: NodeState, binaries: Path, account: ServerAccount, settings: Mapping[str, str]) -> None:
@@ -64,7 +64,7 @@ class EmbeddedServer:
         return not any((self.state.data / name).exists() for name in ("standby.signal", _BACKUP_LABEL))
 
     @property
-    def socket(self) -> str | None:
+    def socket_folder(self) -> str | None:
         """The folder of the server's Unix socket, which only the server's user can enter; None without a socket."""
         file = self._socket_file
         return str(file.parent) if file and (file.exists() or not self.running()) else None
@@ -97,11 +97,11 @@ class EmbeddedServer:
             return
         self._remove_crash_leftovers()
         if (self.state.data / _BACKUP_LABEL).exists():
-            self.put("standby.signal", "")
+            self.write_file("standby.signal", "")
         try:
             check_port_free(self.state.name, self.state.port)
         except ClusterError as error:
-            if self.can_move:
+            if self.can_change_port:
                 error.remedies = (Remedy("up", "moves it to another port with its data", name="NAME"), *error.remedies)
             raise
         self.write_settings()
@@ -236,7 +236,7 @@ class EmbeddedServer:
             return dataclasses.replace(usage, cpu_limit=quota.cpus, throttled_s=quota.throttled_s)
         return usage
 
-    def limit(self, cpus: float | None) -> None:
+    def set_cpu_limit(self, cpus: float | None) -> None:
         """Set a CPU quota that lasts as long as this Python process; None lifts it. Raises ClusterError."""
         cores = psutil.cpu_count() or 1
         if cpus is None:
@@ -260,7 +260,7 @@ class EmbeddedServer:
     def data(self) -> str:
         return str(self.state.data)
 
-    def put(self, name: str, text: str, *, append: bool = False) -> None:
+    def write_file(self, name: str, text: str, *, append: bool = False) -> None:
         path = self.state.data / name
         try:
             with path.open("a" if append else "w", encoding="utf-8") as file:
@@ -307,7 +307,7 @@ class EmbeddedServer:
         except OSError as error:
             raise ClusterError(f"the primary cannot be copied: {error}", node=self.state.name) from error
 
-    def program(self, name: str, *arguments: str, password: str = "") -> str:
+    def run_program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run one of PostgreSQL's programs as the server's user, and return its output. Raises ClusterError."""
         if not self.has_program(name):
             raise ClusterError(f"there is no {name} in {self.binaries}", node=self.state.name)
@@ -325,7 +325,7 @@ class EmbeddedServer:
         # which is stored elsewhere, and would miss any change by ALTER SYSTEM.
         if "PG_VERSION" not in self.list_files("."):
             raise ClusterError("its data is gone", node=self.state.name)
-        return self.program("postgres", *self._build_config_arguments(), "-C", name).strip()
+        return self.run_program("postgres", *self._build_config_arguments(), "-C", name).strip()
 
     def _build_config_arguments(self) -> list[str]:
         """Return the command-line arguments with which `postgres` finds this server's settings."""
@@ -354,7 +354,7 @@ class EmbeddedServer:
     # --- SupportsFileDamage ---------------------------------------------------------------------------------------
 
     @property
-    def owner(self) -> int:
+    def owner_uid(self) -> int:
         return self.account.uid
 
     def run_as_root(self, script: str) -> None:

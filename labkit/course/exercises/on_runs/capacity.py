@@ -63,7 +63,7 @@ def _find_dominant_latency_parts(run: Run) -> set[str]:
 
 
 def _check_plateau(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-    answered, levels = parse_number(answer[0]), sweep.stats_by_user_count(run)
+    answered, levels = parse_number(answer[0]), sweep.compute_stats_by_user_count(run)
     rates = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")["requests_per_s"]
     share_of_best = np.interp(answered, rates.index.to_numpy(dtype=float), (rates / rates.max()).to_numpy())
     sufficient_levels = rates[(rates.index < answered) & (rates >= 0.95 * rates.max())]
@@ -84,7 +84,7 @@ def _check_plateau(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 
 
 def _compute_mean_latency_bounds(run: Run) -> tuple[float, float]:
-    levels = sweep.stats_by_user_count(run)
+    levels = sweep.compute_stats_by_user_count(run)
     first_arm = levels[levels["arm"] == levels["arm"].iloc[0]]
     return tolerance_bounds(float(first_arm.sort_values("vus")["mean_ms"].iloc[-1]), 0.05)
 
@@ -106,7 +106,7 @@ def _build_latencies_worksheet(run: Run) -> Worksheet:
 
 
 def _build_users_worksheet(run: Run) -> Worksheet:
-    levels = sweep.stats_by_user_count(run)
+    levels = sweep.compute_stats_by_user_count(run)
     arm = levels["arm"].iloc[0]
     rows = [[f"{row.vus:,.0f}", f"{row.requests_per_s:,.0f}"] for row in iter_rows(filter_rows(levels, arm=arm))]
     return Worksheet(f"The first arm, {arm}.", ["users", "requests/s"], rows)

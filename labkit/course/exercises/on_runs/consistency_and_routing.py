@@ -54,15 +54,15 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
         raise build_missing_data_error(run, "any anomaly", "with more `rounds` may find one")
     return [
         RubricPoint(
-            f"{prediction.what}: you named the right policies",
-            not prediction.missed and not prediction.false,
+            f"{prediction.anomaly_label}: you named the right policies",
+            not prediction.not_predicted and not prediction.wrongly_predicted,
             "The anomaly occurred under a policy that you did not name."
-            if prediction.missed
+            if prediction.not_predicted
             else "You named a policy that rules out this anomaly.",
-            f"{prediction.what}: the policies that you named do not match the observed reads",
+            f"{prediction.anomaly_label}: the policies that you named do not match the observed reads",
         )
         for prediction in predictions
-        if prediction.is_known
+        if prediction.is_conclusive
     ]
 
 
@@ -73,19 +73,19 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     if len(per_s.columns) < 2:
         raise build_missing_data_error(run, "how many connections are enough", "with several `pool_sizes` measures it")
     sufficient_size = pool_size.find_sufficient_size(per_s)
-    if sufficient_size.shown is None:
+    if sufficient_size.smallest_confirmed is None:
         remedy = "with more `step_rounds`, or larger `pool_sizes`, may show it"
         raise build_missing_data_error(run, "that a pool smaller than the largest is enough", remedy)
     return [
         RubricPoint(
             f"{answer[0]} connections per node are enough",
-            chosen >= sufficient_size.possible,
+            chosen >= sufficient_size.smallest_possible,
             "Another pool size of this run gave clearly more requests per second.",
             f"{answer[0]} connections per node are too few",
         ),
         RubricPoint(
             "a smaller pool would give lower throughput",
-            chosen <= sufficient_size.shown,
+            chosen <= sufficient_size.smallest_confirmed,
             "Above some pool size, throughput is flat: more connections only move the queue into the database.",
             "fewer connections would reach the same throughput",
         ),
@@ -150,7 +150,7 @@ EXERCISES = (
         "the run's parameters `expect_…`. docs/consistency.md says what each policy does.",
         experiment="read-consistency",
         check=_check_predicted_anomalies,
-        blanks=tuple(
+        parameter_fields=tuple(
             ParameterField(names.expectation_parameter_name(anomaly), _ANOMALY_LABELS[anomaly], DEFAULT_POLICIES)
             for anomaly in ANOMALIES
         ),

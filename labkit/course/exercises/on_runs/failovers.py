@@ -197,7 +197,7 @@ EXERCISES = (
         check=build_prediction_check(
             "expect_outage_ms", "ms", _read_outage_bounds_ms, "Which step of a failover takes the longest?"
         ),
-        blanks=(ParameterField("expect_outage_ms", "I expect an outage of (ms)"),),
+        parameter_fields=(ParameterField("expect_outage_ms", "I expect an outage of (ms)"),),
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
@@ -224,7 +224,7 @@ EXERCISES = (
             "Which steps does a synchronous commit wait for before it is acknowledged?",
             above=1.0,
         ),
-        blanks=(ParameterField("expect_times", "I expect commit latency to rise by (factor)"),),
+        parameter_fields=(ParameterField("expect_times", "I expect commit latency to rise by (factor)"),),
         guide=TeachingNotes(
             difficulty="medium",
             minutes=3,

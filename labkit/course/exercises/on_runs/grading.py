@@ -45,7 +45,7 @@ class ParameterField:
     label: str
     choices: Sequence[str] = ()
     file: str = ""
-    first: str = ""
+    initial_text: str = ""
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class RecordedRunExercise:
     check: GradingFunction
     guide: TeachingNotes
     worksheet: Callable[[Run], Worksheet] | None = None
-    blanks: tuple[ParameterField, ...] = ()
+    parameter_fields: tuple[ParameterField, ...] = ()
     preset_overrides: tuple[str, ...] = ()
     needs_several_runs: bool = False
     answer: tuple[str, ...] = ()
@@ -96,12 +96,12 @@ class RecordedRunExercise:
             except RunError as error:
                 errors.append(error)
                 continue
-            if self.answer or all(point.right for point in points):
+            if self.answer or all(point.is_met for point in points):
                 return run, points
             graded.append((run, points))
         if not graded:
             raise errors[0]
-        return max(graded, key=lambda candidate: sum(point.right for point in candidate[1]))
+        return max(graded, key=lambda candidate: sum(point.is_met for point in candidate[1]))
 
 
 def build_number_check(template: str, measured: Callable[[Run], tuple[float, float]], hint: str) -> GradingFunction:
@@ -158,7 +158,7 @@ def build_prediction_check(
             f"Set the parameter `{parameter}` to what you expect, then run the experiment.",
             "this run was made without a prediction",
         )
-        if not predicted.right:
+        if not predicted.is_met:
             return [predicted]
         min_excess, max_excess = (low - above) / PREDICTION_FACTOR, (high - above) * PREDICTION_FACTOR
         is_close = expected > above and min_excess <= expected - above <= max_excess

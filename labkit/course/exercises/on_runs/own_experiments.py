@@ -26,11 +26,14 @@ _TABLES_FIELD = ParameterField(
     "setup",
     "Your tables",
     file="tables.sql",
-    first="CREATE TABLE orders (id integer PRIMARY KEY, customer integer, total numeric);\n"
+    initial_text="CREATE TABLE orders (id integer PRIMARY KEY, customer integer, total numeric);\n"
     "INSERT INTO orders SELECT n, n % 500, n % 90 + 10 FROM generate_series(1, 10000) AS n;",
 )
 _SCRIPT_FIELD = ParameterField(
-    "workload", "Your script", file="mine.sql", first="\\set id random(1, 10000)\nSELECT … FROM orders WHERE … = :id;"
+    "workload",
+    "Your script",
+    file="mine.sql",
+    initial_text="\\set id random(1, 10000)\nSELECT … FROM orders WHERE … = :id;",
 )
 
 
@@ -174,7 +177,7 @@ EXERCISES = (
         check=_check_single_parameter_change,
         answer=("RUNS_A", "RUNS_B"),
         worksheet=_build_recent_runs_worksheet,
-        blanks=(ParameterField("", "Change for the next run (name=value, or nothing)"),),
+        parameter_fields=(ParameterField("", "Change for the next run (name=value, or nothing)"),),
         preset_overrides=(*_SHORT_RUN, "workloads=get-user"),
         needs_several_runs=True,
         guide=TeachingNotes(
@@ -197,7 +200,7 @@ EXERCISES = (
         "Write one that reads an order: `\\set` picks a random `:id` each time.",
         experiment="read-scaling",
         check=_check_own_script,
-        blanks=(_TABLES_FIELD, _SCRIPT_FIELD),
+        parameter_fields=(_TABLES_FIELD, _SCRIPT_FIELD),
         preset_overrides=_SHORT_RUN,
         guide=TeachingNotes(
             difficulty="easy",
@@ -218,7 +221,7 @@ EXERCISES = (
         "every result checked: a comment such as `-- expect rows=3` after a statement specifies the correct result.",
         experiment="read-scaling",
         check=_check_script_has_expect_comment,
-        blanks=(_TABLES_FIELD, _SCRIPT_FIELD),
+        parameter_fields=(_TABLES_FIELD, _SCRIPT_FIELD),
         preset_overrides=_SHORT_RUN,
         guide=TeachingNotes(
             difficulty="medium",

@@ -21,7 +21,7 @@ from labkit.course.exercises.on_runs.grading import (
 from labkit.course.exercises.rubric import TeachingNotes
 from labkit.experiments.cpu_budget import findings as cpu_budget
 from labkit.experiments.measuring_honestly import findings as honesty
-from labkit.results.checkers.arm_comparisons import OPEN
+from labkit.results.checkers.arm_comparisons import OPEN_LOOP
 from labkit.results.store import Run
 
 _DIRECTIONS = ("more", "fewer", "unknown")
@@ -72,7 +72,7 @@ def _compute_speedup_bounds(run: Run) -> tuple[float, float]:
 
 
 def _compute_overall_p99_bounds(run: Run) -> tuple[float, float]:
-    return tolerance_bounds(float(honesty.compare_averaged_p99(run, OPEN)["pooled_ms"].iloc[0]), 0.02)
+    return tolerance_bounds(float(honesty.compare_averaged_p99(run, OPEN_LOOP)["pooled_ms"].iloc[0]), 0.02)
 
 
 def _count_false_positives(run: Run) -> tuple[float, float]:
@@ -139,13 +139,14 @@ def _build_limited_cpu_worksheet(run: Run) -> Worksheet:
 
 
 def _build_percentiles_worksheet(run: Run) -> Worksheet:
-    spans = honesty.compare_averaged_p99(run, OPEN)
+    spans = honesty.compare_averaged_p99(run, OPEN_LOOP)
     rows = [
-        [OPEN, f"the mean of the p99s of each {row.span_s:g} s", f"{row.averaged_ms:,.2f}"] for row in iter_rows(spans)
+        [OPEN_LOOP, f"the mean of the p99s of each {row.span_s:g} s", f"{row.averaged_ms:,.2f}"]
+        for row in iter_rows(spans)
     ]
-    for row in iter_rows(filter_rows(frames.headline(run), arm=OPEN).iloc[:1]):
-        rows.append([OPEN, "all requests, from when they were due", f"{spans['pooled_ms'].iloc[0]:,.2f}"])
-        rows.append([OPEN, "all requests, from when they were sent", f"{row.service_p99_ms:,.2f}"])
+    for row in iter_rows(filter_rows(frames.headline(run), arm=OPEN_LOOP).iloc[:1]):
+        rows.append([OPEN_LOOP, "all requests, from when they were due", f"{spans['pooled_ms'].iloc[0]:,.2f}"])
+        rows.append([OPEN_LOOP, "all requests, from when they were sent", f"{row.service_p99_ms:,.2f}"])
     return Worksheet("Different ways to compute the p99 latency of this load.", ["load", "computed from", "ms"], rows)
 
 

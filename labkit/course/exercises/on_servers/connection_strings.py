@@ -19,7 +19,7 @@ from labkit.course.exercises.on_servers.exercise import (
     ExerciseRows,
     LiveClusterExercise,
     count_rows,
-    frozen_server,
+    freeze_temporarily,
     kill_primary_and_promote,
     parse_node_and_rows,
 )
@@ -74,7 +74,7 @@ def _check_reader_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
     reached_ports = _sample_reached_ports(cluster, conninfo)
     reaches_other = []
     for node in replicas:
-        with frozen_server(node):
+        with freeze_temporarily(node):
             reaches_other.append(_sample_reached_ports(cluster, conninfo) == ports - {node.port})
         if not reaches_other[-1]:
             break
@@ -114,7 +114,7 @@ def _check_writer_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
     primary_last = replace_conninfo_hosts(sorted(servers, key=lambda server: server[1] == str(primary)))
     connected = []
     for node in replicas:
-        with frozen_server(node):
+        with freeze_temporarily(node):
             connected.append(_can_connect(cluster, primary_last))
     return [
         RubricPoint(

@@ -228,7 +228,7 @@ def is_streaming_from(node: Node, primary: Node) -> bool:
 
 
 @contextlib.contextmanager
-def frozen_server(node: Node) -> Iterator[None]:
+def freeze_temporarily(node: Node) -> Iterator[None]:
     """Freeze a server for the duration of the block: its connections stay open, but it does not respond."""
     assert isinstance(node.control, Killable)
     node.control.pause()

@@ -52,7 +52,7 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoi
         _SPLIT_BRAIN_HINT if primaries else _NO_PRIMARY_HINT,
         "more than one server accepts writes" if primaries else "no server accepts writes",
     )
-    if not single_primary.right:
+    if not single_primary.is_met:
         return [single_primary]
     (primary,) = primaries
     with primary.session() as connection:
@@ -96,7 +96,7 @@ def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
         "At startup, a file in the data directory decides whether a server is a replica. Begin the exercise again.",
         "the cluster is no longer one primary with two replicas",
     )
-    if not single_primary.right:
+    if not single_primary.is_met:
         return [single_primary]
     return [
         single_primary,

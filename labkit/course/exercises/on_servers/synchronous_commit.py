@@ -14,7 +14,7 @@ from labkit.course.exercises.on_servers.exercise import (
     RELOAD_DELAY_S,
     LiveClusterExercise,
     becomes_true_within,
-    frozen_server,
+    freeze_temporarily,
     is_streaming_from,
     kill_primary_and_promote,
 )
@@ -52,7 +52,7 @@ def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint
 
 
 def _can_commit_without(replica: Node, primary: Node) -> bool:
-    with frozen_server(replica):
+    with freeze_temporarily(replica):
         return not _is_commit_blocked(primary, BLOCKED_AFTER_S)
 
 

@@ -53,7 +53,7 @@ class _ExerciseState:
 
     @property
     def is_right(self) -> bool:
-        return bool(self.points) and all(point.right for point in self.points)
+        return bool(self.points) and all(point.is_met for point in self.points)
 
 
 class ExerciseCardController:
@@ -159,8 +159,8 @@ class ExerciseCardController:
         worksheet = workspace.worksheet if isinstance(workspace, RunWorkspace) else None
         choices = worksheet.choices if worksheet else {"NODE": [server.name for server in servers]}
         offers = self._list_available_actions(workspace)
-        missed_hints = [point.hint for point in state.points if not point.right]
-        blanks = workspace.task.blanks if isinstance(workspace, RunWorkspace) else ()
+        missed_hints = [point.hint for point in state.points if not point.is_met]
+        blanks = workspace.task.parameter_fields if isinstance(workspace, RunWorkspace) else ()
         shows_solution = state.is_right or (task.name in solved and not state.points)
         return CardView(
             tally=f"{registry.format_progress(solved)} solved in all lessons",
@@ -171,14 +171,14 @@ class ExerciseCardController:
             about=_describe_workspace(workspace),
             servers=servers,
             first_sql=task.first_sql if isinstance(task, LiveClusterExercise) else "",
-            printed=workspace.printed if isinstance(workspace, ClusterWorkspace) and servers else [],
+            printed=workspace.console_outputs if isinstance(workspace, ClusterWorkspace) and servers else [],
             worksheet=worksheet,
             blanks=[_build_parameter_field(blank) for blank in blanks],
             answers=[_build_answer_field(name, choices.get(name, ())) for name in task.answer if "check" in offers],
             waiting=self._status,
             is_busy=self._running_verb not in ("", "open"),
             problem=state.problem,
-            remarks=[FeedbackLine(point.right, point.feedback) for point in state.points],
+            remarks=[FeedbackLine(point.is_met, point.feedback) for point in state.points],
             hints=list(dict.fromkeys([*missed_hints, task.guide.hint])) if state.wants_hint else [],
             reward=_build_solved_panel(task, solved) if shows_solution else None,
         )
@@ -235,7 +235,7 @@ def _build_answer_field(name: str, choices: Sequence[str]) -> InputField:
 
 def _build_parameter_field(blank: ParameterField) -> InputField:
     kind = "several" if blank.choices else "text" if blank.file else "line"
-    return InputField(blank.parameter, blank.label, kind, blank.choices, blank.first)
+    return InputField(blank.parameter, blank.label, kind, blank.choices, blank.initial_text)
 
 
 def _build_tab(task: registry.AnyExercise, is_solved: bool) -> ExerciseTab:
@@ -246,7 +246,7 @@ def _build_solved_panel(task: registry.AnyExercise, solved: set[str]) -> SolvedP
     is_code = registry.has_code_solution(task)
     name, next_label, lesson = "", "You have solved them all.", ""
     if next_task := registry.find_next_unsolved(task, solved):
-        name, next_label = next_task.name, f"Next: {registry.format_title(next_task)} ({next_task.guide.tag})"
+        name, next_label = next_task.name, f"Next: {registry.format_title(next_task)} ({next_task.guide.effort_label})"
         if next_task.lesson != task.lesson:
             next_label, lesson = f"{next_label}, in lesson {next_task.lesson[:2]}", next_task.lesson
     return SolvedPanel(task.guide.explanation, task.caution, task.guide.solution, is_code, name, next_label, lesson)

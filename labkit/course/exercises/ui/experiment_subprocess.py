@@ -33,14 +33,14 @@ def prepare_run_parameters(task: RecordedRunExercise, filled: Mapping[str, str])
     values: dict[str, object] = quick_preset.load_preset(parameter_class)
     values |= dict(_parse_assignment(assignment) for assignment in (*task.parameters, *task.preset_overrides))
     with tempfile.TemporaryDirectory(prefix="labkit-") as folder:
-        for blank in task.blanks:
+        for blank in task.parameter_fields:
             text = filled.get(blank.parameter, "").strip()
             if blank.file and text:
                 values[blank.parameter] = str(Path(folder) / blank.file)
                 (Path(folder) / blank.file).write_text(f"{text}\n", encoding="utf-8", errors="replace")
             elif text:
                 values |= dict([(blank.parameter, text) if blank.parameter else _parse_assignment(text)])
-        named_fields = [blank for blank in task.blanks if blank.parameter]
+        named_fields = [blank for blank in task.parameter_fields if blank.parameter]
         if named_fields and not any(blank.parameter in values for blank in named_fields):
             raise BadInput("fill in your answer first: a prediction must be made before the run")
         parameter_class.build(values)

@@ -48,7 +48,7 @@ class ExercisesDisplay:
         if not self._notebook:
             return f"{registry.format_progress(solved)} exercises are solved; `labkit exercise` lists them."
         tasks = registry.list_lesson_exercises(self._notebook)
-        lines = [f"labkit exercise {task.name}  # {task.guide.tag}" for task in tasks]
+        lines = [f"labkit exercise {task.name}  # {task.guide.effort_label}" for task in tasks]
         return "\n".join(["Exercises, in JupyterLab or in a terminal:", *lines])
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, Any]:
@@ -74,7 +74,7 @@ def _render_progress_html() -> str:
     ]
     unsolved = [task for task in registry.all_exercises().values() if task.name not in solved]
     next_links = [
-        "Next: " + tag("a", registry.format_title(task), href=task.lesson) + f" ({task.guide.tag})"
+        "Next: " + tag("a", registry.format_title(task), href=task.lesson) + f" ({task.guide.effort_label})"
         for task in unsolved[:1]
     ]
     heading = tag("b", registry.format_progress(solved)) + " exercises solved"

@@ -61,7 +61,7 @@ def format_title(task: AnyExercise) -> str:
 
 def has_code_solution(task: AnyExercise) -> bool:
     """Return whether the model solution is code rather than prose."""
-    return isinstance(task, LiveClusterExercise) or any(blank.file for blank in task.blanks)
+    return isinstance(task, LiveClusterExercise) or any(blank.file for blank in task.parameter_fields)
 
 
 def format_progress(solved: Collection[str]) -> str:

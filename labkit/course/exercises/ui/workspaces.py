@@ -43,7 +43,7 @@ class ClusterWorkspace:
 
     def __init__(self, task: LiveClusterExercise) -> None:
         self.task = task
-        self.printed: list[ConsoleOutput] = []
+        self.console_outputs: list[ConsoleOutput] = []
 
     @property
     def is_started(self) -> bool:
@@ -57,7 +57,7 @@ class ClusterWorkspace:
     def start(self) -> None:
         with self._lock, contextlib.ExitStack() as cleanup:
             self.delete_cluster()
-            self.printed = []
+            self.console_outputs = []
             cluster = cleanup.enter_context(psql_console.create_exercise_cluster(self.task))
             ClusterWorkspace._active = _ActiveCluster(self.task.name, cluster, cleanup.pop_all())
 
@@ -79,11 +79,11 @@ class ClusterWorkspace:
         with self._lock:
             running = [node for node in self._require_cluster().nodes if node.control.running()]
             nodes = [self._require_cluster().node(server)] if server else running
-            self.printed = [ConsoleOutput(node.name, psql_console.run_psql(node, psql_input)) for node in nodes]
+            self.console_outputs = [ConsoleOutput(node.name, psql_console.run_psql(node, psql_input)) for node in nodes]
 
     def read_log(self, server: str) -> None:
         tail = self._require_cluster().node(server).control.log_tail(_LOG_LINES)
-        self.printed = [ConsoleOutput(f"the log of {server}", tail)]
+        self.console_outputs = [ConsoleOutput(f"the log of {server}", tail)]
 
     def check(self, answer: Sequence[str]) -> tuple[Submission, list[RubricPoint]]:
         with self._lock:

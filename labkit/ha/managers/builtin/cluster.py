@@ -41,7 +41,7 @@ class BuiltinCluster(ManagedCluster):
         # process. So give the watcher a directory that belongs to no node.
         self.watcher = BackgroundAgent("watcher", folder / "watcher")
         super().__init__(cluster, {}, [self.watcher], links)
-        self.servers = cluster
+        self.unmanaged_cluster = cluster
         """The same nodes as a plain Cluster. The failover steps need one: a ManagedCluster refuses to fail over."""
 
     def check_owned(self, verb: str) -> None:
@@ -119,7 +119,9 @@ class BuiltinCluster(ManagedCluster):
         check_successor(self, old, to)
         self.watcher.stop()
         try:
-            return switch_over(self.servers, old, to, max(1.0, deadline - time.monotonic()), self._log_step).name
+            return switch_over(
+                self.unmanaged_cluster, old, to, max(1.0, deadline - time.monotonic()), self._log_step
+            ).name
         finally:
             self.watcher.relaunch()
 

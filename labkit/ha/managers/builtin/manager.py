@@ -24,7 +24,7 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
     If putting a cluster under this manager fails, nothing is rolled back: the next `up` continues from that point.
     """
 
-    declared = BUILTIN
+    declaration = BUILTIN
 
     def check_installed(self) -> str:
         return f"PostgreSQL {binaries.find_binaries().version}"

@@ -43,7 +43,7 @@ class FailoverWatcher:
         self._interval_s, self._timeout_s = timings["interval_ms"] / 1000, timings["patience_ms"] / 1000
         self._nodes_with_commits = {node.name for node in cluster.nodes}
         """The nodes that have streamed from the current primary, and so may hold commits that it has acknowledged."""
-        self._returning: threading.Thread | None = None
+        self._recovery_thread: threading.Thread | None = None
         self._retry_at: dict[str, float] = {}
 
     def run(self) -> None:
@@ -100,7 +100,7 @@ class FailoverWatcher:
             json.dumps({"primary": detector.node.name, "streaming": [node.name for node in streaming_nodes]}),
             durable=False,
         )
-        if self._returning is not None and self._returning.is_alive():
+        if self._recovery_thread is not None and self._recovery_thread.is_alive():
             return
         now = time.monotonic()
         healthy = [
@@ -110,8 +110,8 @@ class FailoverWatcher:
         if to_recover:
             node = min(to_recover, key=lambda node: self._retry_at.get(node.name, 0.0))
             self._retry_at[node.name] = now + _RETRY_INTERVAL_S
-            self._returning = threading.Thread(target=self._recover_node, args=(node, detector.node), daemon=True)
-            self._returning.start()
+            self._recovery_thread = threading.Thread(target=self._recover_node, args=(node, detector.node), daemon=True)
+            self._recovery_thread.start()
 
     def _recover_node(self, node: Node, primary: Node) -> None:
         try:

@@ -60,7 +60,7 @@ class PatroniDeployment:
     """All processes of one Patroni cluster, running or not. `cluster` comes from the embedded provider."""
 
     def __init__(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        self.known, self.folder = stored, manager_record.read_cluster_state(cluster.name).servers
+        self.record, self.folder = stored, manager_record.read_cluster_state(cluster.name).servers
         self._passwords = state.read_passwords(paths.clusters_folder(), cluster.name)
         self._relays = control.find_relays(self.folder) if stored.links else None
         rest = {node.name: stored.ports[f"{node.name}.rest"] for node in cluster.nodes}
@@ -69,13 +69,13 @@ class PatroniDeployment:
         self.cluster = PatroniCluster(cluster, rest, self.etcd.agents, self._relays, rest_password)
 
     def _build_etcd(self) -> Etcd:
-        members = range(1, self.known.stores + 1)
-        any_node = next(name.partition(".")[0] for name in self.known.ports if name.endswith(".rest"))
+        members = range(1, self.record.stores + 1)
+        any_node = next(name.partition(".")[0] for name in self.record.ports if name.endswith(".rest"))
         relays = [self._relays.dcs_address(any_node, n - 1) for n in members] if self._relays else []
         return Etcd(
             self.folder,
-            [self.known.ports[f"etcd{n}.client"] for n in members],
-            [self.known.ports[f"etcd{n}.peer"] for n in members],
+            [self.record.ports[f"etcd{n}.client"] for n in members],
+            [self.record.ports[f"etcd{n}.peer"] for n in members],
             self._passwords["etcd"],
             [f"{host}:{port}" for host, port in relays],
         )
@@ -108,7 +108,7 @@ class PatroniDeployment:
             replication = sync_replication.read_sync_setting(connection)
         parameters = self.cluster.primary().settings(configuration.COMMAND_LINE_SETTINGS)
         for node in self.cluster.nodes:
-            save_node_state(node, self.known.manager)
+            save_node_state(node, self.record.manager)
             # Values set by ALTER SYSTEM would override Patroni's.
             node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
         for node in sorted(self.cluster.nodes, key=lambda node: not get_embedded_server(node).starts_as_primary):
@@ -123,7 +123,7 @@ class PatroniDeployment:
             node.control.stop()
         for agent in self.etcd.agents:
             server_account_files.kill_processes_and_delete_folder(agent.folder)
-        restore_cluster(self.cluster.name, self.known.manager)
+        restore_cluster(self.cluster.name, self.record.manager)
 
     # --- startup ----------------------------------------------------------------------------------------------------
 
@@ -158,7 +158,7 @@ class PatroniDeployment:
         python, node_state = python_interpreter.find_interpreter(user), server.state
         if not server.running():
             server.write_settings()
-        rest_port = self.known.ports[f"{node.name}.rest"]
+        rest_port = self.record.ports[f"{node.name}.rest"]
         text = configuration.render_node_config(
             self.cluster.name,
             node_state,
@@ -169,7 +169,7 @@ class PatroniDeployment:
             etcd_user=etcd.USER,
             etcd_tls=self.etcd.tls,
             server=node.peer,
-            socket=server.socket,
+            socket=server.socket_folder,
             rest=self._relays.rest_address(node.name) if self._relays else (local_ports.HOST, rest_port),
         )
         server_account_files.write_secret(configuration.get_config_path(node_state.folder), text, user)
@@ -189,19 +189,19 @@ class PatroniDeployment:
         """Raise ClusterError if another process listens on the port of a component that is not running."""
         for node in self.cluster.nodes:
             if not self.cluster.agents[node.name].running():
-                local_ports.check_port_free(node.name, self.known.ports[f"{node.name}.rest"])
+                local_ports.check_port_free(node.name, self.record.ports[f"{node.name}.rest"])
                 if not node.control.running():
                     local_ports.check_port_free(node.name, node.port)
         for agent in self.etcd.agents:
             if not agent.running():
                 for role in ("client", "peer"):
-                    local_ports.check_port_free(agent.name, self.known.ports[f"{agent.name}.{role}"])
+                    local_ports.check_port_free(agent.name, self.record.ports[f"{agent.name}.{role}"])
 
     def _check_system_identifier(self) -> None:
         """Raise ClusterError if etcd records a different PostgreSQL system identifier for this cluster name."""
         in_etcd = self.etcd.get(self._build_etcd_key("initialize"))
         node = self.cluster.nodes[0]
-        control_data = get_embedded_server(node).program("pg_controldata", "-D", get_embedded_server(node).data)
+        control_data = get_embedded_server(node).run_program("pg_controldata", "-D", get_embedded_server(node).data)
         match = re.search(r"system identifier:\s+(\d+)", control_data)
         if in_etcd and match and in_etcd != match[1]:
             raise ClusterError(

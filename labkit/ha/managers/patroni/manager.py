@@ -29,7 +29,7 @@ _ETCD_SIZES = (1, 3)
 class PatroniManager(EmbeddedManager[PatroniCluster]):
     """The Patroni HA manager. If putting a cluster under it fails, the rollback leaves the servers stopped."""
 
-    declared = PATRONI
+    declaration = PATRONI
 
     def check_installed(self) -> str:
         return program_versions.check_all_programs(
@@ -76,5 +76,5 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
 
 def _start_cluster(patroni: PatroniDeployment) -> PatroniCluster:
     patroni.start()
-    patroni.cluster.set_timings(patroni.known.all_timings)
+    patroni.cluster.set_timings(patroni.record.all_timings)
     return patroni.cluster

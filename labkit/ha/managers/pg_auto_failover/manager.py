@@ -59,7 +59,7 @@ _HEALTHY_TIMEOUT_S, _FIRST_NODE_TIMEOUT_S, _REPORT_TIMEOUT_S = 120.0, 60.0, 30.0
 class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
     """The pg_auto_failover HA manager. If putting a cluster under it fails, the rollback leaves the servers stopped."""
 
-    declared = PG_AUTO_FAILOVER
+    declaration = PG_AUTO_FAILOVER
     extension = EXTENSION
 
     def check_installed(self) -> str:

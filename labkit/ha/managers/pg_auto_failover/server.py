@@ -209,7 +209,7 @@ class KeeperManagedServer(EmbeddedServer):
     def prepare_adoption(self, passwords: Mapping[str, str]) -> None:
         """Prepare a stopped embedded server for pg_autoctl. `passwords` are those of the roles that pg_autoctl uses."""
         self.prepare_to_start()
-        self.put("postgresql.conf", _POSTGRESQL_CONF)
+        self.write_file("postgresql.conf", _POSTGRESQL_CONF)
         self.keeper.passfile.unlink(missing_ok=True)
         lines = "\n".join(f"*:*:*:{name}:{password}" for name, password in passwords.items())
         server_account_files.write_secret(self.keeper.passfile, lines, self.account)

@@ -49,7 +49,7 @@ _HEALTHY_TIMEOUT_S = 60.0
 class RepmgrManager(EmbeddedManager[RepmgrCluster]):
     """The repmgr HA manager. If putting a cluster under it fails, the rollback leaves the servers running."""
 
-    declared = REPMGR
+    declaration = REPMGR
     extension = EXTENSION
 
     def check_installed(self) -> str:
@@ -57,7 +57,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
             binaries.find_binaries(EXTENSION), server_account.choose_server_account()
         )
         version = program_versions.check_version(
-            postgres.program("repmgr"), "repmgr", _MIN_VERSION, f"postgresql-{postgres.major}-repmgr"
+            postgres.program_path("repmgr"), "repmgr", _MIN_VERSION, f"postgresql-{postgres.major}-repmgr"
         )
         return f"repmgr {version}, PostgreSQL {postgres.version} in {postgres.folder}"
 

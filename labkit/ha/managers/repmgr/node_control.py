@@ -44,7 +44,7 @@ exec /bin/sh -c "$*"
 class RepmgrServer(EmbeddedServer):
     """An embedded server that repmgr can also start, through a script, when the node rejoins or changes its role."""
 
-    can_move = False
+    can_change_port = False
 
     def render_start_script(self) -> str:
         """Return a shell script that starts the server with labkit's settings, port and log file, and waits for it."""

@@ -42,7 +42,7 @@ class NodeTracker:
         self.conninfos = [node.conninfo for node in spec.nodes]
         self.dsns = list(map(conninfo_to_dsn, self.conninfos))
         self.timeout_s = spec.timeout_s
-        self.replayed = [0] * len(self.names)
+        self.replay_lsns = [0] * len(self.names)
         """A lower bound on each replica's replay LSN, which never decreases while the server runs."""
         self.replicas: Sequence[int] = ()
         self._route, self.primary = spec.route, 0
@@ -55,7 +55,7 @@ class NodeTracker:
     def mark_unreachable(self, node: int) -> None:
         """Exclude a node after a connection failure, until it accepts a connection again."""
         if node not in self._reconnect_tasks:
-            self.replayed[node] = 0
+            self.replay_lsns[node] = 0
             self._reconnect_tasks[node] = asyncio.create_task(self._wait_until_reachable(node))
             self._update_replicas()
 
@@ -110,17 +110,17 @@ class NodeConnections:
         return self._nodes.replicas
 
     async def has_replayed(self, replica: int, lsn: int) -> bool:
-        if self._nodes.replayed[replica] >= lsn:
+        if self._nodes.replay_lsns[replica] >= lsn:
             return True
         try:
             (replay_lsn,) = await self.fetch_row(replica, registers.SELECT_REPLAY_LSN)
         except (NotConnected, *CONNECT_ERRORS):
             return False
         self.record_replay_lsn(replica, replay_lsn or 0)
-        return self._nodes.replayed[replica] >= lsn
+        return self._nodes.replay_lsns[replica] >= lsn
 
     async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
-        if self._nodes.replayed[replica] >= lsn:
+        if self._nodes.replay_lsns[replica] >= lsn:
             return True
         # WAIT FOR takes no parameters, so its text differs on every call. Its NO_THROW option would report a timeout in
         # a result row, but to fetch a row, asyncpg prepares the statement, which costs a second round trip. So let a
@@ -137,7 +137,7 @@ class NodeConnections:
 
     def record_replay_lsn(self, node: int, lsn: int) -> None:
         """Record that a replica has replayed at least up to this LSN."""
-        self._nodes.replayed[node] = max(self._nodes.replayed[node], lsn)
+        self._nodes.replay_lsns[node] = max(self._nodes.replay_lsns[node], lsn)
 
     async def open(self, node: int, timeout_s: float = CONNECT_TIMEOUT_S) -> None:
         """Connect to the node unless already connected. Raises NotConnected."""

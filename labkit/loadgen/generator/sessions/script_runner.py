@@ -42,7 +42,7 @@ class SessionScripts:
         compiled, rng = script_transport.compile_scripts(workload, Random(seed)), np.random.default_rng(seed)
         split = dataclasses.replace(workload, writer="writes", readers=("reads",))
         kinds: tuple[ScriptKind, ...] = ("reads", "writes") if workload.writes else ("reads",)
-        self.next: dict[ScriptKind, Callable[[], CompiledScript]] = {
+        self.next_script_by_kind: dict[ScriptKind, Callable[[], CompiledScript]] = {
             kind: map(compiled.__getitem__, split.sample_script_indexes(rng, kind)).__next__ for kind in kinds
         }
 
@@ -69,7 +69,7 @@ class ScriptRunner:
     async def open(self, node: int, timeout_s: float = CONNECT_TIMEOUT_S) -> None:
         """Connect to the node and prepare every statement, unless already connected. Raises NotConnected."""
         slot = self._slots[node]
-        if self._is_open[node] and slot.is_alive() and slot.until_ns:
+        if self._is_open[node] and slot.is_alive() and slot.expires_ns:
             return
         self._disconnect(node)
         if self._nodes.is_unreachable(node):
@@ -91,7 +91,7 @@ class ScriptRunner:
 
     async def run(self, node: int, kind: ScriptKind) -> tuple[()]:
         """Run the next read or write script, if any. Raises NotConnected if nothing was sent, or ScriptFailed."""
-        if kind in self._scripts.next:
+        if kind in self._scripts.next_script_by_kind:
             self._busy_node = node
             try:
                 await self.open(node)
@@ -104,7 +104,7 @@ class ScriptRunner:
 
     async def _execute_next_script(self, node: int, kind: ScriptKind) -> None:
         slot = self._slots[node]
-        slot.next_script = self._scripts.next[kind]
+        slot.next_script = self._scripts.next_script_by_kind[kind]
         try:
             async with asyncio.timeout(self._nodes.timeout_s):
                 slot.send(())
@@ -118,7 +118,7 @@ class ScriptRunner:
         result, slot.result = slot.result, None
         failure: RequestFailure | None = slot.diagnose(result, 0) if result.status else None
         if failure is not None:
-            if failure.lost:
+            if failure.connection_lost:
                 self._disconnect(node)
             raise ScriptFailed(failure.sqlstate, failure.text)
 

@@ -58,7 +58,7 @@ class Balancer:
         version = program_versions.check_version(
             program,
             spec.title,
-            spec.oldest,
+            spec.min_version,
             spec.package,
             spec.version_option,
             kind="packages" if spec.in_package else "system",
@@ -119,7 +119,7 @@ class Balancer:
                 ),
             )
             stack.enter_context(workdir.run_sidecar(directory, sidecar_checks))
-            for program in self.spec.programs(config):
+            for program in self.spec.build_processes(config):
                 directory.start(program)
             running = RunningBalancer(cluster, directory, config, stack.pop_all().close)
             stack.callback(running.stop)  # Stop the balancer if it does not become ready.

@@ -46,7 +46,7 @@ class BalancerSpec:
     position: int = 100
     package: str
     in_package: str = ""
-    oldest: tuple[int, int]
+    min_version: tuple[int, int]
     version_option: str = "--version"
     modes: tuple[str, ...]
     routes: tuple[str, ...]
@@ -54,7 +54,7 @@ class BalancerSpec:
     health_checks: Literal["http", "sql", "none"]
     writer: Mapping[str, str] = field(default_factory=dict)
     stop_signal: signal.Signals = signal.SIGTERM
-    programs: Callable[[BalancerConfig], Iterable[ProcessSpec]]
+    build_processes: Callable[[BalancerConfig], Iterable[ProcessSpec]]
     list_backends: Callable[[BalancerConfig], Iterable[BackendStatus]]
     check: Callable[[str, str], None] | None = None
 

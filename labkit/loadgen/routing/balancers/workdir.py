@@ -92,7 +92,7 @@ def allocate_ports(count: int, base_port: int, name: str) -> list[int]:
 
 def get_socket_dir_or_host(node: Node) -> str:
     """Return the node's Unix socket directory if it has one, otherwise its host."""
-    return (node.control.socket if isinstance(node.control, EmbeddedServer) else None) or node.host
+    return (node.control.socket_folder if isinstance(node.control, EmbeddedServer) else None) or node.host
 
 
 @contextlib.contextmanager

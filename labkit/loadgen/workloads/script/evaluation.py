@@ -13,7 +13,7 @@ from labkit.loadgen.workloads.script.values import (
     OPERATORS,
     ScriptError,
     Value,
-    is_identical,
+    evaluate_is,
     is_true,
     parse_value,
     to_boolean,
@@ -137,7 +137,7 @@ def _compile_case(operands: Sequence[CompiledExpression]) -> CompiledExpression:
 
 def _compile_is(operands: Sequence[CompiledExpression]) -> CompiledExpression:
     left, right = operands
-    return lambda variables: is_identical(left(variables), right(variables))
+    return lambda variables: evaluate_is(left(variables), right(variables))
 
 
 _NON_STRICT: Mapping[str, Callable[[Sequence[CompiledExpression]], CompiledExpression]] = {

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from labkit.loadgen.workloads.script.values import INT64_MAX, Value
-from labkit.results.checkers.expect_comments import NAME, WORD
+from labkit.results.checkers.expect_comments import NAME_PATTERN, WORD_PATTERN
 
 
 class ParseError(Exception):
@@ -81,8 +81,8 @@ _TOKEN: Final = re.compile(
     rf"""(?P<blank>(?:[ \t\r\f\v]|\\\r?\n)+)
       | (?P<double>[0-9]+(?:\.[0-9]*(?:[eE][-+]?[0-9]+)?|[eE][-+]?[0-9]+)|\.[0-9]+(?:[eE][-+]?[0-9]+)?)
       | (?P<integer>[0-9]+)
-      | :(?P<variable>{WORD})
-      | (?P<word>{NAME})
+      | :(?P<variable>{WORD_PATTERN})
+      | (?P<word>{NAME_PATTERN})
       | (?P<symbol><>|!=|<=|>=|<<|>>|[-+*/%=<>|&\#~(),])
       | (?P<other>.)""",
     re.VERBOSE | re.DOTALL,

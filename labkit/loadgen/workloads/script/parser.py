@@ -35,7 +35,7 @@ from labkit.loadgen.workloads.script.steps import (
     Statement,
     ValuesFromQuery,
 )
-from labkit.results.checkers.expect_comments import NAME, match_expect_comment
+from labkit.results.checkers.expect_comments import NAME_PATTERN, match_expect_comment
 
 AUTOMATIC_VARIABLES: Final = ("client_id", "scale", "random_seed", DEFAULT_SEED)
 """Variables that every script has."""
@@ -52,7 +52,8 @@ _EXPECTS: Final = re.compile(r"(?-i:expect\s+(?:rows?|columns?)\b)|expect\w*\W+r
 """Matches a comment that is meant as an `-- expect` directive, but not prose such as `Expected rows: 3`."""
 _QUERY: Final = re.compile(r"(?:select|with)\b", re.IGNORECASE)
 _VALUES: Final = re.compile(
-    rf"--\s*values\s+(?P<names>{NAME}(?:\s*,\s*{NAME})*)\s+from\s+(?P<query>\S.*?)\s*;?\s*$", re.IGNORECASE
+    rf"--\s*values\s+(?P<names>{NAME_PATTERN}(?:\s*,\s*{NAME_PATTERN})*)\s+from\s+(?P<query>\S.*?)\s*;?\s*$",
+    re.IGNORECASE,
 )
 _IGNORED_PSQL_COMMANDS: Final = re.compile(r"\\(?:restrict|unrestrict|echo|timing|set\s+ON_ERROR_STOP)\b")
 _FROM_STDIN: Final = re.compile(r"\bfrom\s+stdin\b", re.IGNORECASE)
@@ -182,7 +183,7 @@ class _ScriptParser(SqlParser):
         name = _WORD.search(self._text, begin, end)
         if not name:
             raise ParseError(at, "\\set needs a variable and an expression")
-        if not re.fullmatch(NAME, name[0]):
+        if not re.fullmatch(NAME_PATTERN, name[0]):
             raise ParseError(name.start(), f"{name[0]!r} cannot be a variable's name")
         try:
             value = self._parse_expression(name.end(), end)
@@ -202,7 +203,7 @@ class _ScriptParser(SqlParser):
         unit = self._text[unit_at : words[-1].end()].lower() or "s"
         if unit not in _UNITS:
             raise ParseError(unit_at, f"{unit!r} is not a unit of time; there are us, ms and s")
-        if not re.fullmatch(rf"\d+|:{NAME}", duration := self._text[first.start() : until]):
+        if not re.fullmatch(rf"\d+|:{NAME_PATTERN}", duration := self._text[first.start() : until]):
             raise ParseError(first.start(), f"{duration!r} is neither a whole number nor a variable")
         time = self._parse_expression(first.start(), until)
         self._steps.append(SleepCommand(time, _UNITS[unit], self._get_line_number(at)))
@@ -254,11 +255,11 @@ class _ScriptParser(SqlParser):
         last = self._require_last_statement(at, command)
         if self._pipeline_start is not None:
             raise ParseError(at, f"{command} cannot be used in a pipeline, where results arrive later")
-        if last.into is not None:
+        if last.variable_prefix is not None:
             raise ParseError(at, f"{command}: the result of this statement is already stored in variables")
         prefix = words[0][0] if words else ""
         self._gset_prefixes.append(prefix)
-        self._steps[-1] = dataclasses.replace(last, into=prefix, one_row=command == "\\gset")
+        self._steps[-1] = dataclasses.replace(last, variable_prefix=prefix, one_row=command == "\\gset")
 
     def _require_last_statement(self, at: int, command: str) -> Statement:
         last = self._steps[-1] if self._steps else None
@@ -340,6 +341,6 @@ class _SetupParser(SqlParser):
             begin = self._find_end_of_line(at) + 1
             end = _END_OF_ROWS.search(self._text, begin)
             assert end is not None
-            step, at = dataclasses.replace(step, rows=self._text[begin : end.start()]), end.end()
+            step, at = dataclasses.replace(step, copy_data=self._text[begin : end.start()]), end.end()
         self._steps += [step] if step else []
         return at

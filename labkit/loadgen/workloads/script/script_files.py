@@ -16,7 +16,7 @@ from labkit.loadgen.workloads.script.builtin_scripts import EXAMPLE_SCRIPTS, EXA
 from labkit.loadgen.workloads.script.parser import parse_script, parse_setup
 from labkit.loadgen.workloads.script.steps import Script
 from labkit.loadgen.workloads.script.values import Value
-from labkit.results.checkers.expect_comments import NAME
+from labkit.results.checkers.expect_comments import NAME_PATTERN
 
 MAX_SCRIPTS = 128
 MAX_SCRIPT_MIB, _MAX_SETUP_MIB = 16, 128
@@ -153,7 +153,7 @@ def parse_variable_definitions(text: str) -> dict[str, Value]:
     problems = []
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, equals, value = part.partition("=")
-        if not equals or not re.fullmatch(NAME, name):
+        if not equals or not re.fullmatch(NAME_PATTERN, name):
             problems.append(f"{part!r} should have the form name=value")
         elif name == "client_id":
             problems.append("client_id cannot be defined: it is each connection's own number")

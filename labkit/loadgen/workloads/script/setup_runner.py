@@ -21,9 +21,9 @@ from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, WaitTimeout
 from labkit.loadgen.workloads.script.steps import Script, Statement
-from labkit.results.checkers.expect_comments import NAME
+from labkit.results.checkers.expect_comments import NAME_PATTERN
 
-_IDENTIFIER: Final = rf'(?:(?:{NAME}|\$)++|"(?:[^"]|"")+")'
+_IDENTIFIER: Final = rf'(?:(?:{NAME_PATTERN}|\$)++|"(?:[^"]|"")+")'
 _CATALOGS: Final = {
     **dict.fromkeys(("table", "view", "sequence", "index"), "pg_class"),
     **dict.fromkeys(("type", "domain"), "pg_type"),
@@ -160,18 +160,18 @@ def _execute_statements(
                         dropped = _drop_replaced_objects([step], connection, protected_objects)
                     for name in dropped:
                         print_notice(f"setup replaces {name}, which an earlier setup created")
-                if if_not_exists := _CREATE_IF_NOT_EXISTS.match(step.sql, step.first):
+                if if_not_exists := _CREATE_IF_NOT_EXISTS.match(step.sql, step.keyword_offset):
                     ((oid,),) = connection.execute("SELECT to_regclass(%s)::oid", [if_not_exists[1]])
                     if table := existing.pop(oid, ""):
                         print_notice(
                             f"setup: the earlier table {table} was kept with its rows because of IF NOT EXISTS; "
                             "to start empty, drop it at the top of the file"
                         )
-                if step.rows is None:
+                if step.copy_data is None:
                     connection.execute(step.sql.encode())
                 else:
                     with connection.cursor().copy(step.sql.encode()) as copy:
-                        copy.write(step.rows.encode())
+                        copy.write(step.copy_data.encode())
             except psycopg.Error as error:
                 message = " ".join(str(error.diag.message_primary or error).split())
                 location = f"{script.name}:{step.format_position(error.diag.statement_position)}"
@@ -186,7 +186,7 @@ def _execute_statements(
 
 def _find_replaced_objects(step: Statement, connection: sql.Connection) -> list[str]:
     """Return the objects of an earlier setup that this statement creates again, such as ["table public.orders"]."""
-    if not (match := _CREATE_OBJECT.match(step.sql, step.first)):
+    if not (match := _CREATE_OBJECT.match(step.sql, step.keyword_offset)):
         return []
     rows = connection.execute(_FIND_SETUP_OBJECT, [match["name"], _CATALOGS[match["kind"].lower()]])
     return [f"{kind} {name}" for kind, name in rows]

@@ -11,21 +11,22 @@ from typing import Final
 from labkit.errors import BadInput
 from labkit.loadgen.workloads.script.expressions import ParseError
 from labkit.loadgen.workloads.script.steps import Statement, Step
-from labkit.results.checkers.expect_comments import NAME, WORD
+from labkit.results.checkers.expect_comments import NAME_PATTERN, WORD_PATTERN
 
 TOKEN: Final = re.compile(
     rf"""(?P<comment>--[^\n]*)
       | (?P<block>/\*)
-      | (?P<quoted>[eE]'(?:[^'\\]|\\.|'')*'|'(?:[^']|'')*'|"(?:[^"]|"")*"|\$(?P<tag>(?:{NAME})?)\$.*?\$(?P=tag)\$)
+      | (?P<quoted>[eE]'(?:[^'\\]|\\.|'')*'|'(?:[^']|'')*'|"(?:[^"]|"")*"
+          | \$(?P<tag>(?:{NAME_PATTERN})?)\$.*?\$(?P=tag)\$)
       | (?P<colons>::+)
-      | :(?P<variable>{NAME})
+      | :(?P<variable>{NAME_PATTERN})
       | (?P<psql>:(?=['"{{]))
       | (?P<parameter>\$[0-9]+)
       | (?P<end>;)
       | (?P<command>\\)
-      | (?P<word>{NAME}(?:{WORD}|\$)*)
+      | (?P<word>{NAME_PATTERN}(?:{WORD_PATTERN}|\$)*)
       | (?P<blank>\s+)
-      | (?P<other>{WORD}|.)""",
+      | (?P<other>{WORD_PATTERN}|.)""",
     re.VERBOSE | re.DOTALL,
 )
 _LINE: Final = re.compile(r"(?:\\\r?\n|[^\n])*")
@@ -103,7 +104,12 @@ class StatementBuilder:
         source_map = tuple((offset, *locate(script_offset)) for offset, script_offset in self._source_map)
         sql, offsets = "".join(self._pieces).rstrip(), tuple(self._parameter_offsets)
         return Statement(
-            sql, tuple(self._names), locate(at)[0], first=first, source_map=source_map, parameter_offsets=offsets
+            sql,
+            tuple(self._names),
+            locate(at)[0],
+            keyword_offset=first,
+            source_map=source_map,
+            parameter_offsets=offsets,
         )
 
     def _track_nesting(self, piece: str, kind: str | None) -> None:
@@ -252,7 +258,7 @@ def _check_quoted_variables(quoted: str, word: str, variables: Collection[str]) 
     Variables are not substituted inside quotation marks, so this is probably a mistake. `word` is the token before the
     string, such as `date` in `date ':day'`.
     """
-    matches = [match for match in re.finditer(rf"(?<!:):({NAME})", quoted) if match[1] in variables]
+    matches = [match for match in re.finditer(rf"(?<!:):({NAME_PATTERN})", quoted) if match[1] in variables]
     if not matches:
         return None
     problem = f"{matches[0][0]} within quotation marks is plain text"

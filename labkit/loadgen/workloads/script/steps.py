@@ -43,20 +43,20 @@ class ExpectedNotNull:
 class Statement:
     """An SQL statement, with $1, $2, … in place of the script's variables.
 
-    If \\gset or \\aset follows the statement, each column of the result's last row is stored in a variable, and `into`
-    is the prefix for the variables' names. `one_row` is true for \\gset, which requires exactly one row.
+    If \\gset or \\aset follows the statement, each column of the result's last row is stored in a variable whose name
+    begins with `variable_prefix`. `one_row` is true for \\gset, which requires exactly one row.
     """
 
     sql: str
     variables: tuple[str, ...]
     line: int
     expects: tuple[ExpectedRows | ExpectedNotNull, ...] = ()
-    into: str | None = None
+    variable_prefix: str | None = None
     one_row: bool = True
     binary: bool = False
     """Whether to request the result in binary format. Validation sets it if every column's type supports that."""
 
-    first: int = 0
+    keyword_offset: int = 0
     """The offset of the first keyword in `sql`, after any leading comments."""
 
     source_map: tuple[tuple[int, int, int], ...] = ()
@@ -68,7 +68,7 @@ class Statement:
     types: tuple[int, ...] = ()
     """The parameter type OIDs to prepare with, set by validation. If empty, the server infers the types."""
 
-    rows: str | None = None
+    copy_data: str | None = None
     """The data for COPY FROM stdin, in a setup file."""
 
     def inline_values(self, values: Mapping[int, str]) -> str:
@@ -90,12 +90,12 @@ class Statement:
 
     @property
     def is_copy(self) -> bool:
-        return _COPY.match(self.sql, self.first) is not None
+        return _COPY.match(self.sql, self.keyword_offset) is not None
 
     @property
     def changes_setting(self) -> bool:
         """Whether the statement changes a session setting (SET or set_config), judging by its text."""
-        return _CHANGES_SETTING.match(self.sql, self.first) is not None
+        return _CHANGES_SETTING.match(self.sql, self.keyword_offset) is not None
 
     @property
     def may_allow_writes(self) -> bool:
@@ -103,17 +103,17 @@ class Statement:
         return (
             self.changes_setting
             and "transaction_read_only" in self.sql.lower()
-            and not _SETS_READ_ONLY.match(self.sql, self.first)
+            and not _SETS_READ_ONLY.match(self.sql, self.keyword_offset)
         )
 
     @property
     def begins_transaction(self) -> bool:
-        return _BEGIN.match(self.sql, self.first) is not None
+        return _BEGIN.match(self.sql, self.keyword_offset) is not None
 
     @property
     def is_transaction_control(self) -> bool:
         """Whether this is a transaction control statement, such as BEGIN, COMMIT or SAVEPOINT."""
-        return _TRANSACTION_CONTROL.match(self.sql, self.first) is not None
+        return _TRANSACTION_CONTROL.match(self.sql, self.keyword_offset) is not None
 
 
 @dataclass(frozen=True)
@@ -173,16 +173,16 @@ class Script:
 
     name: str
     steps: tuple[Step, ...]
-    uses: frozenset[str] = frozenset()
+    used_variables: frozenset[str] = frozenset()
     """The names of the variables that the script reads."""
 
-    is_marked: bool = False
+    is_marked_as_writing: bool = False
     """Whether the script has a `-- writes` comment, which makes it count as writing even if no write is detected."""
 
     text: str = ""
 
     @property
-    def sleeps_s(self) -> float:
+    def estimated_sleep_s(self) -> float:
         """An estimate of how long one run of the script sleeps, from its \\sleep commands of constant length.
 
         It is the sum of the sleeps outside any \\if, or the longest single sleep if that is greater.

@@ -58,17 +58,17 @@ _SET_CONNECTION_CHECK: Final = "SET client_connection_check_interval = 500"
 
 @dataclasses.dataclass(frozen=True)
 class ValidatedScripts:
-    """Scripts that the servers accept. `refused` has, for each script, messages that say why it counts as writing."""
+    """Scripts that the servers accept. `write_reasons` says, for each script, why it counts as writing."""
 
     scripts: tuple[Script, ...]
-    refused: tuple[tuple[str, ...], ...]
+    write_reasons: tuple[tuple[str, ...], ...]
     values: Mapping[tuple[str, int], Sequence[bytes | None]] = dataclasses.field(default_factory=dict)
     """The parameters with which each statement succeeded on the primary, by (script name, step index)."""
 
     @property
     def writes(self) -> tuple[bool, ...]:
         """For each script, whether it writes."""
-        return tuple(map(bool, self.refused))
+        return tuple(map(bool, self.write_reasons))
 
 
 def build_session_settings(connection: Connection, timeout_s: float, *, writes: bool) -> tuple[str, ...]:
@@ -107,7 +107,7 @@ def validate_scripts(
                 if reasons:
                     continue
                 validated.append(validator.validate(script))
-                if script.is_marked:
+                if script.is_marked_as_writing:
                     reasons[f"{script.name}: a comment marks the script as writing"] = None
                 reasons |= dict.fromkeys(validator.writes)
                 validator.writes.clear()
@@ -128,7 +128,7 @@ def _find_problems_by_reparsing(scripts: Sequence[Script], names: set[str]) -> l
     problems = []
     for script in scripts:
         try:
-            parse_script(script.text, script.name, names | script.uses)
+            parse_script(script.text, script.name, names | script.used_variables)
         except BadInput as error:
             problems += error.problems
     return problems
@@ -264,7 +264,7 @@ class _ScriptValidator:
         if result.status != pq.ExecStatus.COMMAND_OK:
             location = _format_error_location(step, key[0], result)
             self.problems.append(f"{location}: {self._error_prefix}{_format_error(result, step)}")
-            self._names_incomplete = self._names_incomplete or step.into is not None
+            self._names_incomplete = self._names_incomplete or step.variable_prefix is not None
             return step
         if not self._replica:
             self.problems += [f"{location}: {reason}" for reason in self._find_pgbench_differences(step)]
@@ -277,8 +277,8 @@ class _ScriptValidator:
             if isinstance(expected, ExpectedNotNull) and expected.column not in columns
         ]
         parameters = [encode_parameter(self._variables.get(name)) for name in step.variables]
-        for column, kind in columns.items() if step.into is not None else ():
-            self._record_assignment([name := f"{step.into}{column}"])
+        for column, kind in columns.items() if step.variable_prefix is not None else ():
+            self._record_assignment([name := f"{step.variable_prefix}{column}"])
             self._string_variables.update([name] if kind in _TEXT_OIDS else [])
             for variables in self._samples:
                 variables[name] = None if variables is self._variables else _SUBSTITUTE_VALUES.get(kind, "")
@@ -286,7 +286,7 @@ class _ScriptValidator:
             self._try_begin_statement(step, location)
         elif not step.is_transaction_control and not unknown:
             self._try_statement_read_only(step, prepared, key, parameters)
-        binary = step.into is None and self._text_only_types.isdisjoint(columns.values())
+        binary = step.variable_prefix is None and self._text_only_types.isdisjoint(columns.values())
         return dataclasses.replace(step, binary=binary)
 
     def _prepare(self, sql: str, types: Sequence[int], name: bytes = b"") -> pq.abc.PGresult:
@@ -390,11 +390,11 @@ class _ScriptValidator:
             self.problems.append(f"{location}: {self._error_prefix}{_format_error(result)}; {hint}")
         elif sqlstate.startswith(_STATIC_ERROR_CLASSES) or (may_be_invalid and is_realistic):
             self.problems.append(f"{location}: {_format_error(result)}")
-        elif not sqlstate and step.into is not None and result.ntuples:
+        elif not sqlstate and step.variable_prefix is not None and result.ntuples:
             for column in range(result.nfields):
                 if (value := result.get_value(result.ntuples - 1, column)) is not None:
                     for variables in self._samples:
-                        variables[step.into + decode_text(result.fname(column) or b"")] = decode_text(value)
+                        variables[step.variable_prefix + decode_text(result.fname(column) or b"")] = decode_text(value)
 
 
 def _get_sqlstate(result: pq.abc.PGresult) -> bytes:

@@ -152,7 +152,7 @@ def _make_bitwise_operator(operation: Callable[[int, int], int]) -> Callable[[Va
     return lambda a, b: operation(to_integer(a), to_integer(b))
 
 
-def is_identical(a: Value, b: Value) -> Value:
+def evaluate_is(a: Value, b: Value) -> Value:
     """Evaluate `a IS b`, where b is NULL, true or false."""
     return type(a) is type(b) and a == b
 

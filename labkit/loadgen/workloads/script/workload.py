@@ -30,22 +30,22 @@ class ScriptWorkload:
     scripts: tuple[Script, ...]
     weights: tuple[int, ...]
     variables: tuple[tuple[str, Value], ...] = ()
-    writing: tuple[bool, ...] = ()
+    writes_by_script: tuple[bool, ...] = ()
     writer: str = ""
     readers: tuple[str, ...] = ()
-    first: tuple[str, ...] = ()
+    session_statements: tuple[str, ...] = ()
     # The `Workload` protocol requires these two attributes. They are empty, because each script has its own statements.
     statement: ClassVar[str] = ""
     types: ClassVar[tuple[int, ...]] = ()
 
     @property
     def writes(self) -> bool:
-        return any(self.writing)
+        return any(self.writes_by_script)
 
     @property
     def write_share(self) -> float:
         """The share of requests that write."""
-        pairs = zip(self.weights, self.writing or [False] * len(self.weights), strict=True)
+        pairs = zip(self.weights, self.writes_by_script or [False] * len(self.weights), strict=True)
         return sum(weight for weight, writes in pairs if writes) / sum(self.weights)
 
     @property
@@ -54,7 +54,7 @@ class ScriptWorkload:
 
         A weight is shown only if the script competes with others of its kind (reading or writing).
         """
-        kinds = self.writing or (False,) * len(self.scripts)
+        kinds = self.writes_by_script or (False,) * len(self.scripts)
         return ",".join(
             f"{script.name}@{weight}" if kinds.count(kind) > 1 else script.name
             for script, weight, kind in zip(self.scripts, self.weights, kinds, strict=True)
@@ -65,7 +65,7 @@ class ScriptWorkload:
         shares = np.array(self.weights, dtype=float)
         if self.writer and target:
             read_share = 1 / len(self.readers) if target in self.readers else 0.0
-            shares *= np.where(self.writing, float(target == self.writer), read_share)
+            shares *= np.where(self.writes_by_script, float(target == self.writer), read_share)
         shares /= shares.sum()
         return shares
 
@@ -75,7 +75,9 @@ class ScriptWorkload:
         steps = [step for script in self.scripts for step in script.steps]
         changed = {step.name for step in steps if isinstance(step, SetVariable)}
         changed |= {name for step in steps if isinstance(step, ValuesFromQuery) for name in step.names}
-        gset_prefixes = tuple(step.into for step in steps if isinstance(step, Statement) and step.into is not None)
+        gset_prefixes = tuple(
+            step.variable_prefix for step in steps if isinstance(step, Statement) and step.variable_prefix is not None
+        )
         return {
             name: value for name, value in self.variables if name not in changed and not name.startswith(gset_prefixes)
         }

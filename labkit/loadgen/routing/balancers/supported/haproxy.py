@@ -41,13 +41,13 @@ BALANCER = BalancerSpec(
     title="HAProxy",
     position=1,
     package="haproxy",
-    oldest=(2, 2),  # HAProxy 2.2 added `http-check send`.
+    min_version=(2, 2),  # HAProxy 2.2 added `http-check send`.
     version_option="-v",
     modes=("roundrobin", "leastconn"),
     routes=("roundrobin", "leastconn"),
     default_routes=("roundrobin", "leastconn"),
     health_checks="http",
-    programs=_build_processes,
+    build_processes=_build_processes,
     list_backends=_list_backends,
 )
 

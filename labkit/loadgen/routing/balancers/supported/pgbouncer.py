@@ -83,7 +83,7 @@ BALANCER = BalancerSpec(
     title="PgBouncer",
     position=3,
     package="pgbouncer",
-    oldest=(1, 16),  # PgBouncer 1.16 added abstract Unix sockets.
+    min_version=(1, 16),  # PgBouncer 1.16 added abstract Unix sockets.
     modes=("session", "transaction", _UNPREPARED_MODE),  # The mode decides how long a client keeps a server connection.
     routes=("session",),
     default_routes=("session",),
@@ -91,7 +91,7 @@ BALANCER = BalancerSpec(
     # Use SIGKILL: PgBouncer has nothing to clean up, and since 1.23 it waits for clients after other signals.
     # The fallback is for Windows, which has no SIGKILL but must be able to import this module.
     stop_signal=getattr(signal, "SIGKILL", signal.SIGTERM),
-    programs=_build_processes,
+    build_processes=_build_processes,
     list_backends=_list_backends,
     check=_check_platform_and_version,
 )

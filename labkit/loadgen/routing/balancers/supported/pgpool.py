@@ -65,7 +65,7 @@ BALANCER = BalancerSpec(
     title="Pgpool-II",
     position=4,
     package="pgpool2",
-    oldest=(4, 3),
+    min_version=(4, 3),
     modes=("session", "statement"),  # The mode decides how long a client keeps its replica.
     routes=("session",),
     default_routes=("session",),
@@ -73,7 +73,7 @@ BALANCER = BalancerSpec(
     writer={"application_name": _WRITER_APP_NAME},
     # SIGINT requests a fast shutdown, which releases shared memory and does not wait for clients.
     stop_signal=signal.SIGINT,
-    programs=_build_processes,
+    build_processes=_build_processes,
     list_backends=_list_backends,
 )
 
