@@ -55,7 +55,7 @@ class _Loader(Loader):
 def _current_modules(module: str) -> tuple[str, ...]:
     """Return the modules that now hold the names of an old module.
 
-    A submodule that MODULES does not list is looked for, under its old name, in the new location of its package.
+    If MODULES does not list `package.name`, this looks for `name` in the packages that have replaced `package`.
     """
     if known := MODULES.get(module.removeprefix("labkit.")):
         homes = ((home, f"labkit.{home}") for home in known.split())
@@ -91,7 +91,7 @@ def _locate(module: str, name: str) -> tuple[str | None, str]:
     if not name.startswith("_"):
         for home in homes:
             there = vars(importlib.import_module(home))
-            if name in there or name in there.get("__all__", ()):  # some attributes are imported lazily
+            if name in there or name in there.get("__all__", ()):  # a lazily imported name is only in `__all__`
                 return home, name
     return None, name
 

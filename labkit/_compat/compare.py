@@ -12,7 +12,10 @@ _STATISTICS = "labkit.analysis.statistics.compare"  # a string, so that `import 
 
 
 def __dir__() -> list[str]:
-    """List this module's public names, or none if that would import pandas: freezegun calls `dir` on every module."""
+    """List this module's public names, or return an empty list if listing them would import pandas.
+
+    freezegun calls `dir` on every loaded module, and must not trigger that import.
+    """
     is_harmless = _STATISTICS in sys.modules or ("pandas" in sys.modules and not frozen_time.is_time_frozen())
     return _public() if is_harmless else []
 

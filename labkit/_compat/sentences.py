@@ -24,7 +24,7 @@ from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS
 from labkit.results.checkers.arm_comparisons import CONNECTIONS
 from labkit.results.store import Run
 
-_FEW = 4  # if a run has more comparisons than this, `compared` only counts them
+_FEW = 4  # `compared` describes up to this many comparisons; of more, it gives only the number
 _METRICS = {
     "mean_ms": "mean latency",
     "p50_ms": "median latency",
@@ -79,7 +79,7 @@ def difference(row: Any, other: str = "") -> str:
 
 
 def what_of(row: Any) -> str:
-    """Name the metric and workload of a row of `compare.arms` or `compare.runs`: "the p99 latency of get-user"."""
+    """Return a phrase such as "the p99 latency of get-user" for a row of `compare.arms` or `compare.runs`."""
     if row.metric == "requests_per_s":
         return f"{row.workload} requests per second"
     return f"the {_METRICS[row.metric]} of {row.workload}"

@@ -1,7 +1,10 @@
 """Leases: a run reserves a cluster, gets it in a healthy state even after a crashed run, and stops it afterwards.
 
-Three marker files record a cluster's history. `own`: only labkit's runs have used it, so it holds no data of the user.
-`run`: a run will stop it. `unfinished`: a run is using it, or ended abnormally while using it.
+A run is one execution of an experiment. Three marker files record how a cluster has been used:
+
+    own           only runs have used the cluster, so it holds none of the user's data
+    run           a run will stop the cluster when it ends
+    unfinished    a run is using the cluster, or ended abnormally while using it
 """
 
 from __future__ import annotations
@@ -95,7 +98,7 @@ def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) 
     existing = up_down.find(name, provider=provider)
     if isinstance(existing, ManagedCluster):
         return up_down.up(name, spec.replicas, provider=provider)
-    # Ask `names` instead of using `existing`: `find` misses a Docker cluster that has data but no containers.
+    # Do not rely on `existing` here: it is None for a Docker cluster that has data but no containers.
     if is_new := name not in cluster_provider.names():
         write_marker(provider, name, "own", run)
         write_marker(provider, name, "unfinished", run)

@@ -113,8 +113,8 @@ def up(
     for agent in background_agents.find_agents(cluster_state.servers) if cluster_state else []:
         # Resume the HA manager's paused processes. They count as running, so `up` would wait for them in vain.
         agent.resume()
-    # Reserve the cluster only if it is getting a new HA manager, because that restarts servers which an experiment may
-    # be using.
+    # Putting a cluster under an HA manager restarts its servers, so reserve the cluster: an experiment may be using it.
+    # A cluster that already has its manager needs no reservation.
     with contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name):
         mark_as_user_owned(EMBEDDED.name, name)
         return managers.get_manager(manager_record.manager if manager_record else str(manager)).up(

@@ -53,7 +53,7 @@ class PromotionDecision:
         unconfirmed: commits that only the primary has, and that were still waiting for a synchronous replica. No client
             saw them acknowledged, unless its session had lowered synchronous_commit or its wait was cancelled.
         unproven: why the commits in `loss` may have been acknowledged, although the primary's last setting made commits
-            wait for replicas. Empty if there is no such doubt.
+            wait for replicas. Empty if that is ruled out, or if replication was asynchronous anyway.
     """
 
     chosen: SurveyedReplica | None
@@ -94,11 +94,11 @@ class FailedPrimaryEvidence:
     Attributes:
         sync_settings: every synchronous replication setting under which it may have committed.
         timeline: its newest timeline, or None if that is unknown.
-        is_end: whether its last known LSN is the end of its WAL, not just a lower bound.
-        lacks: a function that returns the WAL and commits that the primary has and a given replica lacks.
+        is_wal_end_known: whether its last known LSN is the end of its WAL, not just a lower bound.
+        measure_loss: a function that returns the WAL and commits that the primary has and a given replica lacks.
         split_brain_nodes: the nodes that still hold commits made on a second primary during a split brain.
-        why_unproven: a function that takes the WAL which a replica lacks, and returns why commits in it may have been
-            acknowledged despite synchronous replication, or "" if none was.
+        why_unproven: a function that takes a result of `measure_loss`. It returns why clients may have seen those
+            commits acknowledged despite synchronous replication, or "" if that is ruled out.
     """
 
     sync_settings: Sequence[Replication] = ()
@@ -136,8 +136,8 @@ def choose_candidate(
     timeline_problems = rules.find_timeline_refusals(chosen, survivors, primary.timeline)
     loss = primary.measure_loss(chosen) if primary.measure_loss else UnreplicatedWal(lag_bytes) if lag_bytes else None
     unconfirmed, unproven = None, ""
-    # Synchronous replication guarantees every acknowledged commit only on the replica with the most WAL. `chosen` may
-    # be another replica, for example because `to` names it.
+    # Even with synchronous replication, only the replica with the most WAL is certain to have every acknowledged
+    # commit. `chosen` may be another replica, for example if the caller has named it in `to`.
     has_most_wal = not rules.list_replicas_ahead_of(chosen, survivors)
     weakest = rules.pick_weakest_sync_setting(sync_settings)
     if not timeline_problems and has_most_wal and rules.is_quorum_proven(survivors, weakest, chosen):
@@ -188,7 +188,10 @@ def choose_candidate(
 
 
 def keep_earlier_choice(decision: PromotionDecision, name: str) -> PromotionDecision:
-    """Keep the previously chosen replica `name` if the new choice is better only because it has replayed more WAL."""
+    """Return `decision` with the earlier choice `name` as its candidate, if that replica is still equally good.
+
+    Two replicas count as equally good if they differ only in how much WAL they have replayed so far.
+    """
     earlier, chosen = next((s for s in decision.survivors if s.name == name), None), decision.chosen
     if (
         earlier

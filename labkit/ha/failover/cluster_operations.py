@@ -100,7 +100,8 @@ def rejoin(cluster: Cluster, node: Node) -> str:
         cluster.heal(node)
         if node.control.running():
             node.resume()
-            # Kill a running server that refuses connections: `recover_node` would take it for one that is starting.
+            # Kill a running server that refuses connections. Otherwise `recover_node` would assume that the server is
+            # still starting, and leave it alone.
             if query_role_or_none(node) is None:
                 node.kill()
         outcome = recover_node(cluster, node, primary) or "the node follows the primary again"
@@ -157,7 +158,7 @@ def _freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
         yield
     finally:
         for node in frozen:
-            # Resuming fails if fencing has killed the node.
+            # Ignore errors: the failover may have killed the frozen node to fence it.
             with contextlib.suppress(ClusterError):
                 node.control.resume()
 

@@ -25,7 +25,7 @@ def find_diverged_nodes(
     A node's timeline history is queried through its connection in `sessions`, or read from its files if it has none.
 
     If `primary` itself has no connection, another node may have been promoted since it failed. The nodes are then
-    compared with that newer primary. Set `is_latest_primary` to rule this out.
+    compared with that newer primary. Pass `is_latest_primary` if no such promotion can have happened.
     """
     histories = {
         node.name: timeline_history.read_server_history(sessions[node.name])
@@ -80,7 +80,8 @@ def find_split_brain_nodes(
 ) -> list[str]:
     """Return the nodes, among `diverged` and `unresponsive`, that still hold commits made on a second primary.
 
-    A node is left out if an earlier failover or a rejoin has already given up its commits.
+    A node is left out if the loss of its commits is already settled: an earlier failover has fenced it, or its rejoin
+    has begun.
     """
     abandoned = {name for name in read_diverged_nodes(cluster) if not _would_start_as_primary(cluster.node(name))}
     earlier_primaries = {node.name for node in unresponsive if _has_unresolved_split_brain_commits(node, last_primary)}

@@ -118,7 +118,7 @@ class FailureDetector:
         return sessions
 
     def close(self) -> None:
-        """Close all connections that were not handed over."""
+        """Close all connections, except those that `take_sessions` has returned."""
         for other in self._others.values():
             other.close()
         with contextlib.suppress(psycopg.Error):

@@ -21,9 +21,12 @@ REQUIRED_CAPABILITY: dict[str, type] = {
 class PrimaryFault(str):
     """A fault of the primary, optionally while replicas are lagging.
 
-    `does` is the fault to inject. `behind` says which replicas stop receiving WAL before the fault: none (""), `one` or
-    `all`. The object is also a string, which is `name` if that is given, and otherwise like `kill` or
-    `kill-one-behind`.
+    The object is also a string: the fault's name, such as `kill` or `kill-one-behind`.
+
+    Attributes:
+        does: the fault to inject.
+        behind: how many replicas stop receiving WAL before the fault: none (""), `one` or `all`.
+        name: an alias to use as the string, instead of the name that is built from `does` and `behind`.
     """
 
     does: Injection

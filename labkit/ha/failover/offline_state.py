@@ -72,15 +72,16 @@ class SyncReplicationHistory:
     external_standbys: set[str] = field(default_factory=set)
 
     def explain_unproven_quorum(self, missing_since: float | None, replayed_until: float | None) -> str:
-        """Explain why unreplicated commits may have been acknowledged; "" if the log rules that out.
+        """Explain why clients may have seen commits acknowledged that no replica has; "" if the log rules that out.
 
-        Unreplicated commits are those that only the primary has, and `missing_since` is the earliest time at which they
-        can have been made. `replayed_until` is the time up to which a replica has replayed all commits.
+        The log rules it out if synchronous replication was already in force when the first such commit was made.
+        `missing_since` is the earliest possible time of that commit. `replayed_until` is the time up to which a replica
+        has replayed all commits.
         """
         if reason := self.find_evidence_of_acknowledged_loss(missing_since):
             return reason
-        # The postmaster logs a new setting before the backends apply it, so that log line alone is not enough.
-        # Also require evidence that a standby was connected afterwards.
+        # A logged change of the setting does not prove that commits waited, because the postmaster logs it before the
+        # backends apply it. So also require evidence that a standby was connected after the change.
         had_replica = self.has_sync_standby or (replayed_until or 0) > self.in_force_since
         if had_replica and (missing_since or 0) > self.in_force_since:
             return ""
@@ -105,8 +106,8 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
     server's last setting.
     """
     history, has_start = SyncReplicationHistory(), False
-    # For synchronous_standby_names and synchronous_commit: the number of standbys that a commit waits for under the
-    # last logged value.
+    # The keys are synchronous_standby_names and synchronous_commit. Each value is the number of standbys that a commit
+    # waits for, judging by the last change of that setting in the log.
     standbys_by_setting: dict[str, int] = {}
     for prefix, message in _parse_log_entries(log):
         if message.startswith(STARTUP_MESSAGE):
@@ -129,8 +130,8 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
                 history.in_force_since, history.has_sync_standby = parse_timestamp(prefix) or math.inf, False
                 history.weaker_until = parse_timestamp(prefix) or history.weaker_until
             standbys_by_setting[name] = _count_required_standbys(name, value, replicas_needed)
-    # If the last logged value requires too few standbys, the stricter value in the configuration files was never
-    # loaded. Commits then waited for too few replicas until the very end.
+    # The configuration files may require more standbys than the last value in the log, if the server never reloaded
+    # them. Commits then waited for too few replicas until the primary failed.
     if min(standbys_by_setting.values(), default=math.inf) < replicas_needed:
         history.weaker_until = math.inf
     # A log that does not reach back to the server's start proves nothing: a standby outside the cluster may have become
@@ -158,7 +159,8 @@ def parse_timestamp(text: str) -> float | None:
 def _count_required_standbys(name: str, value: str, replicas_needed: int) -> int:
     """Return how many standbys a commit waits for if the setting `name` has this `value`.
 
-    `name` is synchronous_standby_names or synchronous_commit. The latter gives either `replicas_needed` or 0.
+    `name` is synchronous_standby_names or synchronous_commit. For synchronous_commit the result is 0 if the value is
+    `off` or `local`, and otherwise `replicas_needed`.
     """
     if name != _STANDBY_NAMES:
         return replicas_needed if value.lower() in (*REMOTE_LEVELS, "true", "yes", "1") else 0
@@ -198,7 +200,8 @@ def _scan_wal_to_end(node: Node) -> tuple[int | None, bool]:
             segment_bytes = int(segment[1])
             if segment_range := find_wal_segment_range(control.list_files("pg_wal"), int(timeline[1]), segment_bytes):
                 newest_timeline, first, end = segment_range
-                # After a promotion, pg_control shows the new timeline only from the next checkpoint on.
+                # Scan from the last checkpoint, unless it is on an older timeline: after a promotion, pg_control shows
+                # the new timeline only from the next checkpoint on.
                 start = parse_lsn(redo[1]) if newest_timeline == int(timeline[1]) else first
                 return _find_end_of_valid_wal(
                     partial(wal.run_waldump, control, segment_bytes, newest_timeline), start, end, segment_bytes

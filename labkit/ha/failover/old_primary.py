@@ -59,9 +59,11 @@ def identify_failed_primary(cluster: Cluster) -> Node:
 def check_primary_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[Node] = ()) -> None:
     """Raise ClusterError unless `old` was the primary and is unresponsive. A failover must not kill a working server.
 
-    A standby.signal file on `old` suggests that the caller has named the wrong node. There are two exceptions. With
-    `fenced`, an interrupted failover has created the file, and `old` may even be running as a replica. With `certain`,
-    the file is ignored, provided that every unresponsive node among `others` has one too.
+    A standby.signal file on `old` is an error too, because it suggests that the caller has named the wrong node. Two
+    arguments allow the file:
+
+    - `fenced`: an interrupted failover has created the file. `old` may then even be running as a replica.
+    - `certain`: the user insists on this node. Every unresponsive node in `others` must then have the file too.
     """
     is_running = old.control.running()
     role = query_role_or_none(old) if is_running else None
@@ -136,7 +138,11 @@ class OldPrimary:
         return [replace(s, stray=s.name in self.diverged) for s in survivors]
 
     def list_diverged_after_promoting(self, new: Node, survivors: Sequence[SurveyedReplica]) -> set[str]:
-        """Return the names of the nodes that count as diverged once `new` is the primary."""
+        """Return the names of the nodes that count as diverged once `new` is the primary.
+
+        If `new` has itself diverged, its history becomes the reference. The old primary, and the other replicas that
+        are beyond timeline 1, are then the diverged nodes.
+        """
         if new.name not in self.diverged:
             return self.diverged
         return {self.node.name, *(s.name for s in survivors if (s.timeline or 1) > 1)} - {new.name}
@@ -151,10 +157,12 @@ class OldPrimary:
         Another unresponsive node may have been primary more recently, or the user may have named the wrong node. So the
         loss is measured against the node with the newest timeline and, among those, the most WAL.
 
-        The replicas' settings are not always a reliable guide to the primary's. labkit gives all nodes the same
-        setting, but a node that is down misses a change. So the primary's setting may have been weaker if a node is
-        unresponsive, or has not rejoined since an earlier failover. Also, a rejoin makes the setting stricter before
-        the rejoined node has caught up. Until that rejoin finishes, earlier commits may be on no replica.
+        labkit gives all nodes the same setting, yet the replicas' setting can overstate how safe the commits were:
+
+        - A node that is down misses a change of the setting. So the primary's setting may have been weaker if a node is
+          unresponsive, or has not rejoined since an earlier failover.
+        - A rejoin makes the setting stricter before the rejoined node has caught up. Until that rejoin finishes,
+          earlier commits may be on no replica.
         """
         self._last_log_line = self.node.control.log_tail(1)
         unresponsive = [cluster.node(s.name) for s in survivors if not s.answers]
@@ -198,8 +206,8 @@ class OldPrimary:
         end = wal_ends[latest_node] if was_last_primary and wal_ends[self.node] is not None else None
         measure_loss = partial(offline_state.measure_unreplicated_wal, latest_node, end)
         split_brain_nodes = divergence.find_split_brain_nodes(cluster, self.diverged, wal_ends, promoted or latest_node)
-        # If a replica is already promoted, the old primary's extra commits are an ordinary loss and no split brain.
-        # `decide_after_promotion` counts them.
+        # If a replica is already promoted, do not report the commits that only the old primary has as a split brain.
+        # `decide_after_promotion` counts them as lost.
         if promoted and split_brain_nodes == [self.node.name]:
             split_brain_nodes = []
         history = _read_sync_replication_history(cluster, latest_node, settings)
@@ -227,9 +235,10 @@ class OldPrimary:
     def decide_after_promotion(
         self, decision: PromotionDecision, promoted: sql.Connection, *, by_hand: bool
     ) -> PromotionDecision:
-        """Return `decision` with the loss corrected for a replica that is already promoted (connection `promoted`).
+        """Recount the lost commits of `decision` when a replica is already promoted, and return the updated decision.
 
-        The lost commits are those that the old primary made after the new timeline forked from its own.
+        `promoted` is a connection to that replica. The lost commits are those that the old primary made after the new
+        timeline forked from its own.
 
         After a manual promotion (`by_hand`), the old primary may have kept committing, acknowledged by its remaining
         synchronous replicas.
@@ -261,7 +270,10 @@ class OldPrimary:
 def _read_sync_replication_history(
     cluster: Cluster, primary: Node, settings: Sequence[Replication]
 ) -> SyncReplicationHistory:
-    """Parse a primary's log for the periods in which the weakest of `settings`, or a stricter one, was in force."""
+    """Read from a primary's log during which periods its commits waited for enough replicas.
+
+    "Enough" means as many as the weakest of `settings` requires.
+    """
     needed = rules.pick_weakest_sync_setting(settings).guaranteed_replicas
     if not needed:
         return SyncReplicationHistory()
@@ -275,7 +287,10 @@ def _read_sync_replication_history(
 def _query_last_replayed_commit_time(
     survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
 ) -> float | None:
-    """Return the time, on the old primary's clock, up to which a replica has replayed all commits; None if unknown."""
+    """Return a time such that a replica has replayed every commit made before it; None if unknown.
+
+    The time is a Unix time on the old primary's clock.
+    """
     responsive = [s for s in survivors if s.answers and not s.stray]
     # Prefer a node that is already promoted: the other replicas may since have replayed that node's own commits, whose
     # times say nothing about the old primary.
@@ -290,9 +305,9 @@ def _explain_unproven_quorum(
     log: SyncReplicationHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.UnreplicatedWal | None
 ) -> str:
     """Explain why the commits in `loss` may have been acknowledged despite synchronous replication; "" if none was."""
-    # If the primary's WAL is unreadable, no commit is known to be missing, and the primary's log was probably lost with
-    # the same disk. Demanding proof from that log would block the failover, so object only if the log shows that
-    # commits may have been acknowledged without a replica.
+    # Normally the primary's log must prove that commits waited for replicas. But if the primary's WAL is unreadable,
+    # its log was probably lost with the same disk, and demanding proof would block the failover. No commit is known to
+    # be missing then, so report a problem only if the log shows a sign of one.
     if not wal_was_read:
         return log.find_evidence_of_acknowledged_loss(replayed_until)
     if loss is None or loss.commits == 0:

@@ -51,8 +51,8 @@ class RejoinState:
         replacing: whether its data directory is being rewritten. An interruption leaves the data unusable.
         kept: the path at which a copy of the node's old data directory was saved, if any.
         stray: whether its WAL history has diverged from the primary's.
-        raising: whether its rejoin has made the synchronous replication setting stricter, while the node may still lack
-            earlier commits.
+        raising: whether the rejoin is making the node a synchronous standby. New commits may already wait for the node,
+            but it may still lack earlier ones.
     """
 
     replication: Replication | None = None

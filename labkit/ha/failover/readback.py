@@ -34,7 +34,10 @@ _ROW = np.dtype([("fields", ">i2"), ("key_bytes", ">i4"), ("key", ">i8"), ("xid_
 def read_rows(
     connection: sql.Connection, table: str = AppendRows.table, load: str = ""
 ) -> tuple[Int64Array, Int64Array]:
-    """Return the keys and transaction ids of the visible rows, unsorted. `load` selects the rows of one load test."""
+    """Return the `key` and xmin of every visible row of `table`, as two unsorted arrays.
+
+    If `load` is given, return only the rows that have this value in their `load` column.
+    """
     query = SQL("COPY (SELECT key, xmin::text::bigint FROM {} {}) TO STDOUT (FORMAT binary)")
     condition = SQL("WHERE load = {}").format(load) if load else SQL("")
     with connection.cursor() as cursor, cursor.copy(query.format(Identifier(table), condition)) as copy:
@@ -183,7 +186,8 @@ class FailoverTrialRecorder:
             else audit.audit_writes(self.writes, present_keys, read_ns)
         )
         self.record_step(trial_events.WritesAudited, verdict=audited.verdict, reason=audited.reason, **audited.counts)
-        # `serving` is None if the writers had to find the new primary themselves, instead of being redirected to it.
+        # `load.serving` names the node to which labkit redirected the writers. It is None if they had to find the new
+        # primary themselves.
         if load.serving is None:
             outage = outages.compute_longest_outage(self.writes, self.fault_ns, result.to_ns)
         else:

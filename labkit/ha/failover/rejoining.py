@@ -160,7 +160,7 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     new_timeline = new_history.timeline
     if fork_lsn is None:
         return 0
-    if not fork_lsn and new_timeline > old_timeline:  # the two nodes were promoted independently
+    if not fork_lsn and new_timeline > old_timeline:  # `new` was never on the timeline of `old`
         return None
     if (end := offline_state.read_primary_wal_end(old)) is None:
         return None
@@ -174,9 +174,9 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
 def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) -> Replication:
     """Return the synchronous replication setting from before the failover lowered it.
 
-    The result is the strictest of the settings on the responsive nodes, in the files of `old`, and in the saved state
-    of an interrupted rejoin. If a node was down during a change, the setting that it has yet to receive is used
-    (pending_sync_config.py). Raises ClusterError, BadInput.
+    The result is the strictest setting found in three places: on the responsive nodes, in the configuration files of
+    `old`, and in the failover journal. A node that was down when the user changed the setting still has an outdated
+    value, so the user's new value counts for that node (pending_sync_config.py). Raises ClusterError, BadInput.
     """
     settings = []
     for node in (new, *(node for node in cluster.replicas() if node is not old)):
@@ -204,9 +204,11 @@ def restore_sync_replication(
 ) -> None:
     """Restore the synchronous replication setting `wanted` on the primary `new`, as far as its replicas allow.
 
-    On `new`, the setting is capped at the number of streaming replicas that have reached the LSN `min_lsn`. The other
-    nodes get the uncapped setting, because the next failover or rejoin reads it from them. `rejoined` is the node that
-    has just rejoined. Returns when earlier commits are on as many replicas as the setting requires.
+    On `new`, the setting is capped at the number of streaming replicas that have reached the LSN `min_lsn`. For
+    example, ANY 2 becomes ANY 1 if there is only one. The other nodes get `wanted` unchanged, because the next failover
+    or rejoin reads it from them. `rejoined` is the node that has just rejoined.
+
+    The function then waits until earlier commits, too, are on as many replicas as the setting requires.
 
     Raises ClusterError, and WaitTimeout after restoring the previous setting.
     """
@@ -288,7 +290,7 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
 
 
 def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
-    """Stop the old primary, and return its `control`, through which the rejoin reads and writes its files.
+    """Stop the old primary, and return `old.control`, the object that reads and writes its data directory.
 
     Raises WaitTimeout. Raises ClusterError, without stopping the node, if it cannot rejoin.
     """
@@ -311,7 +313,11 @@ def _lacks_program(node: Node, program: str) -> bool:
 
 
 def _timeline_shows_divergence(old: Node, new: Node) -> bool:
-    """Return whether pg_rewind can detect that `old` has diverged. It compares only timeline IDs, not their WAL."""
+    """Return whether pg_rewind can detect that `old` has diverged.
+
+    pg_rewind compares only timeline histories, not the WAL itself. So it misses a divergence if two promotions have
+    chosen the same timeline ID.
+    """
     with new.session() as connection:
         new_history = timeline_history.read_server_history(connection)
         old_history = offline_state.read_timeline_history(old)
@@ -360,8 +366,8 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
     old.control.stop("immediate")
     control.clear()
     with new.session() as connection:
-        # Create the slot again: it may have been invalidated, if the node asked for WAL that was already removed and so
-        # moved the slot back to that LSN.
+        # Recreate the node's slot if it was invalidated. That can happen when the node asks for WAL that is already
+        # removed, because the request moves the slot back to that LSN.
         sql.create_slot(connection, old.name)
         if isinstance(control, SupportsBaseBackup) and not control.has_program("pg_basebackup"):
             control.take_base_backup(connection, old.following(new))

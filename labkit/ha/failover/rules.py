@@ -118,10 +118,10 @@ def may_be_promoted(survivor: SurveyedReplica) -> bool:
 
 
 def pick_best_candidate(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
-    """Choose the replica to promote.
+    """Choose the replica to promote: the eligible one with the newest timeline and the most WAL, preferably undiverged.
 
-    Ties are broken by priority, then by having no apply delay, then by the most WAL replayed, then by name. A promotion
-    must finish replay first, and a reader may be blocking the replica that has replayed less.
+    Ties are broken by priority, then by having no apply delay, then by the most WAL replayed, then by name. Replay
+    matters because a promotion must finish it first, and a query may be blocking the replica that has replayed less.
     """
     eligible = sorted(filter(may_be_promoted, survivors), key=lambda s: s.name)
     return max(eligible, key=lambda s: (rank_candidate(s), s.replayed or 0), default=None)
@@ -167,9 +167,11 @@ def list_replicas_with_unknown_wal(survivors: Iterable[SurveyedReplica], chosen:
 def is_quorum_proven(
     survivors: Sequence[SurveyedReplica], setting: Replication, chosen: SurveyedReplica | None = None
 ) -> bool:
-    """Return whether every commit acknowledged under `setting` is on a responsive replica with a known end of WAL.
+    """Return whether so many replicas are usable that one of them must have every commit acknowledged under `setting`.
 
-    A diverged replica does not count: it may have acknowledged WAL that it cannot replay.
+    With ANY 2, for example, each commit is on two replicas, so at most one replica may be unusable. A replica is
+    unusable if it does not respond, if the end of its WAL is unknown, or if it has diverged. A diverged replica may
+    have acknowledged WAL that it cannot replay.
     """
     unknown = list_replicas_with_unknown_wal(survivors, chosen)
     return setting.guaranteed_replicas > sum(s.stray or not s.answers or s.name in unknown for s in survivors)

@@ -255,8 +255,7 @@ class FailoverSteps:
         """
         with self._track_step(failover_steps.REPAIR) as details:
             new = self._require_chosen_replica()
-            # The new primary may still have a saved rejoin state, if its own rejoin was interrupted just before the
-            # end.
+            # If an earlier rejoin of the new primary was interrupted just before its end, delete the leftover record.
             progress_journal.remove_rejoin_state(self.cluster, new.name)
             if not self._has_old_primary_rejoined():
                 progress_journal.record_sync_setting(self.cluster, self.old.name, self._require_sync_setting())
@@ -441,7 +440,7 @@ class FailoverSteps:
         return None
 
     def _choose_next_candidate(self, crash: ClusterError) -> None:
-        """Choose another replica after the candidate crashed. No WAL has arrived since the survey, so it is reused."""
+        """Choose another replica after the candidate crashed. The surveyed LSNs are still valid: no WAL has arrived."""
         self._survivors = [replace(s, priority=0) if s.name == crash.node else s for s in self._survivors]
         self.decision = decision = self._decide_on_candidate()
         reason = f"{crash.node}: {crash.reason}"
@@ -461,7 +460,10 @@ class FailoverSteps:
         )
 
     def _choose_sync_setting(self, *, hold_writes: bool) -> Replication:
-        """Choose the new primary's synchronous replication setting. It is asynchronous if `hold_writes` is off."""
+        """Return the old primary's synchronous replication setting, capped at the replicas that can follow the new one.
+
+        If `hold_writes` is False, return asynchronous replication, so that commits need not wait for a replica.
+        """
         followers = 0
         if hold_writes:
             followers = len(self._followers.available) + (self.policy.old_returns or self._has_old_primary_rejoined())

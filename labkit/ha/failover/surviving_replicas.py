@@ -34,14 +34,14 @@ def connect_to_responsive_nodes(nodes: Sequence[Node], sessions: Sessions) -> No
 
 
 def wait_for_pending_promotion(node: Node, sessions: Sessions) -> None:
-    """Give a promotion that an interrupted failover requested a few seconds to complete.
+    """Wait a few seconds for `node` to finish its promotion, which an interrupted failover has requested.
 
     A server at the end of its promotion still reports that it is in recovery, but already has a new timeline and no
     standby.signal. The survey and the preflight checks would take it for a damaged replica.
     """
     connect_to_responsive_nodes([node], sessions)
     if node.name in sessions and offline_state.has_begun_promotion(node):
-        # Replay may be blocked, or the server may crash. The failover's later steps handle both cases.
+        # The promotion may never finish, because replay is blocked or the server crashes. Later steps handle both.
         with contextlib.suppress(WaitTimeout, psycopg.OperationalError):
             wait_until(lambda: sql.read_role(sessions[node.name]) == "primary", _PROMOTION_WAIT_S, "the promotion")
 
@@ -119,7 +119,7 @@ def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[
         replay_paused=paused,
         priority=priority,
         on_disk=on_disk,
-        # A replica starts streaming, and reports a received LSN, only after replaying all the WAL on its disk.
+        # A replica that reports a received LSN has no unknown WAL on disk: it replays all of that before it streams.
         may_have_more=position.received is None and on_disk is None,
         delayed=has_apply_delay(session),
         lacks=replay_blockers.find_settings_lower_than_pg_control(node.control, session) if paused else {},
@@ -131,7 +131,7 @@ def read_node_states(
 ) -> list[SurveyedReplica]:
     """Return each node's LSNs, timeline and replay state.
 
-    If the replicas with the most WAL have replayed different amounts of it, wait briefly for them to draw level.
+    If the replicas with the most WAL have replayed different amounts of it, wait briefly for their replay to catch up.
     Otherwise a momentary replay lag would decide which of them is promoted.
     """
     surveyed: list[SurveyedReplica] = []

@@ -39,7 +39,7 @@ def read_old_primary_rows(old: Node, deadline_s: float = 60.0) -> tuple[Int64Arr
     """
     old.control.start()
     if isinstance(old.control, Isolatable):
-        # End the node's network partition. That is safe, because a fenced node starts as a replica.
+        # If the node is partitioned, reconnect it to the network. That is safe: a fenced node starts as a replica.
         old.control.rejoin_network()
     try:
         old.wait_ready(deadline_s)

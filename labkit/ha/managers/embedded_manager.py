@@ -158,8 +158,9 @@ class EmbeddedManager(ABC, Generic[C]):
 
 
 def _hold_lock(name: str) -> AbstractContextManager[None]:
-    """Take the lock file of that name.
+    """Hold the file lock `name` during a with-block.
 
-    `down` waits for the lock that has the cluster's name, so it cannot miss a process that is started under that lock.
+    `labkit.down` also takes the lock that is named after the cluster. So start processes only while holding that lock,
+    or a concurrent `down` could leave them running.
     """
     return startup_checks.lock_cluster(paths.clusters_folder(), name, EmbeddedProvider.lock_deadline_s)

@@ -91,8 +91,8 @@ class UserShellCommand:
             hint = "raise command_s, or make the command exit by itself"
         size = os.fstat(output.fileno()).st_size
         tail = os.pread(output.fileno(), _TAIL_BYTES, max(0, size - _TAIL_BYTES)).decode(errors="replace")
-        # If the output was cut, skip its partial first line. That line may contain a secret without the preceding
-        # keyword, such as `password=`, that `mask_secrets` looks for.
+        # If only the end of the output was read, skip the partial first line. It could begin just after `password=`,
+        # and `mask_secrets` would then not recognize the password.
         for line in tail.splitlines()[size > _TAIL_BYTES :][-_TAIL_LINES:]:
             print_to_stderr(f"{self.name} said: {mask_secrets(line)[:500]}")
         raise ClusterError(f"{self.name} {outcome}", remedy=make_text_remedy(hint))

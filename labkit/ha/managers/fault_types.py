@@ -17,12 +17,12 @@ class FaultType:
     """A type of fault. `ManagedCluster.inject` performs the actions in its fields, and `heal` undoes them.
 
     Attributes:
-        does: a one-sentence description.
+        description: one sentence that explains the fault to the user.
         server, agent, store, links: what the fault does to PostgreSQL, to the manager's process on the node, to the
             DCS, and to the network. Empty if it leaves that component alone.
         to: the role of the node that the fault targets, or that is observed during the fault.
         unit: the unit of the fault's amount, such as `ms` for a delay; empty if the fault has no amount.
-        usual, max_amount: the default and the maximum amount.
+        default_amount, max_amount: the amount if the user gives none, and the largest allowed amount, in `unit`.
     """
 
     description: str
@@ -44,7 +44,8 @@ class FaultType:
     def required_components(self) -> list[Component]:
         """The components that a manager must have for this fault to be injected.
 
-        A fault that hits both the server and its agent also works under a manager without agents.
+        A fault such as `node-killed` hits both the server and the manager's agent. It does not require an agent: under
+        a manager that has none, it hits only the server.
         """
         return [part for part in get_args(Component) if getattr(self, part) and not (part == "agent" and self.server)]
 

@@ -284,7 +284,7 @@ class ManagedCluster(Cluster):
         node = self.node(node or "")
         kind = fault.kind
         agent = self.agents.get(node.name) if kind.agent else None
-        if kind.server == "pause":  # a frozen host recovers by rebooting, which no process survives
+        if kind.server == "pause":  # simulate a reboot of the frozen host: kill its processes instead of resuming them
             if isinstance(node.control, Killable) and node.control.running():
                 node.control.kill()
             if agent:

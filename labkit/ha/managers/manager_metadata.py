@@ -56,15 +56,15 @@ class ManagerDeclaration:
 
     Attributes:
         title: the display name.
-        presets: by name. `default` has the manager's default timings, `fastest` the shortest that it accepts.
+        presets: name -> a set of timings. `default` has the manager's defaults, `fastest` the shortest that it accepts.
         min_timings: timing -> its minimum value.
         majors: the PostgreSQL major versions that the manager is packaged for; empty for all that labkit supports.
         store: where the manager keeps its state: etcd, a monitor, or the database itself.
         why_timings_invalid: a function that checks the combination of timings, and returns the problem or "".
         why_sync_unsupported: a function that checks a synchronous replication setting for a number of replicas, and
             returns the problem or "".
-        lacks: the components that this manager does not have, each with an explanation for error messages. Faults that
-            need such a component are refused.
+        missing_components: the components that this manager does not have, each with an explanation for error messages.
+            Faults that need such a component are refused.
         can_grow: whether an existing cluster can be given more replicas and different settings.
     """
 
@@ -143,7 +143,8 @@ def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_
 def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> TimingPreset:
     """Build a Patroni preset from one of the `pg_rto_plan` modes of the PostgreSQL distribution Pigsty.
 
-    The failover times are the sums of the best and of the worst cases that Pigsty publishes for each phase.
+    Pigsty publishes a best and a worst case for each phase of a failover. The preset's shortest failover time is the
+    sum of the best cases, and its longest is the sum of the worst cases.
 
     If PostgreSQL is killed, detection takes up to loop_wait, and the restart attempt up to primary_start_timeout. If
     the node is killed, its lease expires after ttl - loop_wait to ttl instead. In both cases a replica then notices

@@ -46,7 +46,8 @@ def check_reaches_primary(through: str, primary: Node, table: str) -> None:
         )
     if proxy_database != database:
         raise BadInput(f"through: connects to the database {proxy_database}, and {ATTACH_VARIABLE} to {database}")
-    if proxy_level != level:  # otherwise the run would report a synchronous_commit that its writers do not use
+    # The run reports the primary's synchronous_commit, so connections through the proxy must use the same value.
+    if proxy_level != level:
         raise BadInput(
             f"through: commits run with synchronous_commit = {proxy_level}, and {ATTACH_VARIABLE} with {level}"
         )

@@ -29,7 +29,7 @@ from labkit.ha.failover.cluster_operations import build_rejoin_remedy, check_all
 from labkit.ha.temporary.snapshot import BackgroundDeletionFolder, FolderSnapshot, SnapshotStore
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
-"""Command-line verb -> the Python call that error messages suggest instead, because a test cannot use the CLI."""
+"""labkit command -> the equivalent Python call. Error messages suggest the call, because a test cannot use the CLI."""
 
 
 class TemporaryNode(Node):
@@ -114,7 +114,7 @@ class TemporaryCluster(Cluster):
     def _check_catches_up(self, node: Node, connection: sql.Connection, target: int, deadline_s: float) -> None:
         if reason := explain_why_not_following_primary(node, self.without(self.primary().name).nodes):
             # The node does not follow the primary directly, but may get its WAL through another replica. So check
-            # whether its replay reaches `target`. Its WAL receiver's status would be unreliable, because a replica is
+            # whether its replay reaches the LSN `target`. Do not rely on pg_stat_wal_receiver, because a replica is
             # slow to notice that its WAL sender is gone.
             try:
                 wait_until(

@@ -116,7 +116,10 @@ class SnapshotStore:
         return next(reversed(self._by_scope.values()), None)
 
     def take(self, folders: Sequence[Path], owner: ServerAccount) -> None:
-        """Take a snapshot for the current `scope`. Raises OSError, in which case the earlier snapshots are kept."""
+        """Take a snapshot of `folders`, which replaces the previous snapshot of the current pytest scope.
+
+        Raises OSError, in which case all earlier snapshots are kept.
+        """
         self._folder.mkdir(mode=0o700, exist_ok=True)
         location = self._folder / uuid.uuid4().hex
         try:

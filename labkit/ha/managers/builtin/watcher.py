@@ -126,8 +126,8 @@ class FailoverWatcher:
         These nodes have acknowledged no commit since the primary's promotion, and are on an older timeline.
         """
         others = [node for node in self.cluster.nodes if node.name not in self._nodes_with_commits]
-        # Read the timeline from disk instead of trusting `_nodes_with_commits` alone. Since the last check, a node may
-        # have come back, acknowledged commits and become unresponsive again.
+        # `_nodes_with_commits` may be out of date: since the last check, a node may have come back, acknowledged
+        # commits and become unresponsive again. The files of such a node show the current timeline, so it is kept.
         return [node.name for node in others if (offline_state.read_timeline(node) or 0) < timeline]
 
     def _run_failover(self, failover: FailoverSteps) -> Node:

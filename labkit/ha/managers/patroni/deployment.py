@@ -149,7 +149,7 @@ class PatroniDeployment:
             exited = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
             if not exited or any(node in without_agent for node in exited):
                 raise
-            for node in exited:  # these Patroni processes seemed to be running above, but were already exiting
+            for node in exited:  # these Patronis were not started above, because they had not quite exited yet
                 self._start_agent(node)
             self.cluster.wait_healthy(_HEALTHY_TIMEOUT_S)
 

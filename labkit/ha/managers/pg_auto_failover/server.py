@@ -137,10 +137,10 @@ class KeeperManagedServer(EmbeddedServer):
     def start(self) -> None:
         """Start pg_autoctl, and wait until it has started the server in the role that the monitor assigns.
 
-        Raises ClusterError if the port is taken or pg_autoctl exits, WaitTimeout.
+        Raises WaitTimeout, and ClusterError if the port is taken or pg_autoctl exits.
         """
         if self.running():
-            super().start()  # resumes a paused server
+            super().start()  # on a running server, this only resumes its processes if they are frozen
             self.keeper.run()
             return
         self.prepare_to_start()
