@@ -135,7 +135,8 @@ def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
 def _audit_trial(run: Run, number: int | None = None) -> audit.Audit:
     """Audit one trial, or a whole run that was interrupted before its first trial was recorded.
 
-    An unreadable trial gets no verdict instead of raising, so that the other trials are still audited.
+    If a trial's files are unreadable, its verdict is "unknown". No error is raised, so the other trials are still
+    audited.
     """
     try:
         return audit.audit_run(run, number)

@@ -72,7 +72,8 @@ def _build_psql_command(get_conninfo: Callable[[], str], folder: Path, owns_serv
     passfile = folder / "pgpass"
     files.write_atomically(passfile, f"*:*:*:{keywords['user']}:{keywords.pop('password', '')}", mode=0o600)
     shown = {name: keywords[name] for name in _SHOWN_KEYS if name in keywords}
-    # Require SCRAM: the command may be reused after the balancer has stopped and another user has taken its port.
-    # This is an environment variable because psql before 16 rejects the keyword require_auth.
+    # The user may run this command after the balancer has stopped and another user's process has taken its port.
+    # Require SCRAM, so that psql does not send the password to that process. Use PGREQUIREAUTH for this, because psql
+    # before 16 rejects the connection keyword require_auth.
     require_scram = f"PGREQUIREAUTH={SCRAM} " if owns_servers else ""
     return f"{require_scram}psql '{make_conninfo('', **shown, passfile=str(passfile))}'"

@@ -70,8 +70,8 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
     else:
         from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
 
-        # Suggest a notebook that makes the required run. That is normally the exercise's lesson, but the last lesson
-        # only compares existing runs, so its exercises point to the experiment's own notebook.
+        # Suggest a notebook that records the run which the exercise needs. That is normally the exercise's lesson. The
+        # last lesson records no run, so its exercises suggest the experiment's own notebook.
         notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
         arguments = "".join(f" -p {parameter}" for parameter in task.parameters)
         click.echo(f"\nMake a run:   labkit run {task.experiment}{arguments}, or its notebook, {notebook}")

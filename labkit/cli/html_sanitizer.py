@@ -1,6 +1,7 @@
 """The sanitizer that `labkit lab` gives to JupyterLab's HTML export, in place of nbconvert's filter `clean_html`.
 
-nbconvert's own filter escapes every tag that it does not know, even `<p>` and `<th>`, so a reader sees their source.
+nbconvert's own filter escapes every tag that it does not know, even `<p>` and `<th>`, so the exported page shows those
+tags as text.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ _GLOBAL_ATTRIBUTES = [
     "text-anchor",
 ]
 _CSS_PROPERTIES = {*ALLOWED_CSS_PROPERTIES, "left", "bottom", "flex-grow", "max-width", "opacity", "--lines"}
-# These elements are removed with their content. bleach would strip only the tags, and show the CSS or script as text.
-# Security does not depend on this pattern.
+# These elements are removed together with their content. bleach would strip only the tags, and show the CSS or script
+# as text. An element that this pattern misses is harmless, because bleach still strips its tags.
 _NON_TEXT_ELEMENTS = re.compile(r"<(style|script|title)\b.*?(</\1\s*>|\Z)", re.DOTALL | re.IGNORECASE)
 
 
@@ -48,5 +49,8 @@ def clean_html(element: object) -> str:
 
 
 def _is_safe_link_attribute(_tag: str, name: str, value: str) -> bool:
-    """Allow web, mail and relative links. A relative link may not contain `&`, which could encode a colon."""
+    """Return whether a link may keep this attribute. `href` must be a web, mail or relative link.
+
+    A relative link may not contain `&`, because an entity can hide a scheme, as in `javascript&#58;`.
+    """
     return name in _GLOBAL_ATTRIBUTES or (name == "href" and re.match(r"https?:|mailto:|[^:&]*$", value) is not None)

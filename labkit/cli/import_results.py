@@ -97,7 +97,7 @@ def import_command(
     try:
         expectations.validate([run])
     except BadInput:
-        run_writer.discard_run(run)  # or a corrected command would add a duplicate run under the same label
+        run_writer.discard_run(run)  # otherwise a retry would add a second run with the same label
         raise
     for remark in dict.fromkeys(remark for block in findings.list_imported_blocks(run) for remark in block.remarks):
         click.echo(remark, err=True)
@@ -107,7 +107,7 @@ def import_command(
 
 
 def _is_k6_log(argument: str) -> bool:
-    """Return whether a k6 argument names a request log rather than a summary.
+    """Return whether a file argument of `labkit import k6` is a request log rather than a summary.
 
     A regular file is recognized by its first bytes. A pipe can be read only once, so it is assumed to be a summary
     unless the argument names a comparison group, as in `before=FILE`.

@@ -50,7 +50,8 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
         )
     if copy_only:
         return
-    # A kernel runs in its notebook's folder. Without LABKIT_DATA, an installed labkit would write its data there.
+    # Set LABKIT_DATA for the kernels. Each runs in its notebook's folder, where an installed labkit would otherwise
+    # write its data.
     os.environ["LABKIT_DATA"] = str(
         work_folder / "data" if requested_folder and "LABKIT_DATA" not in os.environ else paths.data_folder()
     )
@@ -63,8 +64,8 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     options.append("--MappingKernelManager.kernel_manager_class=labkit.cli.kernels.PrivateKernel")
     options.append(f"--LabApp.default_url=/lab/tree/{paths.USER_NOTEBOOKS}/{_FIRST_LAB}")
     options.append("--HTMLExporter.filters=clean_html=labkit.cli.html_sanitizer.clean_html")
-    # Name the shell for JupyterLab's terminals. If Jupyter's output is redirected, its default is a login shell, which
-    # resets PATH and then cannot find `labkit`.
+    # Set the shell of JupyterLab's terminals explicitly. When Jupyter's output is redirected, it starts a login shell
+    # by default. A login shell resets PATH, and then cannot find `labkit`.
     options.append(f"--ServerApp.terminado_settings={{'shell_command': [{os.environ.get('SHELL', 'sh')!r}]}}")
     if os.geteuid() == 0:
         # Jupyter needs this flag to run as root. The PostgreSQL servers still run as an unprivileged user.
@@ -77,7 +78,7 @@ def populate_work_folder(work_folder: Path) -> int:
 
     Return the number of notebooks copied.
     """
-    # Under root, the servers run as another user, who must be able to traverse this folder.
+    # If labkit runs as root, the servers run as another user, who must be able to traverse this folder.
     (work_folder / "data").mkdir(mode=0o700 if os.geteuid() else 0o711, parents=True, exist_ok=True)
     _copy_missing_files(paths.docs_folder().iterdir(), work_folder / "docs")
     _copy_missing_files(paths.reference_data_folder().iterdir(), work_folder / "data" / "reference")

@@ -35,5 +35,5 @@ class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
         command: list[str] = super().format_kernel_cmd(extra_arguments)
         if "ipykernel_launcher" not in command:
             return command
-        command.append("--HistoryManager.hist_file=:memory:")  # no history file: other users could read it
+        command.append("--HistoryManager.hist_file=:memory:")  # other users could read a history file
         return [*command, "--ext", "labkit._internal.tracebacks"] if command[0] == sys.executable else command

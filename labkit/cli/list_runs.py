@@ -53,14 +53,18 @@ class _RunListCache:
         return self
 
     def get(self, form: str, path: Path) -> RunListRow:
-        """Return the row of the run in `path`, from the cache if possible. `form` is "json", or "words" for text."""
+        """Return the row of the run in `path`, from the cache if possible.
+
+        `form` is "json" for a row of --json, or "words" for a row of the text table.
+        """
         key, fingerprint = (form, str(path)), f"{self._source_hash} {_compute_folder_fingerprint(path)}"
         if key in self._rows and self._rows[key][0] == fingerprint:
             return self._rows[key][1]
         from labkit.cli import run_list_rows  # imported late: cached rows need no pydantic, numpy or pyarrow
 
         row = run_list_rows.build_json_row(path) if form == "json" else run_list_rows.build_table_row(path)
-        # Cache only finished runs. A running one can be killed, which changes its state but none of its files.
+        # Cache only finished runs. If a running one is killed, its state changes but its files do not, so its cached
+        # row would be stale.
         if row["state"] in ("complete", "failed"):
             self._rows[key], self._changed = (fingerprint, row), True
         return row

@@ -31,7 +31,8 @@ class ReadOnlyOriginalsManager(AsyncLargeFileManager):  # type: ignore[misc]
     async def get(self, path: str, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Return a file or a folder listing.
 
-        The listing of notebooks/ hides the file names that older releases used. Those files can still be opened.
+        The listing of notebooks/ shows only the current lessons and the labs. Notebooks under the names of older
+        releases are hidden, but can still be opened.
         """
         model: dict[str, Any] = await super().get(path, *args, **kwargs)
         if (

@@ -103,7 +103,8 @@ def run_experiment_command(
         click.echo(f"{interrupts.describe_interrupt(error)}; {hint}", err=True)
         click.get_current_context().exit(interrupts.interrupt_exit_code(error))
     summary_output.print_run_result(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
-    # Raise RunError if the parameter `fail_if` rejects this run as invalid, or as disturbed by other programs' CPU use.
+    # Apply the parameter `fail_if`. It can make this call raise RunError if the run is invalid, or if other programs
+    # disturbed it by using the CPU.
     catalogue.verdicts(recorded, parameters.fail_if)
 
 
@@ -126,7 +127,8 @@ def _run_experiment(parameters: Parameters) -> Run:
         interrupts.run_cleanups(f"the experiment ended with {type(error).__name__}")
         if isinstance(error, LabkitError | OSError | psutil.AccessDenied) or not isinstance(error, Exception):
             raise  # the root command prints its own message for these exceptions
-        # Wrap the exception: uncaught, it would exit with 1, which `labkit run` uses for a finished but invalid run.
+        # An uncaught exception would give exit code 1, which means "finished, but not valid". So raise RunError
+        # instead.
         raise RunError(f"the experiment failed unexpectedly:\n{traceback.format_exc().rstrip()}") from error
     if not parameters.as_dict().get("run_id"):
         # Store the summary, so that `labkit runs` need not read every request.

@@ -39,7 +39,7 @@ def build_table_row(path: Path) -> dict[str, Any]:
 
 def build_json_row(path: Path) -> dict[str, Any]:
     """Return a run's row for --json. An unreadable run is listed with the reason."""
-    # Imported late: these load pandas, which the text table does not need for runs with a stored summary.
+    # Imported late, because they load pandas. The text table can usually be built without it.
     from labkit.analysis.report.run_summary import to_json_records, was_disturbed
     from labkit.experiments import catalogue
 

@@ -19,7 +19,8 @@ def format_shortest_path(path: Path) -> str:
 def make_short_run_name_finder() -> Callable[[Path], str]:
     """Return a function that gives the shortest unambiguous name of a run, for use in `labkit report NAME`.
 
-    That function takes the run's directory, and tries the last part of its name, its whole name, and then its path.
+    That function takes the run's directory. It returns the first of these that identifies the run: the part of the
+    directory's name after the last "-", the whole name, or the path.
     """
     all_runs = [*layout.list_runs(paths.runs_folder()), *layout.list_runs(paths.sample_runs_folder())]
     ids_and_folders = [(f"{path.parent.name}/{path.name}", path.resolve()) for path in all_runs]

@@ -91,7 +91,7 @@ def add_threshold_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _explain_unwritable_junit_file(file: Path) -> str:
-    """Return why the JUnit file cannot be written, or "".
+    """Return why the JUnit file cannot be written; empty if it can.
 
     Missing folders are no problem, since they will be created. An existing file must be empty or a JUnit file.
     """

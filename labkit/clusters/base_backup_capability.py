@@ -18,7 +18,7 @@ class SupportsBaseBackup(Protocol):
     def has_program(self, program: str) -> bool: ...
 
     def check_base_backup(self, primary: Connection) -> None:
-        """Raise ClusterError if no base backup of `primary` can be restored here, as when it has tablespaces."""
+        """Raise ClusterError if this node cannot use a base backup of `primary`, such as one with tablespaces."""
         ...
 
     def take_base_backup(self, primary: Connection, settings: Mapping[str, str]) -> None:

@@ -218,7 +218,7 @@ class SupportsFileDamage(Protocol):
         ...
 
     def run_as_root(self, script: str) -> None:
-        """Run a shell script in the data directory, as root if labkit has root privileges there.
+        """Run a shell script in the data directory: as root in a container, or else as labkit's own user.
 
         Raises ClusterError with the script's message if it fails.
         """

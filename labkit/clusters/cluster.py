@@ -89,7 +89,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         return ClusterError("stopped", remedy=self.remedy("up", "starts it"))
 
     def remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
-        """Return a Remedy that suggests running the labkit command `verb` on this cluster."""
+        """Return a suggested fix for an error message: the labkit command `verb`, such as "up", for this cluster."""
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
     def check_owned(self, verb: str) -> None:
@@ -259,10 +259,10 @@ class Cluster(deprecation.LegacyAttributeSupport):
 
     @connection_reuse.reuse_connections()
     def detached_replicas(self) -> dict[str, ClusterError]:
-        """Find the nodes that do not follow the primary, or would not once started, such as an old primary.
+        """Find the nodes that are not configured or not able to replicate from the primary, such as an old primary.
 
-        Return a dict that maps each such node's name to a ClusterError with the reason and a remedy. The dict is empty
-        unless the cluster has exactly one primary.
+        Stopped nodes are checked too. Return a dict that maps each such node's name to a ClusterError with the reason
+        and a remedy. The dict is empty unless the cluster has exactly one primary.
         """
         roles = self.roles()
         if list(roles.values()).count("primary") != 1:

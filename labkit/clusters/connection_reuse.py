@@ -23,7 +23,7 @@ class _ConnectionCache:
     idle: dict[object, Connection] = field(default_factory=dict)
     """Maps each node to its cached connection, while no session is using that connection."""
     ports: dict[Connection, int] = field(default_factory=dict)
-    """The server port of every connection that may be reused, whether idle or in use."""
+    """Maps every reusable connection, idle or in use, to its server's port."""
 
 
 _active_cache: ContextVar[_ConnectionCache | None] = ContextVar("connection_cache", default=None)

@@ -95,9 +95,9 @@ class Node:
     def upstream(self) -> tuple[str, int]:
         """The host and port that replicas, pg_basebackup and pg_rewind use to connect to this node.
 
-        This is normally `peer`. Before PostgreSQL 16 the host is the folder of the server's Unix socket, where no other
-        user can listen: an older libpq sends its password to any process that takes the TCP port and asks for it. If
-        `peer` is a TCP relay, as under an HA manager, the relay is used in every version.
+        This is normally `peer`. Before PostgreSQL 16, the host is the folder of the server's Unix socket instead. The
+        reason is that an older libpq sends its password to any process that takes the TCP port, whereas no other user
+        can listen on the socket. If `peer` is a TCP relay, as under an HA manager, the relay is used in every version.
         """
         return self._socket.get(self.peer, self.peer)
 
@@ -126,7 +126,7 @@ class Node:
         statements, which run as one transaction. Every call is a new session; for a lasting one, use `connect()`.
         A `numeric` becomes an int or a float. Raises ClusterError with the server's message.
         """
-        from labkit.clusters.query_results import query_to_frame  # loads pandas
+        from labkit.clusters.query_results import query_to_frame  # imported late, because it loads pandas
 
         with self.session() as connection:
             return query_to_frame(connection, query, params)
@@ -187,10 +187,11 @@ class Node:
             self.control.set_cpu_limit(cpus)
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """Return the connection string for labkit's own connections: that of `conninfo`, with two safeguards.
+        """Return the connection string that labkit itself connects with: `conninfo()` plus two safeguards.
 
-        The string requires SCRAM, so that a process which has taken a dead server's port gets no password. It also
-        overrides the PG* environment variables. The exception is PGOPTIONS for the user `app`, which runs load tests.
+        First, it requires SCRAM, so that a process which has taken a dead server's port gets no password. Second, it
+        overrides the PG* environment variables. Only PGOPTIONS still applies, and only to the user `app`, which runs
+        load tests.
         """
         conninfo, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.build_pg_env_overrides()
         if user == "app":
@@ -366,8 +367,8 @@ class Node:
     def follow(self, to: Node, connection: Connection, source: Connection | None = None) -> None:
         """Configure this replica to stream from `to`, over the superuser connection `connection`, without waiting.
 
-        Replication slots do not survive a failover, so the replica's slot is created first over `source`, a connection
-        to `to`. Without `source`, the slot must already exist.
+        `source` is a connection to the node `to`. It is used to create this replica's slot there, because replication
+        slots do not survive a failover. Without `source`, the slot must already exist.
         """
         if source is not None:
             sql.create_slot(source, self.name)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def record_pending_setting(cluster: Cluster, wanted: Replication, applied_on: Collection[str]) -> None:
-    """Save the setting `wanted` for each node that has yet to receive it: every node that is not in `applied_on`."""
+    """Save `wanted` as the pending setting of every node, except those in `applied_on`, which already have it."""
     if not PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
         return
     for node in cluster.nodes:

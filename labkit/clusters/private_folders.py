@@ -17,8 +17,8 @@ _LABKIT_ENTRIES = ("runs", "clusters", "docker", "attach", "balancers", "cache",
 def create_private_folder(folder: Path) -> None:
     """Create `folder` in the data folder if needed, and deny other users access to all of labkit's files there.
 
-    The data folder itself is restricted only if it holds nothing but labkit's files, because it may be a checkout or a
-    home folder. Errors are ignored: the next write to the folder reports them.
+    The data folder itself may be a checkout or a home folder, so it is made private only if it holds nothing but
+    labkit's files. Errors are ignored: the next write to the folder reports them.
     """
     data = paths.data_folder()
     with contextlib.suppress(OSError):
@@ -32,7 +32,7 @@ def create_private_folder(folder: Path) -> None:
         entries = list(data.iterdir())
         own_entries = [path for path in entries if path.name in _LABKIT_ENTRIES]
         for path in [*own_entries, data] if own_entries == entries else own_entries:
-            # Under root, servers run as another user, who must be able to traverse these folders but not list them.
+            # If labkit runs as root, the servers' user must be able to traverse these folders, but not to list them.
             _restrict_mode(path, 0o711 if os.geteuid() == 0 and path in (data, paths.clusters_folder()) else 0o700)
         for lock in paths.clusters_folder().glob(".*.lock"):
             _restrict_mode(lock, 0o600)

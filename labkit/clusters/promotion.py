@@ -67,9 +67,9 @@ def _standby_signal_problems(connection: sql.Connection) -> list[str]:
 def skip_used_timeline_ids(connection: sql.Connection, newest: int) -> None:
     """Make this replica choose a timeline ID above `newest` when promoted, even if it missed the latest timelines.
 
-    PostgreSQL takes the next ID for which it has no history file, so this creates empty history files up to `newest`.
-    Otherwise two timelines could get the same ID. pg_rewind would then find nothing to do, and one server would follow
-    the other while keeping its own diverged rows.
+    PostgreSQL takes the next ID for which it has no history file, so this function creates empty history files up to
+    `newest`. Without them, two timelines could get the same ID. pg_rewind would then see no divergence, and one server
+    would follow the other while keeping its own diverged rows.
     """
     for timeline in range(sql.read_newest_timeline(connection) + 1, newest + 1):
         history = f"pg_wal/{timeline:08X}.history"

@@ -14,7 +14,7 @@ from labkit.clusters.sql import Connection
 def query_to_frame(
     connection: Connection, query: str, params: Sequence[Any] | Mapping[str, Any] | None
 ) -> pd.DataFrame | None:
-    """Execute `query`, and return the rows of its last statement that has columns; None if none has."""
+    """Execute `query`, and return its last result set; None if no statement produces one."""
     cursor, frame = connection.execute(query, params), None
     while True:
         if cursor.description is not None:

@@ -62,8 +62,10 @@ def find_settings_too_low_for_pending_wal(
     """Return the settings that would pause the replica's remaining replay, each with its required value.
 
     Such a pause would stall a promotion. The required values come from the PARAMETER_CHANGE records in the replica's
-    unreplayed WAL, which is scanned at least up to `min_lsn`. The pg_control of `primary` is used only if that WAL
-    cannot be read: a change on the primary may never have reached the replica, or may since have been reverted.
+    unreplayed WAL, which is scanned at least up to `min_lsn`.
+
+    If that WAL cannot be read, the values come from the pg_control of `primary`. That is less reliable: a change on the
+    primary may never have reached the replica, or may since have been reverted.
     """
     position = sql.read_wal_position(connection)
     start, end = position.replayed or 0, max(min_lsn, position.received or 0)
@@ -83,7 +85,10 @@ def find_settings_too_low_for_pending_wal(
 
 
 def find_settings_lower_than_primary(primary: sql.Connection, replica: sql.Connection) -> dict[str, int]:
-    """Return the replica's settings that are below the running primary's, and so will pause its replay later."""
+    """Return the replica's settings that are lower than on the running primary, each with the primary's value.
+
+    Such a setting pauses replay once the primary's change reaches the replica.
+    """
     primary_values = sql.read_settings_fast(primary, _REQUIRED_SETTINGS.values())
     return _find_settings_below_required({name: int(value) for name, value in primary_values.items()}, replica)
 
@@ -107,8 +112,8 @@ def describe_replay_pause(required: Mapping[str, int], *, yet: bool = True) -> s
 def make_resume_remedy(required: Mapping[str, int], effect: str, node: str = "") -> Remedy:
     """Return the fix to suggest to the user for a replica whose WAL replay is paused.
 
-    If settings are too low, the remedy raises them instead of calling pg_wal_replay_resume(), which would shut the
-    server down.
+    The fix is normally pg_wal_replay_resume(). If settings are too low (`required`), that call would shut the server
+    down, so the fix is to increase them and restart.
     """
     if not required:
         return sql.make_resume_replay_remedy(effect, node)

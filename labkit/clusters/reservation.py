@@ -31,11 +31,11 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 TEMPORARY_PREFIX = "tmp-of-"
 _MIN_LOCK_WAIT_S = 0.2
-"""The minimum wait for a lock. It is not zero, because a process that merely tests the lock holds it for a moment."""
+"""The minimum wait for a lock. Another process may hold the lock for a moment, just to test whether it is free."""
 _GUARD_TIMEOUT_S = 300.0
-# The guard process waits for a line from the run. If its input closes instead, the run has died, and the guard executes
-# the teardown command. The guard is a shell script, to save memory. It ignores SIGTERM, because batch systems send
-# that signal to all processes of a job.
+# The guard process waits for a line on its standard input, which the run sends when it ends. If the input closes
+# without that line, the run has died, and the guard executes the teardown command. The guard is a shell script, to save
+# memory. It ignores SIGTERM, because batch systems send that signal to all processes of a job.
 _GUARD_SCRIPT = "trap '' HUP INT TERM; read -r _ || exec \"$@\""
 
 
@@ -157,7 +157,10 @@ def remove_locks_and_markers(provider: ProviderName, cluster: str) -> None:
 
 
 def take_down_abandoned_clusters(provider: ProviderName) -> None:
-    """Delete temporary clusters left behind when a run and its cleanup process both died, as when a container stops."""
+    """Delete the temporary clusters of runs that were killed along with their guard process.
+
+    This happens when the container that labkit runs in is stopped, for example.
+    """
     for file in PROVIDER_DECLARATIONS[provider].root().glob(f".{TEMPORARY_PREFIX}*.run"):
         cluster = file.stem.removeprefix(".")
         if find_killed_run_of_cluster(provider, cluster) == cluster:

@@ -2,8 +2,8 @@
 
 Each query function takes an open connection. LSNs are integers.
 
-libpq fills in every keyword that a connection string omits from the PG* environment variables. Those are meant for the
-user's own programs, so this module also has helpers that keep them from affecting labkit's connections.
+If a connection string omits a keyword, libpq takes its value from the PG* environment variables. Those variables are
+meant for the user's own programs, so this module also has helpers that keep them from affecting labkit's connections.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Connection = psycopg.Connection[Any]
 
 SERVICE_VARIABLE = "PGSERVICE"
 _UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "max_protocol_version": "3.0"}
-"""libpq's built-in defaults that PQconndefaults() does not report. These keywords cannot be reset with ""."""
+"""The libpq defaults that PQconndefaults() does not report. An empty value would not reset these keywords."""
 
 
 def build_pg_env_overrides() -> dict[str, str]:
@@ -56,8 +56,8 @@ def build_pg_env_overrides() -> dict[str, str]:
 def hide_pgservice() -> Iterator[None]:
     """Unset PGSERVICE for libpq during the with-block.
 
-    No connection keyword overrides this variable, and if it names an undefined service, every connection fails. It is
-    unset for other threads too, so use this only around a call that does not block.
+    If PGSERVICE names an undefined service, every connection fails, and no connection keyword can override it. The
+    variable is unset for other threads too, so use this only around a call that does not block.
     """
     os.unsetenv(SERVICE_VARIABLE)
     try:
@@ -123,7 +123,8 @@ def flush_wal(connection: Connection) -> int:
     """Flush everything committed so far on a primary, and return the flush LSN.
 
     With synchronous_commit off, an acknowledged commit may still be in memory, beyond every LSN that the server reports
-    as written. A small transaction that waits for its own flush also flushes all earlier WAL.
+    as written. So this function commits a small transaction and waits for its flush, which also flushes all earlier
+    WAL.
     """
     with connection.transaction():
         connection.execute("SET LOCAL synchronous_commit = local")
@@ -220,7 +221,7 @@ def read_pg_stat_replication(connection: Connection) -> list[dict[str, Any]]:
 def read_cascading_replica_lag(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
     """Return a replica's pg_stat_replication, with each downstream replica's lag in bytes behind the primary.
 
-    The lag in seconds is unknown: a replica measures only the last hop.
+    The lag in seconds is NULL, because this replica measures the delay only from itself, not from the primary.
     """
     query = """
         SELECT application_name, state, sync_state, NULL AS replay_lag_s,
@@ -255,8 +256,8 @@ def list_inactive_slots(connection: Connection) -> list[InactiveSlot]:
 def list_streaming_replicas(connection: Connection, since: int) -> set[str]:
     """Return the application_name of each streaming replica that has been sent WAL up to LSN `since`.
 
-    The state `streaming` is not enough. A replica that can never follow also streams briefly and repeatedly: up to the
-    timeline fork, or until the server finds that the requested WAL is gone. But it is never sent newer WAL.
+    The state `streaming` alone does not prove that a replica follows. A replica that has diverged, or needs WAL that
+    was removed, also shows that state briefly each time it reconnects. But it is never sent newer WAL.
     """
     query = "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming' AND sent_lsn >= %s::pg_lsn"
     return {str(name) for (name,) in connection.execute(query, (format_lsn(since),))}
@@ -346,7 +347,10 @@ def read_oldest_wal_lsn(connection: Connection) -> int:
 
 
 def is_replay_paused(connection: Connection) -> bool:
-    """Return pg_is_wal_replay_paused(), or False on a primary: a promotion can end after the caller read the role."""
+    """Return pg_is_wal_replay_paused(), or False on a primary, where that function raises an error.
+
+    Checking the role first would not be enough, because a promotion can finish between the two queries.
+    """
     try:
         return bool(_fetch_row(connection, "SELECT pg_is_wal_replay_paused()")[0])
     except psycopg.errors.ObjectNotInPrerequisiteState:

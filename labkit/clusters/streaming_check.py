@@ -26,7 +26,7 @@ class StreamingCheck:
         self._needs_removed_wal = False
 
     def is_streaming(self) -> bool:
-        """Return whether the replica streams, and has been sent all the WAL that existed when this object was made."""
+        """Return whether the replica streams, and has been sent all the WAL that existed when this check began."""
         is_connected = sql.read_upstream_address(self._replica) in self._peer
         return (
             is_connected
@@ -52,7 +52,7 @@ class StreamingCheck:
         return ""
 
     def explain_failure_after_recheck(self, source: str) -> str:
-        """Like `explain_failure`, for a caller that does not poll.
+        """Return why the replica can never stream, like `explain_failure`, but without needing repeated calls.
 
         If the replica's position is older than the upstream's oldest WAL, wait _STALLED_S and check again: the replica
         may still have local WAL to replay.

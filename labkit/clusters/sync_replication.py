@@ -53,9 +53,10 @@ def apply_sync_setting(
     with primary.session() as connection, restore_sync_settings_on_timeout(running) as previous:
         states_before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
         flushed_lsn = sql.read_wal_position(connection).flushed or 0
-        # When the primary is dead, a failover reads synchronous_standby_names on the replicas to learn how many of them
-        # have each acknowledged commit. A replica's value must therefore never require more replicas than the
-        # primary's. So lower the number on the replicas before the primary, and raise it on them after the primary.
+        # The order matters. When the primary is dead, a failover reads synchronous_standby_names on the replicas to
+        # learn on how many replicas every acknowledged commit is stored. So a replica's value must never require more
+        # replicas than the primary's. To lower the number, change the replicas first. To raise it, change the primary
+        # first.
         weaker = min(wanted, previous[primary.name], key=lambda setting: setting.guaranteed_replicas)
         for node in replicas:
             if previous[node.name].guaranteed_replicas > weaker.guaranteed_replicas:
@@ -78,9 +79,9 @@ def apply_sync_setting(
             configure_node(node, wanted)
         synchronous = [name for name, state in expected.items() if state in _SYNCHRONOUS_STATES]
         newly_synchronous = {name for name in synchronous if states_before.get(name) not in _SYNCHRONOUS_STATES}
-        # The primary logs "is now a synchronous standby" at the replica's next status report, which comes within
-        # wal_receiver_status_interval. It logs nothing if the replica was also synchronous at its previous report, so
-        # an older log line is accepted too.
+        # Wait for the log line "is now a synchronous standby". The primary writes it at the replica's next status
+        # report, within wal_receiver_status_interval. An older line counts too, because the primary writes no new one
+        # if the replica was already synchronous at its previous report.
         wait_until(
             lambda: newly_synchronous <= set(read_logged_sync_standbys(primary)),
             max(0.0, deadline - time.monotonic()),
@@ -113,9 +114,9 @@ def _warn_if_statements_keep_old_level(primary: Node, connection: sql.Connection
 def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str]:
     """Apply `wanted` to every reachable primary, even with too few replicas. Return the names of the changed nodes.
 
-    A replica is changed only if that does not raise its number of synchronous replicas. A failover relies on that
-    number to rule out data loss, and this function does not verify that the primary enforces it. Raises BadInput,
-    ClusterError.
+    A replica gets the new setting only if that setting requires no more synchronous replicas than its old one. A
+    failover trusts the number on a replica to rule out data loss, and this function does not verify that the primary
+    enforces a higher one. Raises BadInput, ClusterError.
     """
     wanted.check(len(nodes) - 1)
     roles, configured = {node: query_role_or_none(node) for node in nodes}, set()
@@ -132,7 +133,7 @@ def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replicatio
 
 
 def wait_until_enforced(primary: Node, connection: sql.Connection, setting: Replication, deadline_s: float) -> None:
-    """Wait until new commits wait for the k replicas that `setting` requires, and older commits are on k replicas too.
+    """Wait until the primary enforces `setting`, and until earlier commits have reached its k replicas too.
 
     A failover relies on the setting to mean that every acknowledged commit is on k replicas. Raises WaitTimeout.
     """

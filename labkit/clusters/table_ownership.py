@@ -93,7 +93,10 @@ def _is_created_by_setup(connection: Connection, table: str) -> bool:
 
 
 def check_not_reserved(connection: Connection, table: str, content: str = "") -> None:
-    """Raise Declined if another labkit job has reserved `table`, unless both jobs need the same `content` in it."""
+    """Raise Declined if another labkit job has reserved `table`.
+
+    A job that passed the same `content` to `reserve_table` needs the same rows, and so is no conflict.
+    """
     if row := connection.execute(_OTHER_LOCK_HOLDERS, {"table": table, "content": content}).fetchone():
         where = f"server process {row[0]} on {connection.info.host}:{connection.info.port}"
         remedies = [make_text_remedy("wait until it ends"), make_text_remedy("attach another database")]

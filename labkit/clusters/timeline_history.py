@@ -43,7 +43,12 @@ class TimelineFork:
 
 @dataclass(frozen=True)
 class TimelineHistory:
-    """A server's newest `timeline` ID. `forks` maps that ID and each ancestor's to the point where it began."""
+    """The timelines that a server has been on.
+
+    Attributes:
+        timeline: the ID of its newest timeline.
+        forks: the point at which that timeline and each of its ancestors began, by timeline ID.
+    """
 
     timeline: int
     forks: dict[int, TimelineFork]

@@ -36,8 +36,8 @@ def wait_until(
     opens new connections to every node. An `interval_s` below the default stays constant, for callers that must time
     the end of the wait precisely.
 
-    Raises WaitTimeout after `deadline_s`, with what was awaited, the node, the time waited and the tail of the node's
-    log.
+    Raises WaitTimeout after `deadline_s`. The error names the awaited event and the node, and includes the time waited
+    and the last lines of the node's log.
     """
     started = time.monotonic()
     while True:

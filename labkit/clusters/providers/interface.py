@@ -18,7 +18,7 @@ class ClusterSpec:
     Attributes:
         base_port: the port of pg1 on 127.0.0.1; the other nodes get the following ports. 0 picks free ports.
         settings: PostgreSQL settings of an experiment, applied to every node on top of configs/postgresql/.
-        makes_tables: whether labkit will create tables, which attached servers must permit.
+        makes_tables: whether labkit will create tables. On attached servers, `up` then checks the privilege to do so.
         seeds: whether labkit will fill the table `users`, which also needs the privilege to run CHECKPOINT.
     """
 

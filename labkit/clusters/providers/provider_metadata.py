@@ -36,9 +36,9 @@ class ProviderDeclaration:
     Attributes:
         root: a function that returns the folder of the provider's clusters. Each provider has its own folder, because
             two providers may have clusters of the same name.
-        powers: the provider's capabilities: the protocols of capabilities.py that its nodes' `control` implements, plus
-            SupportsServerControl and SupportsReplicaRebuild where they apply.
-        without: why the provider lacks the other capabilities, for error messages.
+        capabilities: the protocols of capabilities.py that the `control` of the provider's nodes implements. The set
+            also has SupportsServerControl and SupportsReplicaRebuild if they apply to the provider.
+        limitation: why the provider lacks the other capabilities, for error messages.
     """
 
     name: ProviderName

@@ -81,7 +81,10 @@ class TooManyReplicas(ClusterError):
 
 
 def check_replica_count(spec: ClusterSpec, nodes: int, shrink: Remedy) -> None:
-    """Raise TooManyReplicas if the cluster has more nodes than requested; `shrink` is the remedy that removes some."""
+    """Raise TooManyReplicas if the cluster has more nodes than requested.
+
+    `shrink` is the command that the error suggests for removing replicas.
+    """
     if nodes > len(spec.node_names):
         raise TooManyReplicas(
             f"cluster {spec.name} has {format_quantity(nodes - 1, 'replica')}, but the request is for {spec.replicas}",
@@ -115,8 +118,9 @@ def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
 def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collection[str] = ()) -> None:
     """Start all nodes and wait until they are ready. If some fail, start the rest anyway, then raise the first error.
 
-    Nodes in `without_data` have lost their data directory, and count as failed. The error suggests `labkit rejoin` if a
-    primary is running, or else `labkit failover` if a replica is. Raises ClusterError, WaitTimeout.
+    Nodes in `without_data` have lost their data directory, and count as failed. If a primary is running, the error
+    suggests `labkit rejoin`. If only replicas are running, it suggests `labkit failover`. Raises ClusterError,
+    WaitTimeout.
     """
     problems = {name: ClusterError("its data is gone or damaged", node=name) for name in without_data}
     steps: Sequence[Callable[[Node], None]] = (
@@ -168,7 +172,10 @@ def check_settings_can_be_changed(cluster: Cluster, differing: Collection[str]) 
 
 
 def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node]:
-    """Reload the configuration of `nodes`. Return the nodes that need a restart to apply the settings `differing`."""
+    """Reload the configuration of `nodes`, and return those that still need a restart.
+
+    `differing` names the settings that were changed.
+    """
     pending = []
     for node in nodes:
         with node.session() as connection:

@@ -24,10 +24,11 @@ _UID_OFFSET = 16 + 4 + 48 + 12
 
 
 def find_client_nodes(folder: Path, connections: Collection[ConnectionEnds]) -> dict[ConnectionEnds, str]:
-    """Map each connection to the subfolder of `folder` in which its client process runs, such as `pg1`.
+    """Map each connection to the name of the node that opened it, such as `pg1`.
 
-    The name is empty for a process in `folder` itself. Connections from other processes, and closed ones, are omitted.
-    On Linux the socket's inode is looked up in /proc/PID/fd; elsewhere psutil lists each process's connections.
+    That name is the subfolder of `folder` in which the client process runs; it is empty for a process in `folder`
+    itself. Closed connections are omitted, and so are those from processes outside `folder`. On Linux the socket's
+    inode is looked up in /proc/PID/fd; elsewhere psutil lists each process's connections.
     """
     return _find_via_proc(folder, connections) if sys.platform == "linux" else _find_via_psutil(folder, connections)
 

@@ -155,12 +155,15 @@ def start_relays(
 ) -> Relays:
     """Start relays for these ports on 127.0.0.1, whether or not anything listens on them yet; idempotent.
 
-    `servers` maps each node to its PostgreSQL port, and `rests` to the port of its HA agent's REST API. `stores` are
-    the ports of the DCS members. If `primary` is given, a relay on that port forwards clients to the current primary.
-
     Where the system has several loopback addresses, as Linux does, a relay keeps its target's port number and uses one
     address per node: 127.0.2.1:20001 forwards to 127.0.0.1:20001. Running relays with the same targets are reused, and
     faults left by a killed run are removed. Raises ClusterError, WaitTimeout.
+
+    Args:
+        servers: the PostgreSQL port of each node.
+        stores: the ports of the DCS members.
+        rests: the port of the REST API of each node's HA agent.
+        primary: if not 0, a port on which a relay forwards clients to the current primary.
     """
     hosts = {node: _NODE_HOST.format(n) for n, node in enumerate(servers, 1)}
     endpoints: list[tuple[str, RouteKind, str, int]] = [

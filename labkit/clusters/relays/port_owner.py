@@ -11,7 +11,7 @@ from labkit.clusters.relays.connection_owner import query_sock_diag
 
 
 def is_port_owned_by_other_user(address: tuple[str, int], uid: int) -> bool:
-    """Return whether the process that listens at `address` belongs to neither `uid` nor the current user.
+    """Return whether another user listens at `address`: anyone other than `uid` and the current user.
 
     Returns False if sock_diag(7) is unavailable, as on systems other than Linux.
     """

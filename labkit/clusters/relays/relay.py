@@ -285,7 +285,8 @@ class RelayedConnection:
             self._connecting = asyncio.create_task(self._connect())
         self._set_blackhole(self.is_client_identified and not passes)
         if not self._connected:
-            return  # the streams are still frozen; freeze() would remove the callback that sock_connect waits for
+            # Leave the streams frozen. Calling freeze() again would remove the callback that sock_connect waits for.
+            return
         for stream in self._streams:
             if self._closed:  # resuming one direction may have found the connection broken and closed it
                 return
@@ -436,7 +437,8 @@ def _find_primary(folder: Path, nodes: Iterable[str]) -> str | None:
     no delay.
     """
     data_dirs = {node: folder / node / "data" for node in nodes}
-    # Require postmaster.pid, because a node also lacks standby.signal during pg_rewind or a base backup.
+    # Consider only nodes with a postmaster.pid. During pg_rewind or a base backup, a node has no standby.signal either,
+    # and would be mistaken for a primary.
     started = [node for node, data in data_dirs.items() if (data / "postmaster.pid").exists()]
     primaries = [node for node in started if not (data_dirs[node] / "standby.signal").exists()]
     return max(primaries, key=lambda node: _find_newest_history_file(data_dirs[node]), default=None)

@@ -3,9 +3,9 @@
 This module calls each of them an agent. An agent's pid and command line are stored in a record file in its working
 folder, so that another process can find and stop it, even after labkit was killed.
 
-Killing or pausing an agent includes its child processes, except a PostgreSQL server that it started: that server is
-stopped through its own postmaster.pid. If the agent is itself a server, as pg_auto_failover's monitor is, its backends
-are included.
+Killing or pausing an agent also affects its child processes. The exception is a PostgreSQL server that the agent
+started, which is stopped separately, through its postmaster.pid. If the agent is itself a server, as pg_auto_failover's
+monitor is, its backends are affected too.
 
 labkit may be killed before it records a pid, and a killed agent may leave children. Such processes are found by the
 environment variable LABKIT_AGENT, which names their agent's record file.
@@ -113,7 +113,7 @@ class BackgroundAgent:
         processes.signal_all(members, signal.SIGKILL)
         processes.wait_for_exit(members, deadline_s, self.name)
         if members:
-            shared_memory.release_server_segments(self.folder / "data")  # for pg_auto_failover's monitor, a server
+            shared_memory.release_server_segments(self.folder / "data")  # pg_auto_failover's monitor is a server
             shared_memory.release_pg_autoctl_semaphore(self.folder, members[0].pid)
             shared_memory.remove_ipc_private_segments({member.pid for member in members})
 

@@ -45,7 +45,7 @@ class _ResumeOnExit:
             fcntl.fcntl(end, fcntl.F_SETFL, 0)
 
     def close(self) -> None:
-        """Close the pipe, which resumes the process now if it still exists."""
+        """Close the pipe. This sends SIGCONT to the guarded process now, if it still exists."""
         for end in self._ends:
             os.close(end)
 
@@ -59,7 +59,7 @@ class _ProcessTree:
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        # These descriptors keep referring to this process, even if its pid is reused.
+        # Keep these files open: they then refer to this postmaster, even if its pid is reused.
         self._stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY)
         self._child_list = os.open(f"/proc/{pid}/task/{pid}/children", os.O_RDONLY)
         self._children: dict[int, _ResumeOnExit] = {}
@@ -72,9 +72,10 @@ class _ProcessTree:
             raise ProcessLookupError(self._pid)
         used_s = (int(fields[13]) + int(fields[14])) / _TICKS_PER_S  # cutime and cstime of proc(5)
         for pid in (self._pid, *self._update_children()):
-            with contextlib.suppress(OSError):  # it has just exited; the postmaster's cutime will include its time
+            with contextlib.suppress(OSError):  # the process has just exited; cutime will include its CPU time
                 used_s += time.clock_gettime(~pid << 3 | 2)  # the process's CPU clock: clock_getcpuclockid(3)
-        # Keep the maximum. The sum dips while a backend is being reaped, and its recovery must not count as CPU use.
+        # Keep the maximum. The sum drops briefly while a backend is being reaped, and the rise that follows must not
+        # count as CPU use.
         self._cpu_s = max(self._cpu_s, used_s)
         return self._cpu_s
 
@@ -86,7 +87,7 @@ class _ProcessTree:
             return
         self._update_children()
         self._signal_children(signal.SIGCONT)
-        if self._is_frozen():  # the server was frozen just now, so undo the SIGCONT
+        if self._is_frozen():  # someone froze the server since the first check, so undo the SIGCONT
             self.stop()
 
     def release(self) -> None:
@@ -147,7 +148,7 @@ def _enforce_quota(server: _ProcessTree, cpus: float, throttled_time_fd: int) ->
                 server.stop()
                 stopped, throttled_s = True, throttled_s + until_end_s
                 os.pwrite(throttled_time_fd, b"%20.6f" % throttled_s, 0)
-            # Sleep for the shortest time in which all cores together could use up the remaining budget.
+            # Sleep until the earliest moment at which the budget could run out, assuming that all cores are busy.
             sleep_s = until_end_s if stopped else max((allowed_s - used_s) / cores, _MIN_SLEEP_S)
             if _wait_for_stop_request(min(sleep_s, until_end_s)):
                 return

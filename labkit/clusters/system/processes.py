@@ -183,7 +183,10 @@ def find_processes_in_folder(folder: Path) -> list[psutil.Process]:
 
 
 def _is_labkit_program(process: psutil.Process) -> bool:
-    """Return whether labkit starts this program. `cp` counts only with labkit's arguments: a user may run it too."""
+    """Return whether a process runs one of the programs that labkit starts.
+
+    `cp` counts only if it has the arguments of COPY_COMMAND, because a user may be running `cp` too.
+    """
     if (name := process.name()) == COPY_COMMAND[0]:
         return process.cmdline()[: len(COPY_COMMAND)] == list(COPY_COMMAND)
     return name in _PROGRAMS
@@ -211,7 +214,7 @@ def kill_processes_in_folder(folder: Path, deadline_s: float = 10.0) -> bool:
 def _freeze_children_of_initdb(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
     """Send SIGSTOP to every initdb among `processes` and to its descendants, and return the descendants.
 
-    They include shells, which `find_processes_in_folder` does not list.
+    The descendants include shells, which `find_processes_in_folder` does not list.
     """
     children = []
     for process in processes:
@@ -291,7 +294,7 @@ def _prepare_signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iter
     with contextlib.ExitStack() as opened:
         try:
             reading, writing = os.pipe()
-            opened.callback(os.close, writing)  # closed last, because closing it also sends the signals
+            opened.callback(os.close, writing)  # closed last, or closing it would send the signals
             opened.callback(os.close, reading)
             for pid in reversed(pids):
                 descriptor = os.open(f"/proc/self/fd/{reading}", os.O_RDONLY)

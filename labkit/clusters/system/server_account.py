@@ -33,7 +33,10 @@ _SETPRIV = "/usr/bin/setpriv"
 
 @dataclass(frozen=True)
 class ServerAccount:
-    """The user that servers run as. `switch` is true if labkit must change to that user to start a program."""
+    """The operating system user that servers run as.
+
+    `switch` is true if this is not labkit's own user, so that labkit must change user to start a program.
+    """
 
     name: str
     uid: int
@@ -52,8 +55,8 @@ class ServerAccount:
         in a large process. `user=` is still used for a program that might not be executable: a failure then raises
         OSError, whereas setpriv would only return an exit status.
         """
-        # Avoid setpriv if LD_LIBRARY_PATH is set. setpriv starts as root in the server user's folder, so an empty or
-        # relative entry would load that user's libraries with root privileges.
+        # Avoid setpriv if LD_LIBRARY_PATH is set. An empty or relative entry in it refers to the working directory,
+        # which the server's user can write to. setpriv starts as root, so it would load that user's libraries as root.
         may_use_setpriv = self.switch and "LD_LIBRARY_PATH" not in os.environ
         if (
             may_use_setpriv
@@ -103,7 +106,10 @@ class ServerAccount:
 
 @functools.cache
 def _find_setpriv_prefix(uid: int, gid: int) -> tuple[str, ...]:
-    """Return the setpriv prefix that runs a command as this user; empty if it fails, as with BusyBox or on macOS."""
+    """Return the setpriv arguments that run a command as `uid` and `gid`.
+
+    Return () if setpriv is missing or does not support them, as on macOS or with BusyBox.
+    """
     prefix = (_SETPRIV, f"--reuid={uid}", f"--regid={gid}", "--clear-groups", "--")
     try:
         subprocess.run([*prefix, "/bin/sh", "-c", ":"], cwd="/", capture_output=True, check=True)

@@ -28,7 +28,7 @@ _SHMID_DS = {"linux": "=I76xI4xQ", "darwin": "=20xI12xIH"}
 """The offsets of the key, shm_cpid and shm_nattch in struct shmid_ds (sys/shm.h), on 64-bit systems."""
 _HEADER = struct.Struct("@iiNNI")  # struct PGShmemHeader (pg_shmem.h), up to its field dsm_control
 _CONTROL = struct.Struct("@III0N")  # dsm_control_header (dsm.c): magic, items in use, capacity
-_ITEM = struct.Struct("@IINNP?0N")  # dsm_control_item: handle, references, …
+_ITEM = struct.Struct("@IINNP?0N")  # dsm_control_item (dsm.c): a segment's handle, its reference count, …
 _HEADER_MAGIC, _CONTROL_MAGIC = 679834894, 0x9A503D32
 _LIBC = ctypes.CDLL(None)
 _LIBC.shmat.restype = ctypes.c_ssize_t
@@ -62,7 +62,7 @@ def is_segment_in_use(data: Path) -> bool:
 
 @contextlib.contextmanager
 def release_after_kill(pids: Collection[int]) -> Iterator[None]:
-    """Free the shared memory segments that these processes created, after the with-block has killed them.
+    """Free the shared memory segments that the processes `pids` created, after the with-block has killed them.
 
     This needs no postmaster.pid, which is missing if the data directory was deleted under a running server.
     """

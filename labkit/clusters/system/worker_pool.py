@@ -1,7 +1,8 @@
 """A pool of fresh Python processes that do not re-execute the user's script.
 
-`multiprocessing` workers do re-execute it to find its definitions, so the script needs `if __name__ == "__main__":` and
-cannot come from standard input. Here the script's definitions are pickled by value with each task, as in joblib.
+Ordinary `multiprocessing` workers re-execute the script to find its functions and classes. The script then needs
+`if __name__ == "__main__":`, and cannot come from standard input. This pool instead pickles those functions and classes
+by value with each task, as joblib does.
 """
 
 from __future__ import annotations
@@ -98,7 +99,8 @@ def _run_task(task: Callable[[], object]) -> Any:
         return _PickledByValue(task())
     except Exception as error:
         error_class = type(error)
-        # The pool pickles an exception's class by name, so add a class of the user's script to this worker's __main__.
+        # The pool pickles an exception's class by name. If the user's script defines that class, add it to this
+        # worker's __main__, so that pickle can find it.
         if error_class.__module__ == "__main__":
             setattr(sys.modules["__main__"], error_class.__name__, error_class)
         raise

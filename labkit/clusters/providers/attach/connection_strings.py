@@ -38,9 +38,9 @@ _PATRONI_RUNNING_STATES = ("running", "streaming", "in archive recovery")
 def read_connection_strings(environment: Mapping[str, str], *, pools: bool = False) -> dict[str, str]:
     """Return the connection string of each attached server, by node name.
 
-    A string with several hosts expands to one node per host, and so does a libpq service
-    (`postgresql://?service=prod`). The URL of a Patroni REST API expands to its members. With `pools`, the strings
-    may name connection poolers, so one address may appear several times.
+    One entry can name several servers: a connection string with several hosts, a libpq service
+    (`postgresql://?service=prod`), or the URL of a Patroni REST API. Each of those servers becomes a node. Pass
+    `pools=True` if the strings may name connection poolers; one address may then appear several times.
 
     Raises BadInput with all problems; the messages never show a password.
     """

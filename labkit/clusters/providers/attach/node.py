@@ -122,6 +122,6 @@ class _AttachedControl:
 
 
 def refuse_operation(subject: str, verb: str) -> NoReturn:
-    """Raise a ClusterError such as "pg1 is attached, …: it cannot be stopped", for `subject` pg1 and `verb` stopped."""
+    """Raise the ClusterError "`subject` is attached, not owned by labkit: it cannot be `verb` from here"."""
     reason = f"{subject} is attached, not owned by labkit: it cannot be {verb} from here"
     raise ClusterError(reason, remedy=make_text_remedy("ask its owner"))

@@ -1,8 +1,10 @@
 """The provider for attached servers, which labkit load-tests and monitors over SQL, but never starts or reconfigures.
 
-$LABKIT_ATTACH lists them: either space-separated URIs, or the path of a YAML file with a list of connection strings or
-a mapping from node names to them. The database user needs the role pg_monitor to see lag and connection states. For
-seeding, it also needs pg_checkpoint and the privilege to create tables on the primary.
+$LABKIT_ATTACH lists the servers, as space-separated URIs or as the path of a YAML file. That file holds a list of
+connection strings, or a mapping from node names to connection strings.
+
+The database user needs the role pg_monitor to see lag and connection states. To fill the table `users`, it also needs
+pg_checkpoint and the privilege to create tables on the primary.
 """
 
 from __future__ import annotations
@@ -173,8 +175,8 @@ def _find_duplicate_nodes(
 ) -> list[list[AttachedNode]]:
     """Return the groups of nodes that are really one server, reached under different addresses.
 
-    `connections` holds one connection per node, each with a unique application_name, which `tags` maps to its node.
-    Nodes are one server if their connections appear in the same pg_stat_activity.
+    `connections` holds one connection per node, each with a unique application_name. `tags` maps those names to the
+    nodes. Two nodes are one server if their connections appear in the same pg_stat_activity.
     """
     groups: dict[tuple[str, ...], None] = {}
     for connection in connections:

@@ -243,9 +243,9 @@ class ContainerServer:
     def _fetch_with_cache(self, container: Container, path: str, fetch: Callable[[], bytes], *span: int) -> bytes:
         """Call `fetch`, or return its cached result if `path` is unchanged. A failover rereads the same files often.
 
-        A path counts as unchanged if it has the same size and modification time as just before the last fetch. This
-        test can miss a second write within the same tick of the kernel's clock. The cache is correct even then: the
-        tick is over before Docker starts the fetch, so the fetched data includes that write.
+        `path` counts as unchanged if its size and modification time are the same as just before the last fetch. Two
+        writes within one tick of the kernel's clock get the same modification time, but that cannot make the cache
+        stale. Docker takes longer than a tick to start a fetch, so the fetched data includes both writes.
         """
         key, fingerprint = (path, span), engine.read_stat_signature(container, path)
         if fingerprint is None:
@@ -275,7 +275,7 @@ class ContainerServer:
         """
         with files.create_folder_atomically(folder, f"a copy of {self.name}") as target:
             engine.copy_from_container(self.container(), f"{DATA_DIRECTORY}/.", target)
-            (target / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting on the copy
+            (target / "postmaster.pid").unlink(missing_ok=True)  # the file could keep the copy from starting
 
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""

@@ -78,7 +78,10 @@ class ComposeProvider:
         return Engine().list_cluster_names()
 
     def down(self, name: str, *, purge: bool = False) -> None:
-        """Stop every server, primaries first so that they send their last WAL. `purge` removes them and their data."""
+        """Stop every server, primaries first so that they send their last WAL.
+
+        With `purge`, remove the containers and their data instead.
+        """
         startup_checks.check_spec(ClusterSpec(name))
         engine = Engine()
         with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
@@ -135,7 +138,8 @@ class ComposeProvider:
         try:
             startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
         except ClusterError:
-            # Restore the old settings. The new ones may be the cause, because they are validated only on running nodes.
+            # Restore the old settings. The new ones may have caused the failure: they were validated only on the nodes
+            # that were running.
             for name, text in settings_before.items():
                 _get_container_server(cluster.node(name)).write_settings(text)
             raise

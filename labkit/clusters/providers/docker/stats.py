@@ -99,7 +99,7 @@ class StatsStream:
         return reading, time.monotonic_ns()
 
     def _read_stream(self) -> None:
-        # If the stream breaks, the next caller that finds the reading stale reopens it.
+        # Ignore a broken stream: the cached reading becomes stale, and the next request then opens a new stream.
         with contextlib.suppress(ClusterError), contextlib.closing(self._stream()) as readings:
             for reading in readings:
                 with self._lock:

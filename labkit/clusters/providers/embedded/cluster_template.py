@@ -18,10 +18,10 @@ from labkit.clusters.system import local_ports, server_account
 
 
 class ClusterTemplate:
-    """A primary and its replicas, created once as cluster `name` and then stopped. Raises as `Provider.up` does.
+    """A stopped cluster from which clones are copied. The constructor creates it, and raises as `Provider.up` does.
 
-    A clone looks like a new cluster after `labkit down`, so `up` starts it without initdb. Unlike separately created
-    clusters, all clones share one system identifier and the same passwords.
+    A clone has the same files as a new cluster after `labkit down`, so `up` starts it without initdb. Unlike separately
+    created clusters, all clones share one system identifier and the same passwords.
     """
 
     def __init__(self, name: str, replicas: int, settings: Mapping[str, str] | None = None) -> None:

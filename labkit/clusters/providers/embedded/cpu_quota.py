@@ -46,7 +46,7 @@ class CpuQuota:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             pass_fds=[self._throttled_time_fd],
-            start_new_session=True,  # otherwise Ctrl-Z could suspend cpu_throttle while the backends are stopped
+            start_new_session=True,  # or Ctrl-Z could suspend cpu_throttle, and leave the backends stopped
         )
         assert throttle.stdout is not None
         try:
@@ -62,12 +62,12 @@ class CpuQuota:
         if (throttle := self._throttle) is not None:
             self._throttle = None
             # Any input makes the process exit. Closing the pipe is not enough: a fork of labkit may hold it open.
-            with contextlib.suppress(BrokenPipeError):  # the process has already exited, because its server did
+            with contextlib.suppress(BrokenPipeError):  # the process has already exited along with its server
                 throttle.communicate(b"\n")
 
 
 _QUOTAS: dict[Path, CpuQuota] = {}
-"""The quotas by data directory, because one server can have several EmbeddedServer objects in a process."""
+"""Maps each data directory to its quota. It is global: several EmbeddedServer objects can control one server."""
 
 
 def find_quota(data: Path) -> CpuQuota | None:

@@ -187,10 +187,11 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
         sql.create_roles(connection, DATABASE, passwords)
     with primary.session() as connection:
         sql.grant_default_privileges(connection)
-        # Start a new WAL segment. Replicas stream the current segment from its start, and already have this one.
+        # Start a new WAL segment. A replica streams the current segment from its beginning, so it would otherwise
+        # receive WAL that its copy of the data directory already contains.
         connection.execute("SELECT pg_switch_wal()")
     primary.control.stop("fast")
-    get_embedded_server(primary).state.log.unlink()  # users should not find this shutdown in a new cluster's log
+    get_embedded_server(primary).state.log.unlink()  # a new cluster's log should not show this shutdown
 
 
 def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account: ServerAccount) -> None:

@@ -20,8 +20,8 @@ from labkit.errors import ClusterError
 
 _EMPTY_FOLDERS = ("pg_wal", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans")
 _EXCLUDED_FILES = ("postmaster.pid", "postmaster.opts", "backup_label", "backup_manifest", "pgsql_tmp")
-# Lists the tablespaces that prevent a backup: all that are outside the data directory. Those inside it (in-place
-# tablespaces) are listed only if allow_in_place_tablespaces is off, because the replica would then not start.
+# Lists the tablespaces that prevent a backup. A tablespace outside the data directory always does. An in-place
+# tablespace does if allow_in_place_tablespaces is off, because the replica would then not start.
 _TABLESPACES_QUERY = """
 SELECT spcname FROM pg_tablespace, pg_tablespace_location(oid) AS folder
 WHERE folder ^@ '/' OR (folder <> '' AND current_setting('allow_in_place_tablespaces', true) <> 'on') ORDER BY 1"""
@@ -81,7 +81,7 @@ def _copy_folder(source: Path, target: Path) -> None:
 
 
 def _chown_tree(folder: Path, account: ServerAccount) -> None:
-    """Make `account` the owner of a folder tree. Contents go first, so the account has no access until the end."""
+    """Make `account` the owner of a folder tree. The folder itself comes last, so the account cannot enter early."""
     for path in folder.iterdir():
         if path.is_dir():
             _chown_tree(path, account)

@@ -20,14 +20,14 @@ from labkit.clusters.system import conf_files
 from labkit.errors import ClusterError
 
 _MARKER = "links.on_demand"
-"""A file that marks the cluster's relays as started by OnDemandRelays, so a `primary_conninfo` may point at them.
+"""The file that exists if OnDemandRelays started the cluster's relays. A `primary_conninfo` may then point at them.
 
 A cluster with an HA manager, or an experiment's temporary cluster, starts relays of its own and has no such file.
 """
 
 
 class OnDemandRelays:
-    """The Network of an embedded cluster in `folder`. It starts TCP relays at the first delay or partition."""
+    """Delays and partitions for the embedded cluster in `folder`. The first such fault starts the TCP relays."""
 
     def __init__(self, folder: Path, nodes: Sequence[Node]) -> None:
         self._folder, self._nodes = folder, nodes

@@ -42,9 +42,10 @@ READY_DEADLINE_S = 60.0
 
 
 class EmbeddedProvider:
-    """The provider that runs clusters below data/clusters/, with the binaries that binaries.py finds.
+    """The provider that runs servers as local processes, and keeps its clusters below data/clusters/.
 
-    `extension` names an extension that the PostgreSQL of new clusters must have. A cluster remembers this requirement.
+    With `extension`, new clusters use a PostgreSQL installation that has this extension. Each cluster records the
+    requirement in its cluster.json.
     """
 
     declaration = EMBEDDED
@@ -122,8 +123,9 @@ class EmbeddedProvider:
             with primary.session() as connection:
                 target.check_base_backup(connection)
             target.stop("immediate")
-            # Delete the node's data, but leave the node marked as ready in cluster.json, or the next `up` would delete
-            # it. After an interrupted rebuild it may already be streaming, and may hold the only copy of a commit.
+            # Delete the node's data, but keep `ready` set in cluster.json, because the next `up` deletes nodes that are
+            # not ready. If the rebuild is interrupted, this node may already stream, and hold the only copy of a
+            # commit.
             target.clear()
             pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target.state])
             self._add_replicas(recorded, pair, [target.state], postgres, account)
@@ -252,8 +254,9 @@ class EmbeddedProvider:
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = postgres.folder, postgres.version
         OnDemandRelays(recorded.servers, self._build_cluster(recorded, recorded.nodes).nodes).remove()
-        # Replace taken ports before `check_one_primary` can raise, because an old primary needs a free port to rejoin.
-        # Under an HA manager the ports cannot change, because they are stored in its DCS.
+        # If another process has taken a node's port, give the node a new one. Do this before `check_one_primary` can
+        # raise, because an old primary needs a free port to rejoin. Under an HA manager the ports cannot change,
+        # because they are stored in its DCS.
         if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
         settings_changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings

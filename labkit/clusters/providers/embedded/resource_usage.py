@@ -38,7 +38,7 @@ _SHARED_SEGMENT_PATTERN = re.compile(rb"^(\S+) rw-s .* /dev/zero \(deleted\)$", 
 """A postmaster's main shared memory segment, as it appears in /proc/PID/maps."""
 _PSS_SHMEM = re.compile(rb"^Pss_Shmem: +(\d+) kB$", re.MULTILINE)
 _SCAN_PAUSE_FACTOR = 100
-"""Summing Pss_Shmem over all backends is slow. The pause between two such scans is this multiple of a scan's time."""
+"""Summing Pss_Shmem over all backends is slow. After each scan, wait this many times its duration before the next."""
 
 
 class UsageMeter:
@@ -84,9 +84,9 @@ class UsageMeter:
     def _measure_shared_memory(self, pid: int) -> int:
         """Return how many bytes of the server's shared memory are resident in RAM.
 
-        Root can read this number directly from /proc/PID/map_files. Other users must add up each process's proportional
-        share (Pss_Shmem). That takes half a millisecond per process, so it is done rarely, and the largest sum so far
-        is returned.
+        Root can read this number directly from /proc/PID/map_files. For other users, this method adds up each process's
+        proportional share (Pss_Shmem), and returns the largest sum so far. The sum is updated only rarely, because it
+        takes half a millisecond per process.
         """
         try:
             segments = _SHARED_SEGMENT_PATTERN.findall(procfs.read_proc_file(f"/proc/{pid}/maps"))
@@ -140,7 +140,7 @@ def _read_counters(pid: int, *, with_children: bool = False) -> tuple[float, int
 
 
 def _read_counters_or_none(pid: int) -> tuple[float, int, int, int] | None:
-    """Call `_read_counters`; return None if the process has exited, in which case the postmaster inherits its usage."""
+    """Return `_read_counters(pid)`; None if the process has exited. Its usage is then counted in the postmaster's."""
     try:
         return _read_counters(pid)
     except OSError:

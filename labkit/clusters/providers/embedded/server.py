@@ -321,8 +321,8 @@ class EmbeddedServer:
 
     def read_setting(self, name: str) -> str:
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
-        # Check for the data directory first. Without it, `postgres -C` would still print the value in postgresql.conf,
-        # which is stored elsewhere, and would miss any change by ALTER SYSTEM.
+        # Check that the data directory exists. `postgres -C` succeeds without it, because postgresql.conf is stored
+        # elsewhere, but it would then miss any change by ALTER SYSTEM.
         if "PG_VERSION" not in self.list_files("."):
             raise ClusterError("its data is gone", node=self.state.name)
         return self.run_program("postgres", *self._build_config_arguments(), "-C", name).strip()
@@ -339,7 +339,7 @@ class EmbeddedServer:
             if result.returncode:
                 reason = f"its data cannot be copied: {result.stderr.strip().splitlines()[-1]}"
                 raise ClusterError(reason, node=self.state.name)
-            (target / "postmaster.pid").unlink(missing_ok=True)  # it would keep a server from starting on the copy
+            (target / "postmaster.pid").unlink(missing_ok=True)  # the file could keep the copy from starting
 
     def clear(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""

@@ -48,8 +48,10 @@ class NodeState:
 class ClusterState:
     """The content of cluster.json for one embedded cluster.
 
-    `servers` is the parent of all node folders, in a location that the servers' account can access. `extension` names
-    an extension that the cluster's PostgreSQL must have, if any.
+    Attributes:
+        phase: "creating" while the cluster is being created or purged, and "created" otherwise.
+        servers: the parent of all node folders, in a location that the servers' account can access.
+        extension: an extension that the cluster's PostgreSQL must have, if any.
     """
 
     name: str
