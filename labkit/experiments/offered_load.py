@@ -73,7 +73,7 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
         return problems
 
     @property
-    def pace(self) -> str:
+    def rate_description(self) -> str:
         if not self.rate:
             return UNLIMITED_RATE_DESCRIPTION
         peak_rate = max([self.rate, *(stage.value for stage in self.stages)])
