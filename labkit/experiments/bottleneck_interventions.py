@@ -31,17 +31,20 @@ from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import Intervention, LoadBlock
 
 ROUNDS = 4
-"""How often each intervention is measured. Fewer rounds widen the confidence interval; more would be too short."""
+"""How often each intervention is measured.
+
+Fewer rounds would widen the confidence interval. More rounds would make each measurement too short.
+"""
 MIN_ROUNDS = 3
 """The fewest rounds that give a confidence interval. If time runs out, the search stops after this many."""
 MIN_SECONDS_PER_ARM = 9.0
 """The minimum time spent searching for the bottleneck of one workload on one arm."""
-# The fractions of one intervention's time that go to warm-up and measurement. The rest is connecting and startup.
+# Each measurement gets a time slot: 17 % is warm-up, 38 % is measured, and the rest is left for startup and connecting.
 _WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38
 
 
 def run_interventions(reads: ReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: InterventionParameters) -> None:
-    """Rerun the planned loads in short rounds, changing one factor per round, for about `interventions_s` in total.
+    """Rerun the planned loads in short rounds, changing one factor at a time, for about `interventions_s` in total.
 
     Start with the first arm, and continue with the others as time permits. For a sweep, use the highest user count.
     Skip a load if the offered rate capped its throughput, requests failed, a node is down, or other programs used the
@@ -71,7 +74,10 @@ def _select_loads_to_examine(
 
 
 def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
-    """Return False if the throughput is already explained: by other programs, failed requests or too little load."""
+    """Return whether the bottleneck of these blocks still has to be found.
+
+    It is already known if other programs used the CPU, too many requests failed, or the offered load was the limit.
+    """
     usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
     disturbed = bool(usages) and compute_average_usage(usages).disturbed
     return (
@@ -121,7 +127,7 @@ def _run_intervention_rounds(
                 if name == "CPU limit doubled"
                 else contextlib.nullcontext(short_block)
             )
-            # Skip an intervention round that fails, rather than fail the run and lose its measurements.
+            # If this measurement fails, skip it. Failing the whole run would lose the results of its main rounds.
             with contextlib.suppress(LoadError), block_context as block:
                 run_block(dataclasses.replace(reads, generators=generators, warmup_s=_WARMUP_SHARE * slot_s), block)
 

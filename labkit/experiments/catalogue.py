@@ -122,7 +122,7 @@ def build_summary(run: Run) -> Summary:
 
 
 def build_mime_bundle(run: Run) -> dict[str, Any]:
-    """Return a run's notebook representations by MIME type: its summary, or only its state if it has none."""
+    """Return a run's notebook representations by MIME type: its summary if there is one, else a status line."""
     state = _format_status_line(run)
     if run.state == "running":
         return {"text/plain": state}

@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 EXPLAIN_BUDGET_S = 4.0
 """The time budget for explaining all statements of a run."""
 EXPLAIN_EXTRA_BUDGET_S = 30.0
-"""Extra seconds, shared by all statements, for those too slow to give a confidence interval in `EXPLAIN_BUDGET_S`."""
+"""Extra time for slow statements, divided evenly among all statements.
+
+A statement uses its part only if it has not yet run often enough for a confidence interval.
+"""
 MAX_STATEMENTS = 4
 """The maximum number of statements that are explained per run."""
 _CPU_TEST_S, _MAX_CPU_TEST_SESSIONS = 8.0, 32
@@ -39,7 +42,7 @@ _MIN_LOG_THROUGHPUT_GAP = 0.1
 """Primary and replica get a CPU speed test only if their throughputs differ by about 10 %: |ln(ratio)| > 0.1."""
 _RECENT_BLOCKS = 6
 BufferCounts = Mapping[str, tuple[int, int]]
-"""Node name -> cumulative numbers of pages hit in shared_buffers and read from outside it."""
+"""Each node's cumulative page counts, by node name: (hits in shared_buffers, reads from the operating system)."""
 
 
 def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, timeout_s: float = 30.0) -> Explanation:
@@ -128,7 +131,10 @@ def record_server_comparison(
 
 
 def _choose_cpu_test_session_count(run: Run, primary: Node, replica: Node) -> int:
-    """Return the number of concurrent sessions for the CPU test, or 0 if the test is not worth running."""
+    """Return how many concurrent sessions the CPU speed test of `record_server_comparison` uses.
+
+    Return 0 to skip the test, if the two nodes had similar throughput or too few rounds were measured.
+    """
     blocks = [block for block in run.blocks_of(LoadBlock) if block.has_results and block.measured_s > 0]
     on_primary = [block for block in blocks if block.nodes == [primary.name]]
     on_replica = [block for block in blocks if replica.name in block.nodes]
@@ -148,8 +154,8 @@ def record_explain_results(
 ) -> None:
     """Run EXPLAIN ANALYZE on the most frequent read-only statements of `load`, and record the results in the run.
 
-    If a statement cannot be explained, record the reason instead of raising an error. `per_s` limits the rate: no
-    statement runs more often than it would if `per_s` scripts ran per second.
+    If a statement cannot be explained, record the reason instead of raising an error. `per_s` is the load's rate limit,
+    in scripts per second. Each statement is explained at no more than its share of that rate.
     """
     try:
         timeout_s = server_limits.choose_statement_timeout_ms([primary, replica], timeout_s) / 1000

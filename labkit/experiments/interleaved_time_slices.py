@@ -29,8 +29,8 @@ def compare_arms_per_workload(
 ) -> None:
     """Compare the arms on each workload by alternating them in short time slices. Raises LoadError.
 
-    Does nothing unless `p.interleaves`. If the arms cannot be interleaved, the comparison uses the rounds that were
-    already measured, and rounds are added if there are too few.
+    Does nothing unless `p.interleaves_arms`. If the arms cannot be interleaved, the comparison uses the rounds that
+    were already measured, and rounds are added if there are too few.
     """
     if not p.interleaves_arms:
         return

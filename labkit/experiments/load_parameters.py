@@ -150,7 +150,7 @@ class ReadLoadParameters(ClusterParameters):
 
     @property
     def generator_count(self) -> int:
-        """The number of load generators that divide each load and its connections among them."""
+        """The number of load generator processes. Each gets an equal share of the load and of the connections."""
         return 1
 
     def find_conflicts(self) -> list[str]:
@@ -160,7 +160,7 @@ class ReadLoadParameters(ClusterParameters):
         return problems if self.run_id else problems + self._find_connection_problems()
 
     def _find_confounded_arms(self) -> list[str]:
-        """Return a problem for each arm that differs from its baseline arm in more than one factor."""
+        """Return a problem for each arm that differs from its baseline in both its nodes and its connection count."""
         roles = {
             arm: ["primary"] * arm.primary + ["replica"] * (arm.nodes(self.replicas) - arm.primary)
             for arm in self.measured_arms
@@ -191,7 +191,7 @@ class ReadLoadParameters(ClusterParameters):
         }
         problems = find_connection_count_problems(self.connections, per_arm, self.generator_count)
         per_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in per_arm.items()}
-        # For attached servers, `check_connections` queries `max_connections` when the run starts.
+        # The `max_connections` of attached servers is not known yet; `check_connections` checks it when the run starts.
         if not per_node or not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             return problems
         arm, allowed = max(per_node, key=per_node.__getitem__), read_configured_max_connections()
@@ -314,8 +314,9 @@ def find_connection_count_problems(
 ) -> list[str]:
     """Return a problem if an arm has too few connections. Only the arm that needs the most is reported.
 
-    Every load generator needs a connection to each node, or its requests to that node would wait. `requested` is the
-    parameter `connections`. `per_arm` holds each arm's total connections and its number of nodes.
+    Every load generator needs a connection to each node, or its requests to that node would wait.
+
+    `requested` is the value of the parameter `connections`. `per_arm` maps each arm to (total connections, nodes).
     """
     shortages = [(nodes * generators, arm) for arm, (total, nodes) in per_arm.items() if total < nodes * generators]
     if not shortages:

@@ -78,7 +78,7 @@ def measure_rounds_incrementally(
             reads.bar.add_to_total(reads.warmup_s + planned.duration_s)
             repeat.append((renumbered, run_block(reads, renumbered).block))
         record_host_cpu(reads.run, reads.sampler)
-        # Exclude the original round from the results, or the repeat if that was disturbed too.
+        # The repeat replaces the original round in the results, unless the repeat was disturbed too.
         discarded, kept = (
             (repeat, original) if _is_any_block_disturbed(reads, (block for _, block in repeat)) else (original, repeat)
         )

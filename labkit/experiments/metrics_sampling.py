@@ -58,7 +58,7 @@ def sample_host_cpu(
 
 @contextlib.contextmanager
 def _sample_and_record_host_cpu(run: Run, sampler: Sampler, block: int | None = None) -> Iterator[Sampler]:
-    """Run the sampler, and on exit add the host's CPU usage to the blocks. All experiments use this."""
+    """Run `sampler` during the with-block. On exit, record the host's CPU usage in the run's measured blocks."""
     with sampler:
         try:
             yield sampler

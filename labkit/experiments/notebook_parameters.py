@@ -34,8 +34,10 @@ OLD_NOTEBOOK_DEFAULTS: Mapping[str, Mapping[str, object]] = {
 class CellParameters:
     """The parameters found in a notebook, and where each was set.
 
-    `values` also holds names that look like misspelt parameters. `in_cell` are the names set in the parameter cell, and
-    `injected` those that papermill set to a value other than null.
+    Attributes:
+        values: the values by name, including any names that look like misspelt parameters.
+        in_cell: the names that the notebook's parameter cell sets.
+        injected: the names that papermill set to a value other than null.
     """
 
     values: dict[str, Any]
@@ -44,7 +46,10 @@ class CellParameters:
     stale: frozenset[str]
     """Variables left over from an earlier execution of the parameter cell, whose lines have since been deleted."""
     is_from_old_lesson: bool
-    """Whether the parameter cell is from a labkit 0.3 lesson, which hard-codes the values of the quick version."""
+    """Whether the parameter cell is from a labkit 0.3 lesson.
+
+    Such a cell sets the values of the `quick` preset explicitly, even for a full run.
+    """
 
 
 def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellParameters:

@@ -18,7 +18,7 @@ from labkit.loadgen.generator.arrivals import ArrivalKind, Arrivals, ClosedLoop,
 
 
 class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
-    """Parameters of a closed-loop or open-loop load that is measured in rounds and in alternating time slices."""
+    """Parameters that set how much load is sent: a number of virtual users (closed loop), or a rate (open loop)."""
 
     vus: int = param(
         1000, "number of virtual users, each with one request in flight; 0 if rate is set", low=0, high=100_000
@@ -90,7 +90,7 @@ class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
 
 
 def build_arrival_process(p: OfferedLoadParameters) -> Arrivals:
-    """Return the arrival process: users who wait for their responses, or requests at a rate."""
+    """Return the rule for when requests are sent: an open loop if `rate` is set, else a closed loop of `vus` users."""
     if p.rate:
         return OpenLoop(p.rate, p.arrival, p.max_in_flight, p.stages)
     return ClosedLoop(p.vus, p.think_s, p.stages)

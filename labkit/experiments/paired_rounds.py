@@ -104,7 +104,11 @@ class InterleavingParameters(PairedRoundsParameters):
         super().model_post_init(context)
 
     def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
-        """Keep interleaving the arms even if the default of `rounds` is lowered to fit a short duration."""
+        """Adjust the defaults as the base class does, but without switching off the interleaving of arms.
+
+        The base class may lower `rounds` to fit a short duration. `interleaves_arms` would mistake that for a value set
+        by the user and become false, so `comparison` is then set to "turns".
+        """
         interleaves = self.interleaves_arms
         yield from super().adjust_defaults()
         if interleaves and not self.interleaves_arms:

@@ -27,7 +27,10 @@ T = TypeVar("T")
 if TYPE_CHECKING:
 
     class Parsed(Generic[T]):
-        """For type checkers only: a field that accepts text but is read as a T. That needs a descriptor."""
+        """Tells type checkers that a field can be set from text but has type T when read.
+
+        Only a descriptor can declare different types for setting and reading. At run time this class is not used.
+        """
 
         def __get__(self, parameters: object, owner: type | None = None) -> T: ...
 
@@ -66,7 +69,7 @@ def one_of(*values: object) -> TextConversion:
     value_by_text = {str(value): value for value in values}
 
     def parse_choice(text: str) -> object:
-        # Accept `master` for `primary`: labkit reproduces a 2023 homework report, which used the older term.
+        # Accept the older term `master` for `primary`, because the homework report that labkit reproduces uses it.
         word = re.sub(r"\bmaster\b", "primary", text)
         if word not in value_by_text:
             raise BadInput(f"{text!r} is not among {', '.join(value_by_text)}")
@@ -76,7 +79,7 @@ def one_of(*values: object) -> TextConversion:
 
 
 class CommaSeparatedTuple(tuple[T, ...]):
-    """A tuple that also equals its comma-separated text and has the methods of `str`."""
+    """A tuple that can also be used as its comma-separated text: ("a", "b") equals "a,b", and has `str` methods."""
 
     def __str__(self) -> str:
         return ",".join(map(str, self))

@@ -80,7 +80,7 @@ class Parameters(BaseModel):
     # defer_build saves time: every command imports all parameter classes, but validates at most one.
     model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True, allow_inf_nan=False, defer_build=True)
 
-    # Excluded from `as_dict` and run.json, because it does not affect the measurement.
+    # `fail_if` is excluded from `as_dict` and run.json, because it does not affect the measurement.
     fail_if: FailIf = Field(
         default="never", description="which runs fail the notebook; disturbed includes invalid", exclude=True
     )
@@ -119,7 +119,7 @@ class Parameters(BaseModel):
 
     @classmethod
     def get_notebook_override(cls) -> Self | None:
-        """Return the parameters `p` if called inside `with p.in_notebooks()` and `p` is of this class; else None."""
+        """Return the parameters set by an enclosing `override_notebook_parameters`, if they are of this class."""
         return checked if isinstance(checked := _NOTEBOOK_PARAMETERS.get(), cls) else None
 
     def warn_about_ignored_edits(self, names: Set[str], injected: Set[str]) -> None:
@@ -151,7 +151,7 @@ class Parameters(BaseModel):
         return []
 
     def describe_expected_duration(self) -> str:
-        """Return a notice of this run's expected duration for `labkit run`, or an empty string if it is the usual."""
+        """Return the notice about this run's duration that `labkit run` prints, or "" to print the standard notice."""
         return ""
 
     def list_adjustment_notices(self) -> list[str]:
@@ -163,10 +163,11 @@ class Parameters(BaseModel):
         ]
 
     def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
-        """Yield a new value and a reason for each parameter whose default conflicts with the other parameters.
+        """Yield (name, new value, reason) for each parameter whose default conflicts with the other parameters.
 
-        For example, setting `rate` changes `vus` to 0. A new value is applied only if the parameter equals its default,
-        even if a notebook set that default explicitly. It is applied before the next one is yielded.
+        For example, setting `rate` changes `vus` to 0. Only a parameter that equals its default is changed. That
+        includes one that a notebook explicitly set to the default value. Each change takes effect at once, so the code
+        after a `yield` sees the new value.
         """
         return iter(())
 
@@ -230,7 +231,7 @@ class Parameters(BaseModel):
         assert info.field_name is not None
         kind = cls.model_fields[info.field_name].annotation
         if kind in _TYPE_NAMES and not _is_coercible(kind, value):
-            raise PydanticKnownError("string_type")  # `_translate_validation_error` names the expected type
+            raise PydanticKnownError("string_type")  # `_translate_validation_error` rewords this for `kind`
         if kind is str:
             return str(value)
         if not isinstance(value, str):
@@ -267,13 +268,14 @@ class Parameters(BaseModel):
 
 
 def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
-    """If `run_id` or `resume` is set, return a problem for each parameter in `names` that differs from that run's.
+    """Return a problem for each parameter in `names` whose value would be ignored.
 
-    Such a value would have no effect. It would also mislead, next to results that were measured with another value.
+    With `run_id` or `resume`, the parameters of the recorded run apply. A different value would have no effect, and
+    would be misleading next to that run's results.
     """
     values = p.as_dict()
     run_parameter = next((name for name in _RUN_REFERENCES if values.get(name)), None)
-    # A caller that gives every parameter probably passed `as_dict()`, so do not treat its defaults as chosen values.
+    # If every parameter is given, the caller probably passed `as_dict()`. Then check only the non-default values.
     all_given, fields = names >= values.keys(), type(p).model_fields
     explicit = {
         name: value
@@ -381,7 +383,7 @@ def _translate_validation_error(
 
 
 def _get_element_field(field: FieldInfo) -> FieldInfo:
-    """Return the field of a tuple parameter's elements, or the field itself for a scalar parameter."""
+    """Return the pydantic field that describes one element of a tuple parameter. A scalar's field is returned as is."""
     if get_origin(field.annotation) is not tuple:
         return field
     return FieldInfo.from_annotation(get_args(field.annotation)[0])

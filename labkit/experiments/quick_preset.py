@@ -46,7 +46,7 @@ def apply_preset(
     if not enabled or given.get("run_id") or given.get("resume"):
         return given
     preset = dict(load_preset(parameter_class) if short is None else short)
-    if given.get("rounds") is not None:  # the user asked for rounds, so drop the preset's settings for time slices
+    if given.get("rounds") is not None:  # the user set `rounds`, so the preset must not switch to interleaved turns
         preset = {name: value for name, value in preset.items() if name not in ("comparison", "turns_s")}
     with contextlib.suppress(BadInput):  # the caller reports invalid values later
         for name in parameter_class.build(

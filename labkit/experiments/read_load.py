@@ -46,7 +46,7 @@ class ReadLoad(BlockRunner):
     script_workload: Workload | None = None
     """The user's scripts, or None for a built-in workload."""
     on_start: Callable[[int], None] | None = None
-    """A callback that receives the monotonic time at which each block's measured part starts."""
+    """Called for each block with the time at which its warm-up ends and measuring begins, in monotonic nanoseconds."""
 
     def on_block_start(self, from_ns: int, to_ns: int) -> None:
         self.sampler.align(from_ns, to_ns)

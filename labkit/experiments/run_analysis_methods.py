@@ -99,7 +99,8 @@ def tabulate_figures(run: Run) -> pd.DataFrame:
     if "vus" not in frame:
         users = block_timeline.tabulate_block_times(run).groupby(["workload", "arm"])["vus"].first().to_dict()
         frame["vus"] = [users.get(key, float("nan")) for key in zip(frame["workload"], frame["arm"], strict=True)]
-    if "verdict" in frame:  # use a str subclass, because the plain string "false" would be truthy
+    if "verdict" in frame:
+        # Use a str subclass so that `assert row.verdict` fails for the verdict "false". A plain string would be truthy.
         frame["verdict"] = pd.Series(
             [TruthyVerdictString(word) for word in frame["verdict"]], frame.index, dtype=object
         )
@@ -118,9 +119,9 @@ def _build_experiment_headline(run: Run) -> pd.DataFrame:
 
 
 def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
-    """Return the result table `figures_of(run)`.
+    """Compute a run's main results by calling `figures_of(run)`.
 
-    If one of the run's data files is missing, warn and return the medians of the per-block results in run.json.
+    If a data file that it needs is missing, warn and fall back to run.json: return the median of the blocks' results.
     """
     if completeness.make_no_results_error(run):
         return pd.DataFrame(columns=_HEADLINE_COLUMNS)
@@ -139,8 +140,10 @@ def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.D
 def headline(run: Run) -> pd.DataFrame:
     """Return the main results of any run, one row per workload and arm. The frame is empty if nothing was measured.
 
-    workload, arm: str. requests_per_s, p99_ms: float. The other columns depend on the experiment; `frames.headline`
-    lists those of a read load. Unlike `run.table()`, this pools all rates of max-throughput and all steps of a sweep.
+    Every run has the columns workload, arm (str), requests_per_s and p99_ms (float). The other columns depend on the
+    experiment; `frames.headline` lists those of a read load.
+
+    Unlike `run.table()`, this combines all rates of a max-throughput run, or all steps of a sweep, in one row per arm.
     """
     is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
     return _compute_figures_or_block_medians(run, frames.headline) if is_load else _build_experiment_headline(run)

@@ -59,7 +59,8 @@ def run(
         result = open_recorded_run(validated) if validated.run_id else _execute_experiment(validated, executor)
     if thresholds:
         threshold_checks.raise_unless_thresholds_pass(thresholds, result)
-    # A `fail_if` from a notebook's parameter cell is applied later, after the notebook has shown its results.
+    # Apply `fail_if` only if it was passed to this call. A notebook applies the value from its parameter cell itself,
+    # after it has shown its results.
     if "fail_if" in values:
         catalogue.verdicts(result, validated.fail_if)
     return result

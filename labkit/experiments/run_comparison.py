@@ -28,7 +28,10 @@ from labkit.results.store import Run
 if TYPE_CHECKING:
 
     class MetricIndexedFrame(pd.DataFrame):
-        """A DataFrame whose `.loc[metric, column]` is typed as Any: it is a Series, but pandas' stubs say scalar."""
+        """A DataFrame whose `.loc` has the type Any, for type checkers only.
+
+        A metric can have several rows, so `.loc[metric, column]` can be a Series. pandas' stubs declare a scalar.
+        """
 
         @property
         def loc(self) -> Any: ...
@@ -40,7 +43,7 @@ RowKey = tuple[str, str, float]
 """The key of a result row: workload, arm, and number of users (0 unless the run is a concurrency sweep)."""
 _METRICS = (*METRICS, "rto_ms", "lost", "losing", "crashes")
 _METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto_ms", "rto_p50_ms"))
-"""(metric, alias): a column name that some experiments use for the metric. The first alias in a table is used."""
+"""Pairs of (metric, the name that some experiments give its column). If a table has two aliases, the first wins."""
 
 
 def compare(
@@ -54,10 +57,14 @@ def compare(
     rto_ms, lost and others. If each has a single arm, as failovers do, they are compared even if the arms differ.
     Otherwise a warning names the arms that a run lacks. A sweep has one row per step, and the column vus.
 
-    workload, arm: str. before, after: float, in the metric's unit; for several runs, their geometric mean, or their
-    arithmetic mean if one is 0. difference: after − before. relative: float, after ÷ before − 1. relative_low,
-    relative_high: its confidence limits. unit: str, the unit of repetition behind the limits. n: int, the number of
-    such units in the baseline or the candidate, whichever has fewer.
+    Columns:
+        workload, arm: str.
+        before, after: float, in the metric's unit. For several runs, their geometric mean (arithmetic if one is 0).
+        difference: after − before.
+        relative: float, after ÷ before − 1.
+        relative_low, relative_high: the confidence limits of relative.
+        unit: str, what counts as one repetition for these limits: "run" or "round".
+        n: int, the number of repetitions in the baseline or the candidate, whichever has fewer.
 
     If both have three or more runs, the unit is "run" and the limits are a 95 % confidence interval. With fewer, the
     unit is "round" (a round or a trial), and a warning says that the limits exclude the noise between runs.
@@ -176,7 +183,8 @@ def _build_per_round_table(run: Run) -> pd.DataFrame:
     """Return the metrics of `run.table()` separately for each round or trial, one row each."""
     if not isinstance(run.blocks[0], LoadBlock):
         blocks = block_timeline.tabulate_block_times(run).assign(step=0.0)
-        # Like `run.table()`, keep only the first phase, such as the first fault scenario of read-consistency.
+        # A run can have several phases, such as the fault scenarios of read-consistency. Keep only the first phase, as
+        # `run.table()` does.
         return blocks[blocks["phase"].isin(blocks["phase"].head(1))]
     is_sweep = block_timeline.is_sweep(run)
     rows = [
@@ -230,7 +238,8 @@ def _compute_change_columns(
         "after": after,
         "difference": after - before,
         "relative": relative,
-        # The CI comes from per-round percentiles, but the estimate from all requests. Widen the CI to include it.
+        # `relative` is computed from all requests, but its CI from each round's percentiles, so it can lie outside the
+        # CI. Widen the CI to include it.
         "relative_low": min(low - 1, relative) if known else -1.0,
         "relative_high": max(high - 1, relative) if known else np.inf,
         "n": n,

@@ -120,8 +120,8 @@ def run_on_cluster_without_sigterm_handler(
 ) -> Iterator[tuple[Run, Cluster]]:
     """Yield a run and its cluster like `run_on_cluster`, but leave SIGTERM to the caller.
 
-    Set `by_hand` if the user will work on the servers during the run. The callback `beside` is called just before the
-    servers start, so that it can start other processes at the same time.
+    Set `by_hand` if the user will work on the servers during the run. `beside` is called just before the servers start.
+    Use it to launch other processes, such as load generators, whose startup can overlap with that of the servers.
     """
     _check_no_ha_manager_interferes(p)
     check_resource_limits(p)

@@ -14,10 +14,10 @@ from labkit.results.store import Run, RunStore
 
 
 def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], list[Run]]:
-    """Return the baseline and candidate runs that a notebook's parameters `a` and `b` name. Pass `globals()`.
+    """Open the baseline runs and the candidate runs that a notebook compares. Pass `globals()` as `namespace`.
 
-    If the parameters name the runs `previous` and `latest`, and these cannot be compared, use the newest two runs that
-    can: the user's own, or else labkit's sample runs.
+    `a` and `b` are the names of two notebook parameters, whose values name the runs. If the values are "previous" and
+    "latest" and those runs cannot be compared, use the user's newest comparable pair, or else labkit's sample runs.
     Raises BadInput (also for a misspelt parameter), RunNotFound and RunUnreadable.
     """
     names = notebook_parameters.read_required_parameters(namespace, a, b)

@@ -47,7 +47,8 @@ def expect(
     """
     parsed, problems = parser.parse_thresholds(thresholds)
     baseline_runs = resolve_runs(against, open_exact_run)
-    # Use only a label's newest run, as `labkit report` does, so that older runs cannot hide a regression.
+    # Without `against`, a label selects only its newest run, as in `labkit report`. Averaging it with older runs of the
+    # same label could hide a regression.
     runs = [open_exact_run(run)] if isinstance(run, str) and not baseline_runs else resolve_runs(run, open_exact_run)
     problems += ["specify a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["specify a run"] * (not runs)
     if runs:

@@ -53,9 +53,10 @@ class ReadWriteSplit(ServingNodes):
 def prepare_workload(
     p: ReadLoadParameters, run: Run, cluster: Cluster, serving: Mapping[Arm, ServingNodes]
 ) -> tuple[ScriptWorkload | None, Mapping[Arm, ServingNodes]]:
-    """Create the scripts' tables, validate the scripts on the servers, and return the workload and each arm's nodes.
+    """Prepare the user's pgbench scripts: create their tables, and validate them on the servers.
 
-    The workload is None for a built-in load. On attached servers, first print how much load they will get.
+    Return (workload, nodes of each arm). The workload is None if the run uses a built-in workload instead of scripts.
+    On attached servers, first print how much load they will get.
 
     Raises BadInput listing every statement that a server rejects, or if an arm has replicas but all scripts write.
     """
@@ -310,7 +311,10 @@ def _require_running_cluster(p: ScriptParameters) -> Cluster:
 
 
 def create_tables(setup: str, cluster: Cluster) -> None:
-    """Create tables on the primary, and wait until the replicas have them. Raises BadInput and ClusterError."""
+    """Create tables on the primary, and wait until the replicas have them. Raises BadInput and ClusterError.
+
+    `setup` is a pgbench scale, such as "10", or the path of an SQL file.
+    """
     primary = cluster.primary()
     stall_diagnosis.check_sync_replicas(primary)
     if setup.isdigit():

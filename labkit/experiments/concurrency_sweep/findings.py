@@ -91,8 +91,9 @@ def compute_stats_by_user_count(run: Run) -> pd.DataFrame:
 def compute_stats_with_intervals(run: Run) -> pd.DataFrame:
     """Return the table of `compute_stats_by_user_count`, with a confidence interval for the throughput.
 
-    It has three more columns. rounds: the number of rounds. low, high: the 95 % CI of requests_per_s, NaN with too few
-    rounds.
+    Added columns:
+        rounds: the number of rounds.
+        low, high: the 95 % CI of requests_per_s, NaN with too few rounds.
     """
     rows = []
     for _, group in blocks(run).groupby(["arm", "vus"]):
@@ -118,9 +119,12 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
     """Return one row per arm, with its peak throughput and the parameters of its fitted scalability law.
 
     Columns:
-        arm: str. most_users: the largest number of users that was measured. determined, fits: bool, see `UslFit`.
+        arm: str.
+        most_users: the largest number of users that was measured.
+        determined, fits: bool, the values of `UslFit.is_determined` and `UslFit.fits`.
         highest_per_s, highest_at: the highest measured throughput (all rounds pooled), and its number of users.
-        missed, missed_at, allowed: the fit's largest relative error, its number of users, and the tolerated error.
+        missed, missed_at: the fit's largest relative error, and the number of users at which it occurs.
+        allowed: the largest relative error that still counts as a fit.
         lam, sigma, kappa: the law's parameters, each with a 95 % confidence interval in _low and _high.
         knee: the number of users beyond which throughput falls; infinite if no fall is significant.
         half: the number of users at which throughput per user is half that of a single user.
@@ -152,9 +156,10 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
 
 
 def extrapolate_to_more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | str:
-    """Extrapolate throughput to `up_to` nodes, from the peaks of the first two arms that differ only in their nodes.
+    """Predict the peak throughput of up to `up_to` nodes.
 
-    Returns the reason as a string if that is impossible: there are no such arms, or the scalability law does not fit.
+    The prediction is based on two arms that differ only in their nodes, such as the primary alone and two replicas.
+    If there are no such arms, or the scalability law does not fit them, return the reason as a string instead.
     """
     pairs = [pair for pair in compare.comparisons(run) if [difference.thing for difference in pair.differs] == [NODES]]
     if not pairs:

@@ -21,13 +21,18 @@ _COLUMNS = ["workload", "node_cpus", "arm", "nodes", "requests_per_s", "ratio", 
 
 
 def compute_speedups(run: Run) -> pd.DataFrame:
-    """Return one row per workload, budget and arm, ordered by the number of nodes within each budget.
+    """Compute each arm's throughput relative to the primary alone, with one row per workload, CPU budget and arm.
+
+    Within each budget, the rows are ordered by the number of nodes.
 
     Columns:
-        workload, arm: str. rounds: int. requests_per_s: over all rounds.
-        node_cpus: each node's CPU quota, NaN on shared CPU. nodes: the number of nodes that serve reads.
+        workload, arm: str.
+        node_cpus: each node's CPU quota, NaN on shared CPU.
+        nodes: the number of nodes that serve reads.
+        requests_per_s: the throughput over all rounds.
         ratio, low, high: requests/s as a multiple of the primary alone, with its 95 % CI (see `compare.arms`). They
             are NaN with fewer than three rounds. The primary itself has ratio 1 and no interval.
+        rounds: int, the number of rounds behind the interval.
     """
     blocks = {(block.workload, block.arm): block for block in list_result_blocks(run)}
     comparisons = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
@@ -49,7 +54,8 @@ def compute_speedups(run: Run) -> pd.DataFrame:
             }
         )
     frame = pd.DataFrame(rows, columns=_COLUMNS)
-    # Sort the budgets in the order they ran, and the arms by node count. The primary precedes a single replica.
+    # Keep the CPU budgets in the order in which they ran. Within a budget, sort the arms by node count, and put the
+    # primary alone before the arm with one replica.
     order = {workload: i for i, workload in enumerate(dict.fromkeys(frame["workload"]))}
     keys = pd.DataFrame(
         {"w": frame["workload"].map(order), "n": frame["nodes"], "p": frame["arm"] != names.PRIMARY_ONLY},

@@ -201,9 +201,10 @@ def _build_bottleneck_follow_up(run: Run, cases: list[_BudgetComparison]) -> Fol
 
 
 def _build_original_report_follow_ups(run: Run, cases: list[_BudgetComparison]) -> list[FollowUp]:
-    """Build the summary's question and answer about a student's 2023 report on read scaling (see docs/homework.md).
+    """Build the summary's follow-up question "What did the 2023 report find?", with its answer.
 
-    Return an empty list unless this run, like that report, has several nodes on shared CPU.
+    That report is a student's homework on read scaling (see docs/homework.md), which ran several nodes on shared CPU.
+    Return an empty list if this run has no such arm.
     """
     differences = original_differences(run).query("metric == 'requests_per_s'")["relative"]
     if not len(differences) or not any(case.cpus is None and case.nodes > 1 for case in cases):

@@ -70,7 +70,10 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
 
 
 def _compute_level_y_position(mode: int, level: int, levels: int) -> float:
-    """Return the y position of a synchronous_commit level's line within the chart row of its replication mode."""
+    """Return the y position for a replication mode and a synchronous_commit level, both given as indexes.
+
+    Each mode has a horizontal band in the chart, and its `levels` levels are spread evenly over that band.
+    """
     return mode + (level - (levels - 1) / 2) * 0.72 / levels
 
 

@@ -25,7 +25,7 @@ from labkit.results.store import Run
 deprecation.support_legacy_names(__name__)
 
 _MIN_TRIALS_FOR_P99 = 30
-"""The fewest trials for which an outage p99 is reported. With fewer it would lie between the two longest outages."""
+"""The fewest trials needed to report the p99 of the outage. With fewer, the p99 is little more than the maximum."""
 WAITING_LABELS = {True: "waited for a replica", False: "waited for no replica"}
 
 

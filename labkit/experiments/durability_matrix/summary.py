@@ -21,7 +21,7 @@ from labkit.results.store import Run
 QUESTION = "Which commits survive a failover?"
 _LOSS_SECTION = "What is lost, and what does it cost?"
 _MAX_FAULTS = 3
-"""If a run tested more faults than this, the summary adds them up instead of showing a row for each fault."""
+"""The summary lists up to this many faults separately. With more, it shows only the totals over all faults."""
 _LEGEND_BY_TONE: dict[Tone, str] = {
     "green": "waited for a replica, none lost",
     "grey": "did not wait, none lost this time",
@@ -73,12 +73,12 @@ def _load_results_with_sync_flag(run: Run) -> pd.DataFrame:
 
 
 def _split_sync_from_async(rows: pd.DataFrame) -> dict[bool, pd.DataFrame]:
-    """Split the result rows into those of synchronous commits (first) and those of asynchronous commits."""
+    """Split the results by commit type: {True: synchronous, False: asynchronous}. An empty group is left out."""
     return {waited: rows[rows["waited"] == waited] for waited in WAITING_LABELS if (rows["waited"] == waited).any()}
 
 
 def _count_trials(subset: pd.DataFrame) -> tuple[int, int, int]:
-    """Return three counts of trials: those that lost rows, those with a conclusive row audit, and those without."""
+    """Return (trials that lost rows, trials with a conclusive row audit, trials with an inconclusive one)."""
     return int(subset["losing"].sum()), int(subset["judged"].sum()), int(subset["unknown"].sum())
 
 

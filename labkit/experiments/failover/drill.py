@@ -105,8 +105,8 @@ class FailoverDrill:
             self.run, self.cluster = stack.enter_context(
                 run_on_cluster_without_sigterm_handler(parameters, by_hand=parameters.by_hand, beside=start_generators)
             )
-            # The load generators were started before the servers, so they would be stopped after them. Put their pool
-            # on the exit stack a second time, so that they stop first.
+            # The load generators must stop before the servers do. They were started first, so the exit stack would stop
+            # them last. Put their pool on the stack a second time to reverse that order.
             generators = stack.enter_context(start_generators())
             generators.wait_ready()
             with connection_reuse.reuse_connections():
@@ -213,7 +213,7 @@ class FailoverDrill:
     # --- helpers --------------------------------------------------------------------------------------------------
 
     def _reset_replica_choice(self, to: str) -> None:
-        """Discard an earlier decision to promote a replica other than `to`, so that `decide` runs again.
+        """If an earlier `decide` chose a replica other than `to`, discard that decision so that the step runs again.
 
         Once the old primary is fenced the decision is final, and only a notice is printed.
         """
@@ -300,9 +300,9 @@ def _abort_open_drills(why: str = "") -> None:
 @functools.cache
 def _register_exit_handlers() -> None:
     """Register handlers that abort open drills when this process exits or receives SIGTERM."""
-    # atexit is too late: Python first waits for the load generators to exit, and they would keep writing forever.
-    # The exit handlers of `threading` run before that wait, in reverse order of registration. This handler must
-    # therefore be registered after the generators' own handler.
+    # At exit, Python waits for the load generators before it runs `atexit` handlers, and they would write forever.
+    # So register with `threading` instead, whose exit handlers run in reverse order of registration. The generators'
+    # process pool registered its own handler earlier, so ours runs first and stops them.
     getattr(threading, "_register_atexit", atexit.register)(_abort_open_drills)
     # A notebook server sends SIGTERM to a kernel that does not exit promptly.
     interrupts.register_cleanup(_abort_open_drills)

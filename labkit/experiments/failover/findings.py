@@ -168,7 +168,10 @@ def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
 
 
 def tabulate_writes_by_outcome(run: Run) -> pd.DataFrame:
-    """Count transactions and rows by the outcome that the writer saw. Append the 2023 homework report's counts."""
+    """Count transactions and rows by the outcome that the writer saw: acknowledged, refused or unknown.
+
+    For comparison, the last rows show the counts from the 2023 homework report that labkit reproduces.
+    """
     block, writes = read_trial(run), client_write_log.read_writes(run)
     outcome_labels = {
         "ok": "acknowledged",

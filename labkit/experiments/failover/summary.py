@@ -98,11 +98,11 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
         return FollowUp(question="How sure is this?", answer=audit_scope + caveat, section=_LOSS_SECTION)
     reason = f"Commits had to wait for {format_quantity(required_acks, 'replica')}, yet {trial.new} lacks them"
     reason = reason if required_acks else "No commit waited for a replica"
-    # The faults named *-behind disconnect replicas before the kill. Give that as the cause of the loss only if all
-    # replicas were disconnected; otherwise one of them was still up to date.
     if better_replica := findings.find_skipped_better_replica(trial):
         reason += f": {better_replica} had received more WAL but was not promoted"
     elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):
+        # The faults named *-behind disconnect replicas before the kill. That explains the loss only if all replicas
+        # were disconnected, because otherwise one of them was still up to date.
         replicas = "the replicas" if len(trial.decision) > 1 else "the replica"
         reason += f", and this test disconnects {replicas} {run.parameters.get('behind_s')} s before the kill"
     return FollowUp(question="Why were rows lost?", answer=f"{reason}.", section=_LOSS_SECTION)
@@ -214,7 +214,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     )
     marks = [Annotation("fault", x=0.0)]
     if is_lost.any():
-        # Draw the lost rows first, at the full height of their bin; the surviving rows are drawn over them.
+        # To stack lost rows on top of kept rows, draw a red column for their sum first. The kept rows cover its base.
         totals = np.where(np.array(bin_rows_per_second(is_lost)) > 0, bin_rows_per_second(on_old | is_lost), 0.0)
         series.insert(0, Series("lost", x, list(totals), "red", "columns"))
         marks.append(

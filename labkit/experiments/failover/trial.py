@@ -202,7 +202,7 @@ class FailoverTrialSteps:
             )
 
     def rejoin(self) -> None:
-        """If `trial.rejoin` is set, read the rows that only the old primary has, then make it a replica."""
+        """If `settings.rejoin` is set, record the old primary's unreplicated rows, then rejoin it as a replica."""
         if self.settings.rejoin:
             self._rejoin_old_primary()
         # Close the file of sampled WAL positions now, because its checksum is recorded when the trial is saved.
@@ -277,9 +277,9 @@ class FailoverTrialSteps:
             self._readers.popitem()[1].close()
 
     def _let_replicas_fall_behind(self) -> None:
-        """If the fault calls for lagging replicas, stop the WAL receiver of all or of a random one; wait `behind_s`.
+        """Make replicas lag if the fault requires it: stop their WAL receivers, then wait `behind_s`.
 
-        The WAL receivers stay stopped when this returns.
+        Depending on the fault, this affects all replicas or one random replica. The WAL receivers are not restarted.
         """
         if not self.settings.fault.behind:
             return
@@ -292,7 +292,10 @@ class FailoverTrialSteps:
         time.sleep(self.settings.parameters.behind_s)
 
     def _list_unpromoted_replicas(self) -> list[tuple[Node, int | None]]:
-        """Return each responding, unpromoted replica whose replay is not paused or delayed, with its received LSN."""
+        """Return (node, received LSN) for the replicas that were not promoted.
+
+        Replicas that did not respond, or whose replay is paused or delayed, are left out.
+        """
         assert self.failover.decision is not None
         replaying = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
         if self.failover.policy.to:  # The user chose the new primary, so list the replica with the most WAL first.

@@ -147,8 +147,8 @@ def _infer_rounds_from_interleaving(
     If the variants ran in the order A, B, A, B, then the first A and B form round 0, and the next two round 1.
     """
     is_new_in_tick = np.zeros(len(time_ns), bool)
-    # Requests within one clock tick have equal times. Put the variant that also ran in the previous tick first, so that
-    # its round is not split in two.
+    # With whole-second timestamps, the last requests of variant A and the first of B can have the same time. Break such
+    # ties in favour of the variant that was already running, so that its round is not split in two.
     if tick_ns:
         now, before = (pd.MultiIndex.from_arrays([sides.codes, time_ns - ago]) for ago in (0, tick_ns))
         is_new_in_tick = ~before.isin(now.unique())
@@ -250,8 +250,8 @@ class _RequestColumnReader:
         if _UNIX_TIME_RANGE_S[0] < typical * guessed_ns / SECOND_NS < _UNIX_TIME_RANGE_S[1]:
             unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, guessed_ns)
         else:
-            # These are not Unix times. Assume seconds, unless the latency is in another unit or the numbers are too
-            # large to be seconds.
+            # The numbers are not Unix times, so their size does not reveal their unit. Default to seconds, unless the
+            # latency column has another unit or the numbers are too large to be seconds.
             is_seconds = column.name == "second" or (
                 latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0]
             )
@@ -339,7 +339,10 @@ def guess_unix_time_unit_ns(typical: float) -> int:
 
 
 def convert_to_ns(values: npt.NDArray[np.float64], unit_ns: int) -> Nanoseconds:
-    """Convert to nanoseconds. The integer and fractional parts are scaled separately, to keep a float's precision."""
+    """Convert `values` to integer nanoseconds, where one unit is `unit_ns` nanoseconds.
+
+    The integer and fractional parts are scaled separately, because a float cannot hold a Unix time in ns exactly.
+    """
     integer_part = np.floor(values)
     return np.asarray(
         integer_part.astype(np.int64) * unit_ns + ((values - integer_part) * unit_ns).round().astype(np.int64)

@@ -1,4 +1,7 @@
-"""Split the parsed log of an HTTP load generator (k6, JMeter) into one set of requests for each test in the file."""
+"""The import steps that k6 and JMeter logs share: turn parsed columns into requests, and split them into tests.
+
+One log file can hold several tests, if the tool appended to it or if files were concatenated.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def build_parsed_log(
     """Build a `ParsedLog` from parsed columns, with one recording per test in the file.
 
     `cause_columns` name the columns of the HTTP status, the error message and, optionally, an assertion's message.
-    `appends` means that the tool appends a new test to an existing file without any marker.
+    Set `appends` if the tool adds new tests to an existing file without a marker. The log is then split at long pauses.
     """
     tick_ns = parsed_log.detect_coarse_clock_resolution_ns(time_ns)
     end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
@@ -85,11 +88,14 @@ def _split_into_tests(unsplit: RequestRecording, test_of_row: npt.NDArray[np.int
 def _split_at_pauses(unsplit: RequestRecording, appends: bool) -> list[RequestRecording]:
     """Split a log into separate tests at long pauses, which are periods with no request in flight.
 
-    The log is split only if the tool appends each new test to the same file (`appends`). A pause of ten minutes always
-    separates two tests. Pauses between 30 s and ten minutes do so only if there are just one or two of them. All other
-    pauses count as measured time.
+    The log is split only if the tool appends each new test to the same file (`appends`). The rules are:
 
-    A pause below ten minutes may also be think time or an outage, so it makes thresholds on requests/s inconclusive.
+    - A pause of ten minutes or more always separates two tests.
+    - A pause between 30 s and ten minutes separates two tests if the log has at most two such pauses.
+    - Every other pause counts as measured time.
+
+    A pause below ten minutes could also be think time or an outage. It therefore makes requests/s unreliable, and a
+    threshold on that metric is inconclusive.
     """
     start_ns = (unsplit.rows["end_ns"] - unsplit.rows["latency_ns"]).to_numpy()
     order = np.argsort(start_ns, kind="stable")

@@ -48,8 +48,8 @@ def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     """Read a JTL file, with one request per sample. By default `timeStamp` is a sample's start. Raises BadInput."""
     lines = log_parsing.read_lines(file, text)
     first = next((line for line in lines if line.strip()), "")
-    # XML may hold saved responses, so read it in pieces instead of rejecting long lines.
     if first.lstrip().startswith("<"):
+        # An XML log may include whole HTTP responses. Read its long lines in pieces instead of rejecting them.
         columns = _XmlJtlReader(file).read(
             itertools.chain([first], iter(lambda: text.readline(log_parsing.MAX_LINE_LENGTH), ""))
         )

@@ -177,20 +177,20 @@ def _classify_transactions(
     JMeter includes nested controllers in it.
     """
     rows = np.flatnonzero(is_transaction)
-    # Find each transaction's real end: `elapsed` may exclude the time spent in timers. Add the logged idle time, or
-    # else use the end of the thread's previous row, because JMeter writes a transaction after its samples (unless they
-    # are its sub-results).
+    # A transaction may end later than start + `elapsed`, because `elapsed` can exclude the time spent in timers. If the
+    # log has that idle time, add it. Otherwise extend the transaction to the end of the thread's previous row: JMeter
+    # writes a transaction's row right after its last sample (unless the samples are stored as its sub-results).
     idle = read_idle_time_ms(columns)[rows]
     previous_end = pd.Series(timeline.end).groupby(timeline.thread).shift(fill_value=0).to_numpy()[rows]
-    previous_end *= not idle.any()  # If the log has idle times, ignore the previous row.
+    previous_end *= not idle.any()  # Set to 0, and so ignored, if the log has idle times.
     start, end = timeline.start[rows], np.maximum(timeline.end[rows] + idle, previous_end)
 
     def sum_within_transactions(parts: Mask, values: npt.NDArray[np.generic]) -> Int64Array:
         """Sum `values` over the rows in the mask `parts` that start within each transaction."""
         order = np.flatnonzero(parts)[np.lexsort((timeline.end[parts], timeline.start[parts]))]
         sums = np.r_[0, np.cumsum(values[order])]
-        # A sample that starts exactly at a transaction's end belongs to it only if the sample took 0 ms. Doubling the
-        # times, and adding 1 for longer samples, makes the search below follow that rule.
+        # A sample that starts exactly at a transaction's end belongs to it only if the sample took 0 ms. So a 0 ms
+        # sample gets the key 2 * start, and any other gets 2 * start + 1, which falls just outside the search below.
         sort_keys = 2 * timeline.start[order] + (timeline.end[order] > timeline.start[order])
         return np.asarray(
             sums[np.searchsorted(sort_keys, 2 * end, "right")] - sums[np.searchsorted(sort_keys, 2 * start)]
@@ -212,10 +212,10 @@ def _classify_transactions(
 
 
 def _count_nested_rows(columns: LogColumns, timeline: _PerThreadTimeline, counted: Mask, may_contain: Mask) -> int:
-    """Count the rows that may be undetected duplicates, because they lie within another row of the same thread.
+    """Count the suspected duplicates: rows whose time span lies within that of another row of the same thread.
 
-    The two rows must have different labels. The outer row must also start at the same time as the inner one, or be
-    marked in the mask `may_contain`.
+    A row counts only if the enclosing row has a different label, and either starts at the same time or is marked in the
+    mask `may_contain`.
     """
     rows = np.flatnonzero(counted & (timeline.end > timeline.start + 1))
     rows = rows[np.lexsort((-timeline.end[rows], timeline.start[rows]))]

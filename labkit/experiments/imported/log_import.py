@@ -42,9 +42,10 @@ def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: 
             try:
                 log = read_log(tool, file, by.strip().lower(), encoding)
             except BadInput as error:
-                # Skip load test scripts (.sql, .js, .jmx) even if named explicitly: a shell glob may match them.
                 is_empty = isinstance(error, pgbench.EmptyLog) and file.suffix[1:].isdigit()
                 empty += [sanitize_name(file.name)] * is_empty
+                # Skip a test script (.sql, .js, .jmx) even if it was passed by name, because the user's shell may have
+                # expanded `results/*` to include it.
                 if isinstance(error, NotALog) and (by_pattern or is_empty or file.suffix in (".sql", ".js", ".jmx")):
                     skipped[sanitize_name(file.name)] = error.reason
                 else:
@@ -133,7 +134,8 @@ def _group_into_rounds(recordings: Sequence[RequestRecording]) -> list[RequestRe
     since_ns = until_ns = 0
     for test in sorted(recordings, key=lambda test: test.span_ns):
         from_ns, to_ns = test.span_ns
-        # Join the current round if the overlap exceeds half of the shorter duration: a thread's log may end early.
+        # A recording joins the current round if the two overlap for more than half of the shorter one's duration. The
+        # shorter one is used because a thread's log may end early.
         if rounds and 2 * (min(to_ns, until_ns) - from_ns) > min(to_ns - from_ns, until_ns - since_ns):
             rounds[-1].append(test)
         else:

@@ -50,20 +50,23 @@ _KNOWN_NON_LOGS = {
 """Files that are often mistaken for a request log: a pattern that detects each, and its description and remedy."""
 
 HeaderlessColumnDetector = Callable[[str, str], list[str] | None]
-"""A function of a line and a separator that returns the column names if the line is a data row of a headerless file."""
+"""A function `detect(line, separator)` that infers the column names of a file without a header from one data row.
+
+It returns None if the line is not a data row.
+"""
 
 
 class NotALog(BadInput):
-    """The file is not a log of this tool at all, for example the script that is stored next to the logs."""
+    """Raised for a file that is not a request log, such as a test script in the same folder as the logs."""
 
 
 def build_not_a_log_error(file: Path, head: str, fallback_message: str) -> NotALog:
-    """Return the error for a file that begins with `head`. The message gives its type, if that is known."""
+    """Build the error for a file that is not a log. It names the file's type if the first text, `head`, reveals it."""
     return identify_non_log_file(file, head) or NotALog(f"{file} {fallback_message}")
 
 
 def identify_non_log_file(file: Path, head: str) -> NotALog | None:
-    """Return an error that names the type of a file that begins with `head`, or None if the type is unknown."""
+    """Match the file's beginning, `head`, against `_KNOWN_NON_LOGS`. Return an error that names its type, or None."""
     kinds = (kind for pattern, kind in _KNOWN_NON_LOGS.items() if re.search(pattern, head[:4096], re.MULTILINE))
     return next((NotALog(f"{file} is {kind}") for kind in kinds), None)
 
@@ -79,10 +82,13 @@ def read_lines(file: Path, text: TextIO) -> Iterator[str]:
 
 @dataclass(frozen=True)
 class LogColumns:
-    """A log's columns as text, with lower-case names and indexed by line number. A missing optional column is empty.
+    """The columns of one log file, still as text.
 
-    `present` names the columns that the file has. `left_out` counts the skipped rows by reason.
-    `test_start_lines` holds the line numbers of repeated headers, where a new test begins.
+    Attributes:
+        rows: the data, indexed by line number. Column names are in lower case. A missing optional column is empty.
+        present: the names of the columns that the file has.
+        left_out: the number of skipped rows, by reason.
+        test_start_lines: the line numbers of repeated headers, each of which begins a new test.
     """
 
     file: Path
@@ -187,7 +193,7 @@ def strip_url_secrets(text: str) -> str:
 
 
 class ColumnBuilder:
-    """Collects rows of text, and stores them in batches as Arrow columns, which take a tenth of the memory."""
+    """Collects rows of text in Arrow columns, batch by batch. Python strings would take ten times the memory."""
 
     def __init__(self, file: Path, names: Sequence[str]) -> None:
         self._file, self._names = file, names
@@ -255,8 +261,8 @@ def read_csv_columns(
         raise BadInput(f"{file} has two columns called {duplicated[0]}")
     positions = [header.index(name) for name in names]
     pick, padding = operator.itemgetter(*positions), [""] * len(header)
-    # The fewest cells that a complete row has. Editors drop trailing empty cells, so a JMeter row may end after its
-    # required columns. A k6 row (which has a `row_filter`) must also have its tag columns.
+    # A row with fewer than `width` cells is truncated. Editors drop trailing empty cells, so a JMeter row needs only
+    # its required columns. A k6 row needs its optional tag columns too; only the k6 reader passes a `row_filter`.
     width = max(positions if row_filter else positions[: len(required)]) + 1
     reader = csv.reader(itertools.chain(head[skipped:], text), delimiter=separator, skipinitialspace=True)
     columns, short_line = ColumnBuilder(file, names), 0

@@ -26,22 +26,29 @@ _MAX_NAME_LENGTH = 60
 class RequestRecording:
     """The requests of one variant in one round. Most fields other than `rows` are copied to `ImportedBlock`.
 
-    Columns of `rows`: end_ns, latency_ns, wait_ns: int, the last two `UNKNOWN_NS` if not recorded. workload: category.
-    state: category, a SQLSTATE or a substitute code, empty on success. error: category, the error message.
+    Columns of `rows`:
+        end_ns: int, when the request ended.
+        latency_ns, wait_ns: int, `UNKNOWN_NS` if the tool did not record them.
+        workload: category.
+        state: category, a SQLSTATE or a substitute error code; empty on success.
+        error: category, the error message.
     """
 
     rows: pd.DataFrame
     files: tuple[str, ...] = ()
     tick_ns: int = 0
-    """The clock's resolution if it is 1 s or coarser, else 0. If it is set, end_ns is the middle of a clock tick."""
-    sampling_factor: float = 1.0  # The sampling factor: 100 if the tool logged only one in 100 requests.
+    """The resolution of the log's timestamps if it is 1 s or coarser, else 0.
+
+    With such timestamps, every request is assumed to end in the middle of its clock tick.
+    """
+    sampling_factor: float = 1.0  # For example, 100 if the tool logged only one in 100 requests.
     is_fixed_rate: bool = False  # Whether the tool sent its requests at a fixed rate.
     errors_recorded: bool = True
     warnings: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
     from_ns: int | None = None  # The end of the warm-up, if there was one.
     unreliable_metrics: Mapping[str, str] = field(default_factory=dict)
-    clients: pd.DataFrame | None = None  # For pgbench: each client's last transaction.
+    clients: pd.DataFrame | None = None  # pgbench only: each client's last transaction, to detect aborted clients.
 
     def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> RequestRecording:
         """Return a copy with a warning.
@@ -74,7 +81,7 @@ class RequestRecording:
         if not warmup_s:
             return self
         tick_ns = self.tick_ns or 1
-        # The double negation rounds the warm-up up to a whole number of clock ticks.
+        # Round the warm-up up to a whole number of clock ticks: -(-a // b) is a ceiling division.
         from_ns = self.span_ns[0] - round(-warmup_s * SECOND_NS) // tick_ns * tick_ns
         return replace(self, rows=self.rows[self.rows["end_ns"] >= from_ns], from_ns=from_ns)
 

@@ -71,7 +71,8 @@ def read_pgbench_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     lines = np.concatenate(parts)
     parts.clear()
     client, number, was_sent = lines[:, 0], lines[:, 1], lines[:, 2] != -1
-    # Each client numbers its transactions. Within a run, only a skipped transaction can repeat a number.
+    # Within one pgbench run, each client uses a transaction number only once, apart from skipped transactions. So if no
+    # (client, number) pair repeats, the file holds a single run.
     if not pd.DataFrame({"client": client, "number": number})[was_sent].duplicated().any():
         return ParsedLog([_build_recording(file, lines, by)], left_out)
     run_of_line = _assign_lines_to_runs(client, number, lines[:, 4] * 1_000_000 + lines[:, 5])
@@ -95,8 +96,8 @@ def _assign_lines_to_runs(client: Int64Array, number: Int64Array, end_us: Int64A
     all_ends, begins = np.sort(end_us), []
     for last, first in zip(spans["max"], spans["min"][1:], strict=False):
         between = all_ends[all_ends.searchsorted(last) : all_ends.searchsorted(first, "right")]
-        # Other clients may log until later or start earlier than the reference client, so split the two runs at the
-        # longest gap in all clients' lines.
+        # The boundary lies between the reference client's last line of one run and its first line of the next. Other
+        # clients also log during that time, so put the boundary at the longest gap between any two lines.
         if len(between) > 1:
             begins.append(between[np.diff(between).argmax() + 1])
     return np.searchsorted(begins, end_us, "right")

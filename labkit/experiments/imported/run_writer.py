@@ -68,8 +68,8 @@ class RecordingSegment:
 def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
     """Return the segments of all variants, ordered by variant, workload and round."""
     unsplit_rounds = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
-    # A variant with too few rounds is split into time windows. Number these like the rounds of the variant that has the
-    # most, so that each window has a round to be compared with.
+    # A variant with too few rounds is split into time windows. The windows take their numbers from the variant with the
+    # most rounds, so that window n can be compared with that variant's round n.
     numbers = max(unsplit_rounds, key=len, default=list(range(SEGMENTS)))
     return [
         segment for side, rounds in sides.items() for segment in _split_variant_into_segments(side, rounds, numbers)
@@ -109,7 +109,10 @@ def _split_variant_into_segments(
 
 
 def _compute_interval_edges(recording: RequestRecording, parts: int) -> IntervalEdgesNs:
-    """Return the boundaries of `parts` equal intervals, rounded to the clock's resolution, which may merge some."""
+    """Divide the recording into `parts` equal time intervals, and return their boundaries.
+
+    The boundaries are rounded to the timestamps' resolution, so coarse timestamps may give fewer intervals.
+    """
     from_ns, to_ns = recording.span_ns
     tick = recording.tick_ns or 1
     return from_ns + np.unique(np.linspace(0, (to_ns - from_ns) // tick, parts + 1).round().astype(np.int64)) * tick
@@ -121,9 +124,10 @@ def _assign_requests_to_intervals(rows: pd.DataFrame, edges: IntervalEdgesNs) ->
 
 
 def _compute_metrics_per_slice(rows: pd.DataFrame, edges: IntervalEdgesNs) -> npt.NDArray[np.float64]:
-    """Return the throughput and the mean of log(latency) in each time slice, as two rows.
+    """Return an array with a column per time slice and two rows: the throughput, and the mean of log(latency).
 
-    Of all metrics, these two reveal a temporary slowdown with the least noise.
+    The caller uses them to estimate how strongly neighbouring time windows are correlated. Of all metrics, these two
+    reveal a temporary slowdown with the least noise.
     """
     succeeded = rows[(rows["state"] == "") & rows["end_ns"].between(edges[0], edges[-1] - 1)]
     indexes, n = _assign_requests_to_intervals(succeeded, edges), len(edges) - 1

@@ -54,7 +54,8 @@ def _build_summary(run: Run) -> Answer:
         else _describe_single_variant(run)
     )
     rounds = len({block.round for block in all_blocks})
-    # The summary has room for only a few rows. Prefer significant changes, then the median latency, and the mean last.
+    # The summary has room for only a few rows, so significant changes come first. Among equally significant rows, the
+    # median latency comes first and the mean latency last.
     by_priority = sorted(
         rows, key=lambda row: (row.significant_direction == "nothing", row.measure == _MEAN, row.measure != _P50)
     )
@@ -96,7 +97,10 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 
 def _build_load_label(run: Run, workload: str, side: str, *, min_sides: int = 2) -> str:
-    """Return the shortest label that distinguishes this workload and variant (`side`) from the others in the run."""
+    """Return a label such as "after, login" for a variant (`side`) and a workload.
+
+    The variant is left out if the run has fewer than `min_sides` variants. Otherwise the default workload is left out.
+    """
     show_side = len({block.arm for block in list_imported_blocks(run)}) >= min_sides
     return ", ".join([side] * show_side + [workload] * (workload != DEFAULT_WORKLOAD or not show_side))
 
@@ -215,7 +219,8 @@ def _describe_change(row: KeyFigure, *, with_label: bool = True) -> str:
 
 def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) -> Iterator[Caveat]:
     all_blocks = list_imported_blocks(run)
-    # Warn that the variants got different loads only if the run is valid: failed requests also lower the throughput.
+    # A lower request rate can mean that a variant was offered less load. Warn of that only if the run is valid, because
+    # in an invalid run, failed requests may be the cause instead.
     if different_load_rows and not frames.validity(run):
         yield offered_rates.DIFFERENT_LOADS_WARNING
     for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):

@@ -80,7 +80,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
 
     @property
     def measured_arms(self) -> tuple[Arm, ...]:
-        """No arms: a load test is given running nodes instead, and `validate_load_test` checks those."""
+        """Always empty: a load test names running nodes instead of arms, and `validate_load_test` checks the nodes."""
         return ()
 
     @property
@@ -177,8 +177,8 @@ def validate_load_test(
     if problems:
         raise BadInput(problems, subject="arguments")
     if "connections" not in given and options.vus and not options.stages:
-        # Open at most one connection per user and node, because more would stay idle. For a user's script, count all
-        # nodes: if it writes, it connects to the primary as well as to the target nodes.
+        # Limit the default to one connection per virtual user and node, because more would stay idle. For a pgbench
+        # script, count all nodes of the cluster: a script that writes connects to the primary as well as to its target.
         max_nodes = len(cluster.nodes) if options.script_mix and on != "primary" else max(map(len, targets.values()))
         options = options.model_copy(update={"connections": min(options.connections, options.vus * max_nodes)})
     serving: dict[Arm, ServingNodes] = {}

@@ -152,7 +152,8 @@ class BackgroundLoad:
             load = stack.enter_context(_open_load_session(self._request, hidden_bar))
             stack.enter_context(_run_load_in_thread(load, self._request))
             self._run, self._exit_stack = load.run, stack.pop_all()
-        # `atexit` would be too late: its functions run only after Python has waited for the load generator's pool.
+        # Stop the load when Python exits. An `atexit` handler would be too late, because Python first waits for the
+        # load generator processes to finish.
         threading._register_atexit(self._stop_at_exit, os.getpid())  # type: ignore[attr-defined]
         return self
 

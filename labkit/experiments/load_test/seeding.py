@@ -57,9 +57,10 @@ def seed(
 
 
 def precompute_user_keys(data: DatasetSpec, *columns: str) -> None:
-    """Compute the users' `ids` or `names` in this process, which caches them and passes them to its generators.
+    """Compute and cache the lookup keys of the users table. `columns` may name "ids" and "names".
 
-    Each generator would otherwise spend a second on a million users before its first request.
+    This process passes the cached keys to its load generators. Otherwise each generator would compute them before its
+    first request, which takes a second for a million users.
     """
     for column in columns if data.users <= _MAX_PRECOMPUTED_USERS else ():
         getattr(data, column)

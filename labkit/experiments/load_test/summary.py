@@ -22,7 +22,10 @@ def summarize_run(run: Run) -> Answer:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Plot the changes with their confidence intervals. Return None for a single target, which is plotted over time."""
+    """Chart how each target differs from the first, with confidence intervals.
+
+    Return None for a single target: there is nothing to compare, and its results are plotted over time instead.
+    """
     summary = summarize_run(run)
     return ChangeChart(paired_changes.select_rows_to_plot(summary.rows), summary.sides) if summary.sides[0] else None
 
