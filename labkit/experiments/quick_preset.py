@@ -49,8 +49,7 @@ def apply_preset(
     if given.get("rounds") is not None:  # the user set `rounds`, so the preset must not switch to interleaved turns
         preset = {name: value for name, value in preset.items() if name not in ("comparison", "turns_s")}
     with contextlib.suppress(BadInput):  # the caller reports invalid values later
-        for name in parameter_class.build(
-            given
-        ).overridden_defaults:  # drop preset values that conflict with the given ones
+        # Drop the preset's values that conflict with the given ones.
+        for name in parameter_class.build(given).overridden_defaults:
             preset.pop(name, None)
     return preset | {name: value for name, value in given.items() if value is not None or name not in preset}

@@ -259,11 +259,8 @@ def dry_run(p: ScriptParameters) -> str:
     lines = []
     for script, writes in zip(load.scripts, load.writes_by_script, strict=True):
         lines += [f"{script.name} {'writes' if writes else 'only reads'}:", *_describe_statements(script)]
-    lines += (
-        ["Each connection first runs:", *(f"  {sql}" for sql in load.session_statements)]
-        if load.session_statements
-        else []
-    )
+    if load.session_statements:
+        lines += ["Each connection first runs:", *(f"  {sql}" for sql in load.session_statements)]
     closing_line = "Nothing was measured. Each statement was run once, in a read-only transaction."
     return "\n".join([*lines, *_describe_load(p, serving, cluster), closing_line])
 

@@ -84,7 +84,7 @@ def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     if np.median(times[1]) < _COARSE_LATENCY_NS:
         log = log.with_warning("JMeter records whole milliseconds: too coarse for requests this short")
     if duplicates.warning:
-        log = log.with_warning(duplicates.warning, undecided=("errors", "latency", "requests/s"))
+        log = log.with_warning(duplicates.warning, unreliable_metrics=("errors", "latency", "requests/s"))
     return replace(log, remarks=(*log.remarks, *duplicates.remarks))
 
 

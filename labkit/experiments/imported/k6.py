@@ -68,7 +68,7 @@ def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
         warning = (
             f"{format_quantity(failed, 'request')} of setup or teardown failed in {columns.name}: errors exclude them"
         )
-        log = log.with_warning(warning, undecided=("errors",))
+        log = log.with_warning(warning, unreliable_metrics=("errors",))
     return log
 
 

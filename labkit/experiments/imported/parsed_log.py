@@ -50,7 +50,7 @@ class RequestRecording:
     unreliable_metrics: Mapping[str, str] = field(default_factory=dict)
     clients: pd.DataFrame | None = None  # pgbench only: each client's last transaction, to detect aborted clients.
 
-    def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> RequestRecording:
+    def with_warning(self, warning: str, unreliable_metrics: Sequence[str] = ()) -> RequestRecording:
         """Return a copy with a warning.
 
         `unreliable_metrics` names the metrics that the warning makes unreliable: "errors", "latency" or "requests/s". A
@@ -59,7 +59,7 @@ class RequestRecording:
         return replace(
             self,
             warnings=(*self.warnings, warning),
-            unreliable_metrics=dict.fromkeys(undecided, warning) | {**self.unreliable_metrics},
+            unreliable_metrics=dict.fromkeys(unreliable_metrics, warning) | {**self.unreliable_metrics},
         )
 
     @property
@@ -94,8 +94,8 @@ class ParsedLog:
     left_out: Counter[str] = field(default_factory=Counter)
     remarks: tuple[str, ...] = ()
 
-    def with_warning(self, warning: str, undecided: Sequence[str] = ()) -> ParsedLog:
-        return replace(self, tests=[test.with_warning(warning, undecided) for test in self.tests])
+    def with_warning(self, warning: str, unreliable_metrics: Sequence[str] = ()) -> ParsedLog:
+        return replace(self, tests=[test.with_warning(warning, unreliable_metrics) for test in self.tests])
 
 
 def build_request_rows(

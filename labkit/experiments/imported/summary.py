@@ -230,12 +230,11 @@ def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) 
     if any(earlier[1] <= later[0] for earlier, later in itertools.pairwise(spans)):
         phrase = "The tests were not interleaved: drift over time looks like a difference between them"
         yield Caveat(phrase=phrase, tag="not in turns")
+    fewest = min(map(len, group_by(all_blocks, lambda block: block.conditions_key).values()))
     if any(block.cut for block in all_blocks):
         phrase = "The rounds are pieces of one recording: they do not show the variation between tests"
         yield Caveat(phrase=phrase, tag="pieces")
-    elif (
-        fewest := min(map(len, group_by(all_blocks, lambda block: block.conditions_key).values()))
-    ) < intervals.MIN_ROUNDS:
+    elif fewest < intervals.MIN_ROUNDS:
         yield caveats.warn_about_too_few_rounds(fewest)
     yield from caveats.warn_about_failed_requests(run)
 
