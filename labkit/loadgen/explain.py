@@ -32,7 +32,10 @@ _CONTROL_QUERY = (
 _CONTROL_SETTINGS = "SET LOCAL work_mem = '4MB'; SET LOCAL jit = off"
 _MAX_CONTROL_MS = 200.0
 _CONCURRENT_SAMPLES, _CONCURRENT_SAMPLE_MS = 6, 250.0
-"""The number and length of a server's CPU speed samples. Each must outlast a container's 100 ms CPU quota period."""
+"""How many times `time_concurrent_cpu_query` samples each server, and how long each sample lasts.
+
+A sample must be longer than the 100 ms period in which a container's CPU quota is enforced.
+"""
 # TIMING is off: reading the clock for every row would cost more than the differences to be measured.
 _JSON_OPTIONS = "ANALYZE, BUFFERS, TIMING OFF, VERBOSE, FORMAT JSON"
 _TEXT_OPTIONS = "ANALYZE, BUFFERS, TIMING OFF, COSTS OFF"
@@ -94,8 +97,8 @@ def explain_on_primary_and_replica(
         _open_session(primary, timeout_s) as on_primary,
         _open_session(replica, timeout_s, is_replica=True) as on_replica,
     ):
-        # Run the statement on the replica first, so that a statement that writes is rejected before it reaches the
-        # primary. There, EXPLAIN ANALYZE can create a table even in a read-only transaction.
+        # Start with the replica, which rejects any statement that writes. On the primary, a read-only transaction is
+        # not enough protection: EXPLAIN ANALYZE can still create a table in it.
         sessions, is_warm, next_pair_at = [on_replica, on_primary], False, 0.0
         while on_replica.execution_count < MAX_EXECUTIONS_PER_SERVER:
             end = deadline + overtime_s * (0 < on_replica.execution_count < MIN_EXPLAIN_EXECUTIONS)
@@ -144,8 +147,8 @@ def time_concurrent_cpu_query(
             return statistics.fmean(threads.map(lambda session: session.time_control_query(repeats), group))
 
         repeats, times = 1, [list[float]() for _ in nodes]
-        # Choose `repeats` so that a sample lasts _CONCURRENT_SAMPLE_MS. This takes two steps, because the first trial
-        # is too short for the sessions to overlap.
+        # Choose `repeats` so that a sample lasts _CONCURRENT_SAMPLE_MS. Estimate it twice, because the first
+        # measurement, of one repetition, is too short for the sessions to overlap.
         for share in (0.2, 1.0):
             slowest_ms = max(measure_mean_ms(group, repeats) for group in groups)
             repeats = math.ceil(share * _CONCURRENT_SAMPLE_MS / slowest_ms)
@@ -278,7 +281,7 @@ class _ExplainSession:
         try:
             statements = [*self._begin_statements, *settings, "SELECT pg_is_in_recovery()"]
             self._connection.pgconn.send_query("; ".join(statements).encode())
-            # A replica is no longer in recovery if it was promoted, or if a pooler chose another server.
+            # Check that this is still a replica: it may have been promoted, or a pooler may have chosen another server.
             if self._wait_for_result() != "t" and self._is_replica:
                 raise ClusterError("the node is no longer a replica", node=self._node_name)
             yield

@@ -79,8 +79,8 @@ class HostProbe(Probe):
         """Return the host's CPU time counters, and `cpu_percent` since the previous reading if there was one."""
         stolen = getattr(times, "steal", 0.0)
         idle = times.idle + getattr(times, "iowait", 0.0)
-        # Sum the busy fields: total minus idle could decrease through rounding on an idle machine. Guest time is
-        # already included in `user` and `nice`.
+        # Add up the busy fields, because `total - idle` can decrease through rounding on an idle machine. Leave out
+        # guest time, which `user` and `nice` already include.
         busy = sum(getattr(times, field, 0.0) for field in ("user", "nice", "system", "irq", "softirq"))
         total = busy + idle + stolen
         metrics = {BUSY: busy, IDLE: idle, STOLEN: stolen} if self.has_cpu_accounting else {}
@@ -178,8 +178,8 @@ class LabkitCpuProbe(Probe):
         ticks_by_pid: dict[int, int] = {}
         others = {pid for pids in self._excluded_pids for pid in pids}
         self._collect_cpu_ticks(procfs.list_children_of_all_threads(os.getpid()), others, ticks_by_pid)
-        # Add up the CPU time of exited children here. The kernel's total for reaped children cannot be used, because
-        # it includes PostgreSQL servers.
+        # Keep our own total of the CPU time of children that have exited. The kernel has such a total too, but it
+        # includes the PostgreSQL servers.
         self._ended_ticks += sum(ticks for pid, ticks in self._ticks.items() if ticks_by_pid.get(pid, -1) < ticks)
         self._ticks = ticks_by_pid
         own_s = 0.0 if os.getpid() in others else time.process_time()
@@ -201,8 +201,8 @@ class LabkitCpuProbe(Probe):
 class KernelThreadProbe(Probe):
     """A probe of the CPU time of kernel threads: the cost of disk and network I/O that no process is charged for.
 
-    There are about sixty such threads on two cores, and over a thousand on a large machine. The probe therefore reads
-    them only as often as 2 % of one core allows, and repeats its last value in between.
+    There are about sixty such threads on two cores, and over a thousand on a large machine. The probe limits its own
+    cost to 2 % of one core by reading them less often, and repeats its last value in between.
     """
 
     node, name = KERNEL, "kernel threads"

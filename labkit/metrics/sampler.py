@@ -79,8 +79,8 @@ class TickSchedule:
     def align(self, start: float, end: float) -> None:
         """Schedule samples at a block's start and end, and evenly in between at about the usual interval."""
         spans = max(1, round((end - start) / self._interval_s))
-        # Count the samples that fit into the warm-up. Rounding to the nearest integer keeps the last of them at least
-        # half an interval before the block's first sample.
+        # Count the samples that fit into the warm-up. Adding 0.5 leaves at least half an interval between the last
+        # warm-up sample and the sample at `start`.
         warmup_ticks = math.floor((start - self.next_due) / self._interval_s + 0.5)
         warmup = (self.next_due + tick * self._interval_s for tick in range(warmup_ticks))
         inner = (start + (end - start) * span / spans for span in range(spans))
@@ -90,7 +90,7 @@ class TickSchedule:
     def advance(self, began: float, ended: float) -> None:
         """Advance the schedule after a sample that lasted from `began` to `ended`.
 
-        A tick that became due meanwhile is taken late if it belongs to a block, and skipped otherwise.
+        If the next tick became due during that sample, it is skipped, unless `align` scheduled it: then it runs late.
         """
         was_due, elapsed_ticks = self.next_due <= began, 0
         while self._in_block and self._in_block[0] <= began:
@@ -106,9 +106,9 @@ class TickSchedule:
 class Sampler:
     """A context manager that samples `nodes`, the host and named processes into the run's `samples` table.
 
-    `pids` maps a node name, such as `generator` for the load generator, to a list of process ids, which may grow. All
-    other CPU use of this process and its children appears as the node `lab`. `probes` are extra probes to read at every
-    tick, such as a ServiceProbe.
+    `pids` maps the name of a process group, such as `generator`, to its process ids. The caller may add ids later. The
+    name appears in the table's `node` column. All other CPU use of this process and its children appears there as
+    `lab`. `probes` are extra probes to read at every tick, such as a ServiceProbe.
 
     A sample is due every `interval_s`. One that cannot be taken in time is skipped and counted. `align` moves the ticks
     to the boundaries of a block, so that even a short block has a rate for every counter. A probe that fails records no

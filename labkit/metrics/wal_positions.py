@@ -200,7 +200,10 @@ class _NodePoller:
         self._connection, self.sent_ns = None, None
 
     def _check_query_result(self, result: pq.abc.PGresult) -> bool:
-        """Return whether a query succeeded. Stop polling after a permanent error, which would flood the server log."""
+        """Return whether a query succeeded.
+
+        After a permanent error, stop polling: repeating the query would flood the server log.
+        """
         if (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").startswith(_PERMANENT_ERRORS):
             self._stopped.set()
         return result.status in (pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK)

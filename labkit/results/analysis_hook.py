@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class RunAnalysisApi(Protocol):
-    """The analysis functions for a `Run`. The methods of `AnalysisMixin` document their results."""
+    """The functions that implement a `Run`'s analysis methods. See `AnalysisMixin` for what they return."""
 
     def build_answer(self, run: Any) -> Answer: ...
     def explain_failure(self, run: Any) -> str | None: ...

@@ -41,8 +41,8 @@ _MAGIC = b"labkit ledger 1\n"
 class Ledger:
     """The writer of the client-side transaction log. Times are ns since the run's epoch. `close` fsyncs the file.
 
-    If `most_transactions` is given, the file is replaced by an empty one after that many transactions. Only a
-    `LedgerTail` that follows the file then sees all records.
+    If `most_transactions` is given, the file is replaced by an empty one after that many transactions. The older
+    records are then lost, unless a `LedgerTail` is following the file.
     """
 
     def __init__(self, path: Path, nodes: Sequence[str], epoch_ns: int, most_transactions: int | None = None) -> None:
@@ -114,7 +114,8 @@ class LedgerTail:
     def read_new(self) -> list[LedgerEntry]:
         """Return the complete records added since the last call, in order. Raises RunUnreadable."""
         try:
-            # Check for rotation before reading: once the file is replaced, the old one gets no more records.
+            # Look up the inode before reading. If the file has been replaced by now, the read below gets all that is
+            # left in the old file.
             current_inode = self._path.stat().st_ino
             if self._file is None:
                 self._file = os.open(self._path, os.O_RDONLY)
@@ -209,7 +210,7 @@ def count_records(path: Path) -> int:
     """Return the number of records (intents and outcomes) in the file; 0 if it does not exist yet."""
     try:
         return len(_read_records(path)[0])
-    except (FileNotFoundError, RunUnreadable):  # the header is written just after the file is created
+    except (FileNotFoundError, RunUnreadable):  # A file that was just created may not have its header yet.
         return 0
 
 

@@ -20,7 +20,7 @@ class StepDefinition:
     Attributes:
         name: the name of the method that executes the step; FailoverDrill has a method of the same name.
         does: its description, as an imperative sentence.
-        moments: the classes of the events that it records, in order.
+        event_classes: the classes of the events that it records, in order.
         needs: the steps that must be completed before it.
     """
 

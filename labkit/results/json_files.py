@@ -89,7 +89,7 @@ def _split_lines(file: Path) -> tuple[list[bytes], bytes]:
         from_json(rest)
     except ValueError:
         return lines, rest
-    return [*lines, rest], b""  # only the newline is missing: a truncated JSON object would not parse
+    return [*lines, rest], b""  # The last line is valid JSON, so it lacks only its newline.
 
 
 def read_summary(file: Path) -> Summary | None:
@@ -190,7 +190,7 @@ class EventLog:
             file.write(json.dumps(content, ensure_ascii=False) + "\n")
 
     def read(self) -> list[Event]:
-        """Return the events in order. Raises RunUnreadable, or RunDamaged if they differ from those recorded."""
+        """Return the events in order. Raises RunUnreadable, or RunDamaged if the file does not match its digest."""
         if damaged := self.find_damage():
             raise damaged[0]
         return read_events(self._file)
@@ -205,7 +205,10 @@ class EventLog:
         return pd.DataFrame([event.as_json() for event in recorded])
 
     def compute_current_digest(self) -> LinesDigest | None:
-        """Return the length and digest of events.jsonl, to store in run.json. Keep the old values if it is damaged."""
+        """Return the length and digest of events.jsonl, to store in run.json.
+
+        If the file is damaged, return the recorded values instead, so that the damage stays detectable.
+        """
         return self._record.events if self.find_damage() else digests.hash_lines(self._file)
 
     def find_damage(self) -> list[RunDamaged]:

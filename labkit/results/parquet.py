@@ -96,7 +96,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
     ),
     "positions": pa.schema(  # one row per poll of a node; a missing LSN or timeline is -1
         {
-            "block": pa.int32(),  # the trial's block; the first one if it has several (routing experiment)
+            "block": pa.int32(),  # the trial's block number; a routing trial has several, and uses its first
             "asked_ns": pa.int64(),  # the time just before all nodes were queried, since the run's epoch
             "t_ns": pa.int64(),  # when the node's response was read
             "node": TEXT,
@@ -138,16 +138,25 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "versions": pa.list_(pa.int32()),  # versions of registers 0, 1, …; 0: the register did not exist
         }
     ),
-    # Metrics by node. Names that end in _total are cumulative.
-    # A server: cpu_seconds_total, throttled_seconds_total, memory_bytes, cached_bytes, data_directory_bytes,
-    #   pg_wal_bytes, {read,written,received,sent}_bytes_total, connections_{active,idle,idle_in_transaction,other},
-    #   cpu_limit_cores and in_recovery. A replica adds lag_bytes and lag_s. Behind the HTTP service, a server adds
-    #   pool_{size,in_use,idle,waiting}, pool_{opened,acquires,acquire_seconds}_total, queries_total and
-    #   query_seconds_total.
-    # host: load1, load5, load15, runnable, cpu_percent, cpu_{busy,idle,stolen}_seconds_total (over all cores),
-    #   memory_{used,available}_bytes, cached_bytes and {received,sent}_bytes_total. speed_pieces_total and
-    #   speed_pieces_cpu_seconds_total count the sampler's fixed units of work and their CPU time.
-    # generator, service, docker-proxy: cpu_seconds_total and memory_bytes. lab, kernel: cpu_seconds_total.
+    # The metrics of each kind of node. Names that end in _total are cumulative.
+    #   a server
+    #     CPU          cpu_seconds_total, throttled_seconds_total, cpu_limit_cores
+    #     memory       memory_bytes, cached_bytes
+    #     disk         data_directory_bytes, pg_wal_bytes, {read,written}_bytes_total
+    #     network      {received,sent}_bytes_total
+    #     connections  connections_{active,idle,idle_in_transaction,other}
+    #     replication  in_recovery; for a replica also lag_bytes, lag_s
+    #   a server behind the HTTP service, in addition
+    #     pool         pool_{size,in_use,idle,waiting}, pool_{opened,acquires,acquire_seconds}_total
+    #     queries      queries_total, query_seconds_total
+    #   host
+    #     load         load1, load5, load15, runnable
+    #     CPU          cpu_percent, cpu_{busy,idle,stolen}_seconds_total (over all cores)
+    #     CPU speed    speed_pieces_total (runs of a fixed computation), speed_pieces_cpu_seconds_total (their CPU time)
+    #     memory       memory_{used,available}_bytes, cached_bytes
+    #     network      {received,sent}_bytes_total
+    #   generator, service, docker-proxy: cpu_seconds_total, memory_bytes
+    #   lab, kernel: cpu_seconds_total
     "samples": pa.schema({"t_ns": pa.int64(), "node": TEXT, "metric": TEXT, "value": pa.float64()}),
 }
 
@@ -161,10 +170,10 @@ class RowGroupLocation:
 
 
 class Tables:
-    """The tables of a run directory, each a folder of parts. Every block has its own parts, so it can be read alone.
+    """The tables of a run directory. Each is a folder of Parquet files ("parts"), and every block has its own parts.
 
-    If `record` has digests, each part is verified once, before it is first read. A part without a digest is then read
-    only if this object created it.
+    If `record` has digests, each part is verified once, before it is first read. A part that has no digest is not
+    trusted, unless this object created it.
     """
 
     def __init__(self, folder: Path, record: RunRecord[Any] | None = None) -> None:
@@ -188,7 +197,10 @@ class Tables:
         return path
 
     def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
-        """Return whether a table has a file on disk or in run.json, optionally for one block or node (`view`)."""
+        """Return whether a table has a file, optionally for one block or node (`view`).
+
+        A file that run.json lists counts even if it is missing, unless the table's whole folder was deleted.
+        """
         prefix = layout.optional_block_prefix(block, view)
         folder_exists = (self._folder / table).exists()
         return bool(
@@ -239,7 +251,7 @@ class Tables:
     def collect_digests(self, without: Sequence[Path] = ()) -> dict[str, str]:
         """Return the digest of each Parquet file by name, except for the files in `without`.
 
-        This includes the files that this process has finished since the digests were recorded.
+        Digests that run.json already has are reused. Those of files that this object has created since are computed.
         """
         excluded = {self._get_relative_name(file) for file in without}
         by_part = {name: digest for name, digest in self._digests.items() if name not in excluded}
@@ -284,7 +296,10 @@ class Tables:
         return [name for name in self._digests if name.startswith(path_prefix)]
 
     def _filter_parts_without_digest(self, parts: Sequence[Path]) -> list[Path]:
-        """Return the parts without a digest that this object did not create; none if the run has no digests at all."""
+        """Return the parts of unknown origin: they have no digest, and this object did not create them.
+
+        The result is empty for a run that predates digests.
+        """
         if self._record is None or self._record.digests is None:
             return []
         without_digest = [part for part in parts if self._get_relative_name(part) not in self._digests]
@@ -456,7 +471,7 @@ class PartWriter:
         try:
             self._writer.write_batch(batch)
         except OSError as error:
-            self._write_error = error  # Keep the error, or close() would succeed and leave a file without a footer.
+            self._write_error = error  # Without this, close() would keep a file that has no footer.
             raise
         self.rows += batch.num_rows
 

@@ -42,7 +42,7 @@ def validate_label_and_note(label: object, note: object = "") -> list[str]:
 
 
 def _is_existing_run_name(label: str) -> bool:
-    """Return whether the label already identifies a run, as an id or `latest` does. The label would hide that run."""
+    """Return whether the label clashes with a run's id, or with a reserved name such as `latest`."""
     last = label.rpartition("/")[2]
     if label == PREVIOUS or last == layout.LATEST:
         return True
@@ -96,5 +96,5 @@ def find_runs_with_label(root: Path, label: str, experiment: str | None = None) 
     """Return the runs under `root` that have the label, oldest first, optionally of one experiment only."""
     folders = [path for path in layout.list_runs(root) if experiment in (None, path.parent.name)] if label else []
     start_times = {path: start_time for path in folders if (start_time := _read_start_time_if_labelled(path, label))}
-    # Break ties by start time: directory names have a resolution of one second, in which several runs can be imported.
+    # Directory names give the time only to the second, so sort runs of the same second by their exact start time.
     return sorted(start_times, key=lambda path: (path.name.partition("-")[0], start_times[path]))

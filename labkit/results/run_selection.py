@@ -1,7 +1,8 @@
 """Selection of recorded runs by name or label, for programs that want their results.
 
-Here `latest` skips runs without results. The CLI commands use `store.open_run` instead, which does not: they also audit
-and resume interrupted runs, and must not report an older run in place of one that crashed.
+In this module, `latest` skips runs that have no results. The CLI commands use `store.open_run` instead, in which
+`latest` is always the newest run. They need that to audit or resume an interrupted run, and to avoid reporting an older
+run in place of one that crashed.
 """
 
 from __future__ import annotations
@@ -71,17 +72,20 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
 def resolve_runs(
     given: RunReference | Sequence[RunReference], opened: Callable[[RunReference], Run] = open_run
 ) -> list[Run]:
-    """Return a comparison's baseline or candidate runs, given as a run, a name, a sequence of these, or a label."""
+    """Open the baseline runs or the candidate runs of a comparison.
+
+    `given` is a label, or one or more runs, each as a Run, a name or a path.
+    """
     if isinstance(given, str) and (labelled := open_labelled_runs(given)):
         return labelled
     return [opened(reference) for reference in ([given] if isinstance(given, RunReference) else given)]
 
 
 def open_labelled_runs(label: str) -> list[Run]:
-    """Return the runs that repeat one measurement under a label, oldest first; empty if no run has the label.
+    """Return the runs that share a label, oldest first; empty if no run has it.
 
-    These are the newest run with the label, and the earlier complete runs with that label and experiment. The newest is
-    included even if it failed, so that older, successful runs cannot hide the failure. Raises RunUnreadable.
+    The newest run is always included, even if it failed, so that older, successful runs cannot hide the failure. An
+    older run is included only if it is complete and of the same experiment. Raises RunUnreadable.
     """
     folders = run_labels.find_runs_with_label(paths.runs_folder(), label)
     candidates = [read_run(path.resolve()) for path in folders if path.parent == folders[-1].parent]

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _MAX_MIB = 64
-# The thresholds for detecting sparse files are high, because files on a compressing file system look sparse too.
+# A file on a compressing file system also takes less space than its size, so only extreme cases count as sparse.
 _SPARSE_MIN_BYTES, _SPARSE_RATIO = GIB, 10
 _LOADED_INTO_MEMORY = (layout.RECORD, layout.EVENTS, layout.SUMMARY)
 _NAME_FIELDS = frozenset({"experiment", "workload", "arm", "name", "node", "nodes", "old", "new", "cluster", "fault"})

@@ -57,8 +57,8 @@ E = TypeVar("E", bound=Event)
 class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     """One run of any experiment. Start with `answer`, `passed`, `table()`, `requests()`, `per_second()`, `report()`.
 
-    `record` is the content of run.json; `update`, `note_block` and `mark` change it, in the file too. `tables` reads
-    the raw tables.
+    `record` is the content of run.json. The methods `update`, `note_block` and `mark` change it and save the file.
+    `tables` reads the raw tables.
     """
 
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
@@ -231,7 +231,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
 
     @deprecation.accept_legacy_arguments(prefix="block")
     def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
-        """Return whether a table has data on disk or in run.json, optionally for one block or source node (`view`)."""
+        """Return whether the run has data in a table, optionally for one block or source node (`view`)."""
         return self.tables.has(table, block, view)
 
     @deprecation.accept_legacy_arguments(prefix="block")
@@ -244,8 +244,8 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     ) -> pd.DataFrame:
         """Return the run's results, a row per workload and arm: requests_per_s, p99_ms and experiment-specific columns.
 
-        The column vus holds the virtual users of a read load; a sweep has a row for each number of users. The column
-        passed says whether that row passed. If the run has no results, a warning is issued.
+        The column `vus` holds the virtual users of a read load; a sweep has a row for each number of users. The column
+        `passed` says whether that row passed. If the run has no results, a warning is issued.
 
         With the name of a `table`, return that raw table instead (see docs/run_format.md), including the warm-up.
         `block` selects the rows of one block. Text columns are categories. Raises RunUnreadable.
@@ -260,7 +260,9 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         return self.tables.batches(table, columns, block)
 
     def drop_unfinished(self, block: int | None = None) -> None:
-        """Delete the files of all blocks that are not in run.json, or of one such block, so that they can be rerun.
+        """Delete the files of unfinished blocks, so that they can be rerun. `block` limits this to one block.
+
+        A block is unfinished if run.json does not list it.
 
         Raises RunUnreadable if a recorded block has no `writes` data, and RunDamaged if a file is damaged.
         """
@@ -322,7 +324,7 @@ class RunStore:
     def create(self, experiment: str, parameters: Mapping[str, Any], **facts: Unpack[UpdatableRunFields]) -> Run:
         """Create a run directory with status `started`, and point the `latest` symlink to it."""
         now, folder = dt.datetime.now(dt.UTC), self.root / experiment
-        # The leading letter keeps papermill and YAML from reading the short id as a number, as they do 230e76.
+        # Begin the short id with a letter, because papermill and YAML would read an id such as 230e76 as a number.
         path = folder / f"{now:%Y%m%dT%H%M%SZ}-{secrets.choice('abcdef')}{secrets.token_hex(3)[1:]}"
         folder.mkdir(parents=True, exist_ok=True)
         path.mkdir(mode=0o700)  # parameters, logs and rows are private to the owner

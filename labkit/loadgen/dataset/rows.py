@@ -91,11 +91,13 @@ class DatasetSpec:
 
 @dataclass(frozen=True)
 class UserNames:
-    """The users' names: user i is `first_pool[first[i]]` `second_pool[second[i]]`.
+    """The first and second names of all users, stored as indices into word lists.
 
-    `first` and `second` are int32 arrays with one entry per user; the pools are lists of words with repetitions.
-    `absent_first` and `absent_second` are prefixes with which no name begins, so a search for one always
-    misses. Each begins like a real name, so the search descends the index as deeply as a successful one.
+    Attributes:
+        first_pool, second_pool: the word lists. A name may occur in them several times.
+        first, second: one index per user. The first name of user i is `first_pool[first[i]]`.
+        absent_first, absent_second: prefixes that match no name, for searches that should find nothing. Each begins
+            like a real name, so the search descends the index as deeply as a successful one.
     """
 
     first_pool: list[str]

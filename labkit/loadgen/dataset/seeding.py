@@ -130,8 +130,8 @@ def _seed_primary(
             bar.update(2)
     index_s = stopwatch.lap()
     with progress("settling the dataset", 3, "steps") as bar:
-        # Vacuum now, or autovacuum would do so within a minute, during a measurement. Flush the table's statistics
-        # counters first. If they were flushed after VACUUM had reset them, they would still trigger autovacuum.
+        # Vacuum now, so that autovacuum does not start during a measurement. First flush this session's count of
+        # inserted rows: if the count arrived after VACUUM had reset it, it would still trigger autovacuum.
         if connection.info.server_version >= 150000:
             connection.execute("SELECT pg_stat_force_next_flush()")
         connection.execute("VACUUM (ANALYZE) users")
@@ -160,9 +160,10 @@ def _seed_primary(
 def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:
     """Scan the users table and its indexes on each node, so that no load has to fetch them from storage first.
 
-    Otherwise the first arm would be measured with cold caches, and later arms with warm ones. On labkit's own servers
-    (`is_own`) this also fills shared_buffers and completes each replica's pending restartpoint, whose writes would
-    otherwise overlap the load. Raises ClusterError.
+    Otherwise the first arm would be measured with cold caches, and later arms with warm ones.
+
+    `is_own` is true for servers that labkit created. On those, also fill shared_buffers and run CHECKPOINT, so that a
+    replica does not write its pending restartpoint during the load. Raises ClusterError.
     """
     for node in nodes:
         with node.session() as connection:
@@ -192,7 +193,8 @@ def remove(cluster: Cluster) -> dict[str, bool]:
     dropped: dict[str, bool] = {}
     with primary.connect() as connection:
         try:
-            connection.execute("SET synchronous_commit = local")  # a missing standby would block the commit
+            # Do not wait for synchronous standbys: one that is down would block the commit.
+            connection.execute("SET synchronous_commit = local")
             connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
             connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
             table_ownership.check_not_reserved(connection, "users")

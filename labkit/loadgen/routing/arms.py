@@ -12,9 +12,10 @@ from labkit._internal import names
 class Arm(str):
     """A set of nodes that serve reads: optionally the primary, plus a number of replicas or `all` of them.
 
-    The requested connections are divided among the arm's nodes. With `more_connections`, their number is first
-    multiplied by the cluster's replica count, which models one equally sized pool per replica. An arm is also a `str`
-    that equals its name.
+    The requested connections are divided among the arm's nodes. With `more_connections`, the arm gets the requested
+    number once per replica in the cluster, as if each replica had its own pool of that size.
+
+    An arm is also a `str` that equals its name.
     """
 
     name: str
@@ -29,7 +30,7 @@ class Arm(str):
     def min_replicas(self) -> int:
         """The fewest replicas that a cluster needs for this arm. It is 0 if the arm reads from all nodes."""
         if self.more_connections:
-            return 2  # Connections are multiplied by the replica count, which adds none with a single replica.
+            return 2  # With only one replica, this arm would get no more connections than the others.
         if self.replicas == "all":
             return 0 if self.primary else 1
         return self.replicas

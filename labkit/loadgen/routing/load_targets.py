@@ -1,4 +1,4 @@
-"""Ways for a load to reach its nodes besides one fixed pool per node: by health check, libpq or a load balancer."""
+"""Load targets that choose the node dynamically: by health checks, by libpq's rules, or through a load balancer."""
 
 from __future__ import annotations
 

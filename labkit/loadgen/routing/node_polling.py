@@ -18,8 +18,8 @@ from labkit.errors import ClusterError
 from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
 
 POLL_INTERVAL_S, RESPONSE_TIMEOUT_S = 0.1, 1.0
-# This may exceed the poll interval without delaying the detection of a recovery: a hung server accepts the pending
-# connection as soon as it resumes.
+# This timeout is longer than the poll interval. A hung server's recovery is still noticed at once, because the server
+# accepts the pending connection as soon as it resumes.
 _CONNECT_TIMEOUT_S = 2
 _FIRST_POLL_TIMEOUT_S = 25.0
 _ROLE_AND_LSN_SQL = f"SELECT pg_is_in_recovery() || ' ' || coalesce({CURRENT_LSN_SQL}, '0/0')".encode()

@@ -24,7 +24,8 @@ def select_eligible_replicas(
 ) -> list[str]:
     """Return the replicas that responded recently and are within `max_lag_bytes` of the highest known LSN.
 
-    If all lag too far, return those that respond. If none responds, return them all, because one may have recovered.
+    If all of them lag too far, ignore the lag. If no replica has responded recently, return every replica, because one
+    may have recovered since.
     """
     responsive = [
         name

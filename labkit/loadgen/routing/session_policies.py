@@ -5,13 +5,12 @@ This module imports no database driver.
 A session carries a token: an LSN that a replica must have replayed before it may serve the session. PostgreSQL does not
 send such a token, so the application queries it and stores it (in a cookie, a header or a session column):
 
-    after a commit              pg_current_wal_insert_lsn() on the primary, as a separate statement. Inside the
-                                transaction it would return an LSN before the end of the COMMIT record. If the primary
-                                dies in between, no replica is known to have the commit, so only the primary may serve
-                                the session until it has returned an LSN again.
-    with a read on the primary  The same function, in the same statement.
-    with a read on a replica    pg_last_wal_replay_lsn(), in the same statement. A commit becomes visible just before
-                                the replay LSN passes it, so other replicas must have replayed beyond that LSN.
+- After a commit, it calls pg_current_wal_insert_lsn() on the primary. This must be a separate statement: inside the
+  transaction, the LSN would be before the end of the COMMIT record. If that query fails, no replica is known to have
+  the commit. The session then reads from the primary, until a read there returns a new LSN.
+- With a read on the primary, it calls the same function, in the same statement as the read.
+- With a read on a replica, it calls pg_last_wal_replay_lsn() in the same statement. A commit becomes visible just
+  before the replay LSN passes it. Any other replica must therefore have replayed beyond this LSN, not just up to it.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ class SessionState:
     last_write_s: float = float("-inf")
     """The time at which the session's last write was acknowledged, on the monotonic clock."""
     last_replica: int | None = None
-    """The replica that the session last read from; None before its first such read, or to make it switch."""
+    """The replica that the session last read from; None at first; reset to None to make it pick another one."""
     highest_replay_lsn: int = 0
     """The highest replay LSN that the session has seen on a replica."""
 
@@ -84,8 +83,8 @@ class SessionState:
     def required_lsn(self, replica: int) -> int:
         """Return the LSN that a replica must have replayed so that this session's reads stay monotonic.
 
-        The replica that served the last read has normally reached this LSN already. It must still be checked, because
-        after a crash it may accept queries before it has replayed that far again.
+        Even the replica that served the session's last read must be checked against this LSN. After a crash, it may
+        accept queries before it has replayed that far again.
         """
         return max(self.token, self.highest_replay_lsn + (replica != self.last_replica))
 

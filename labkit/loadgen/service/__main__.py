@@ -53,10 +53,10 @@ def main() -> int:
     status_out = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(2, 1)  # send all other output to stderr, so that stdout carries only the status line
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s", level=logging.INFO)
-    # uvicorn warns about every bad request, and asyncpg about every connection attempt to a node that is down.
+    # Log only errors: uvicorn warns about every bad request, and asyncpg about every failed connection attempt.
     for name in ("uvicorn", "asyncpg"):
         logging.getLogger(name).setLevel(logging.ERROR)
-    # Install no-op handlers: after shutting down, uvicorn raises the signal again for the previous handler.
+    # After a graceful shutdown, uvicorn raises the signal again. No-op handlers keep that from killing the process.
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, lambda *_: None)
     try:

@@ -88,7 +88,7 @@ def make_app(nodes: NodePools, metrics: Metrics) -> Router:
     # All unknown paths share one route label in the metrics, so that clients cannot create new time series.
     return Router(
         [Route(path, make_timed_endpoint(path, handler)) for path, handler in paths.items()],
-        redirect_slashes=False,  # a redirect would send a client to whatever host the request names
+        redirect_slashes=False,  # A redirect would trust the request's Host header.
         default=make_timed_endpoint("none", _raise_not_found),
     )
 

@@ -64,7 +64,7 @@ class _ScramEnforcingLoop:
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._loop, name)
-        # Cache the attribute, because asyncpg uses the loop to start a timer for every query.
+        # Cache the attribute to bypass __getattr__ next time: asyncpg calls the loop for every query.
         setattr(self, name, attribute)
         return attribute
 

@@ -82,7 +82,8 @@ def make_http_protocol_with_limits(spec: ServiceSpec) -> type[HttpToolsProtocol]
         def _abandon_response(self) -> None:
             """Mark the request in progress as disconnected.
 
-            uvicorn itself marks only the last of several pipelined requests, so an earlier one would log a traceback.
+            With pipelined requests, uvicorn marks only the last one. Responding to an earlier one on the closed
+            connection would then log a traceback.
             """
             if self._active_cycle is not None:
                 self._active_cycle.disconnected = True
@@ -97,7 +98,8 @@ def make_http_protocol_with_limits(spec: ServiceSpec) -> type[HttpToolsProtocol]
             elif self._head_bytes > MAX_HEADER_BYTES:
                 self.send_400_response("")
                 return
-            # Start our own timer: any byte cancels uvicorn's keep-alive timer, even one that starts no request.
+            # uvicorn cancels its keep-alive timer on any byte, even one that does not begin a request. Start a separate
+            # timer, so that such a client cannot keep the connection open forever.
             if self._request_timer is None and (self._in_head or self.cycle.response_complete):
                 self._request_timer = self._start_abort_timer()
 
@@ -111,7 +113,7 @@ def make_http_protocol_with_limits(spec: ServiceSpec) -> type[HttpToolsProtocol]
                 self._request_timer.cancel()
                 self._request_timer = None
             if self._head_bytes > MAX_HEADER_BYTES:
-                # The byte count may include a body or pipelined requests, so measure the headers themselves.
+                # `_head_bytes` may also count a body or pipelined requests, so measure the parsed headers.
                 if len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > MAX_HEADER_BYTES:
                     raise _HeadersTooLarge
                 self._head_bytes = 0

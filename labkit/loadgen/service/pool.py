@@ -33,7 +33,7 @@ _CONNECTION_LOST_ERRORS = (
     asyncpg.AdminShutdownError,
     asyncpg.CrashShutdownError,
     asyncpg.InterfaceError,
-    asyncpg.InternalClientError,  # asyncpg raises this while it is still reading the server's final message.
+    asyncpg.InternalClientError,  # raised while asyncpg is still reading a closing server's last message
     OSError,
 )
 """The errors that mean that the connection closed during a query, or that the query timed out."""
@@ -141,9 +141,10 @@ class AsyncpgNodePool:
             except asyncpg.TooManyConnectionsError:
                 if self.down_reason or not self._pool.get_size():
                     raise
-                return  # the server is up, and the existing connections still work
+                return  # The server has no free connection slot, but it is up and the pool still works.
             try:
-                # Prepare the statements only if the node was down, because PREPARE blocks on a locked table.
+                # Test the statements only on a node that was down. PREPARE waits if a table is locked, which would
+                # make a healthy node time out.
                 for statement in self._statements if self.down_reason else ():
                     await probe.prepare(statement)
             finally:
@@ -238,7 +239,7 @@ class AsyncpgNodePool:
                     self._idle.append(connection)
                 else:
                     await self._pool.release(connection, timeout=_RELEASE_TIMEOUT_S)
-            except CONNECT_ERRORS as error:  # asyncpg has closed the connection that it could not release
+            except CONNECT_ERRORS as error:  # If releasing fails, asyncpg closes the connection itself.
                 logger.debug("%s: %s", self.name, error)
             finally:
                 self._slots.release()
@@ -287,7 +288,10 @@ class AsyncpgNodePool:
 
 
 def _is_open(connection: Any) -> bool:
-    """Return whether an idle connection is still open. If it is not, asyncpg's pool may already have reclaimed it."""
+    """Return whether an idle connection is still open.
+
+    asyncpg raises InterfaceError if its pool has already taken back a closed connection.
+    """
     try:
         return not connection.is_closed()
     except asyncpg.InterfaceError:

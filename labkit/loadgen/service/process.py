@@ -45,7 +45,7 @@ def run_service(spec: ServiceSpec, log: Path | None = None) -> Iterator[Service]
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=output,
-            start_new_session=True,  # Ctrl-C reaches only this process, which then stops the service
+            start_new_session=True,  # Keep Ctrl-C away from the service, which labkit stops itself.
         )
         stack.callback(_stop_service_process, process)
         assert process.stdin is not None

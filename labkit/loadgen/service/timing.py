@@ -35,7 +35,7 @@ class RequestTiming:
 class TimedEndpoint:
     """The ASGI application of one route. It times and counts every request, including failed ones.
 
-    It bypasses Starlette's own endpoint wrappers, which add nine call frames that are re-entered at every await.
+    Starlette's own endpoint wrappers are bypassed for speed: their nine call frames are re-entered at every await.
     """
 
     def __init__(

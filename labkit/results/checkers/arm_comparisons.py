@@ -26,13 +26,14 @@ from labkit.results.schema import Block, Comparison, LoadBlock, QuorumCommitBloc
 Setting = str | float | None | tuple[str | float | None, ...]
 Settings = Mapping[str, Setting]
 SettingsByArm = Mapping[str, Mapping[Hashable, Settings]]
-"""Arm -> (workload, round, index in the round) -> that block's settings. Blocks with equal keys are compared."""
+"""The settings of each block, as `settings[arm][workload, round, index in the round]`.
+
+Blocks of different arms are compared if they have the same inner key.
+"""
 
 NODES, CONNECTIONS = "nodes that serve reads", "connections"
-CLOSED_LOOP, OPEN_LOOP = (
-    "closed loop",
-    "open, constant rate",
-)  # the names of two arms of the measuring-honestly experiment
+# The names of two arms of the measuring-honestly experiment.
+CLOSED_LOOP, OPEN_LOOP = "closed loop", "open, constant rate"
 SELF_COMPARISON = ("A", "A again")  # the arm names of the A/A test, which compares a server with itself
 ACCESS_PATH_LABEL, POLICY, ROUTE = "way to them", "policy", "route"
 ROUND_ROBIN: Policy = "round-robin"  # the default policy; a load generator also uses it to query nodes directly
@@ -80,8 +81,9 @@ def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:
 def compare_read_arms(settings: SettingsByArm) -> list[Comparison]:
     """Choose a baseline for each arm of a read experiment, and return the resulting comparisons.
 
-    The arms are ordered: primary only, primary with more connections, then the others as given. An arm's baseline is
-    the first arm before it that differs from it in exactly one setting, or else the very first arm.
+    The arms are ordered: primary only, primary with more connections, then the others as given. For each arm, the
+    earlier arms are searched in that order for one that differs in exactly one setting. That one is the baseline. If
+    there is none, the first arm is the baseline.
     """
     order = sorted(
         settings, key=lambda arm: (arm != PRIMARY_ONLY, arm not in (PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS))
@@ -189,7 +191,8 @@ def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[
 def _find_commit_differences(before: tuple[str, str], after: tuple[str, str]) -> list[SettingDifference]:
     (mode, level), (other_mode, other_level) = before, after
     if mode == ASYNC and level == "local" and other_level in REMOTE_LEVELS:
-        level = other_level  # without synchronous replicas, the remote levels behave like local
+        # Without synchronous replicas, the remote levels behave like `local`, so only the mode really differs.
+        level = other_level
     baseline = {"replicas that commits wait for": mode, "synchronous_commit": level}
     candidate = {"replicas that commits wait for": other_mode, "synchronous_commit": other_level}
     return _find_differences([(baseline, candidate)])

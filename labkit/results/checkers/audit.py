@@ -166,7 +166,7 @@ def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | 
         return None
     survivors = run.table("survivors", ["view", "key"], block, view)
     in_view = survivors[survivors["view"] == view]
-    # Finding no rows can mean that the node was never read, or that its table was empty. run.json tells them apart.
+    # No rows can mean an empty table, or a node that was never read. Each trial's `views` lists the nodes that were.
     was_read = any(view in trial.views for trial in _select_trials(run, block))
     return in_view["key"].to_numpy(dtype=np.int64) if was_read or len(in_view) else None
 
@@ -199,15 +199,15 @@ def tabulate_lost_rows(run: Run, audit: Audit, block: int | None = None) -> pd.D
 def count_lost_after_fault(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> int:
     """Count the lost rows that were acknowledged after `fault_ns`.
 
-    A server's processes are killed one by one, so the last of them may still acknowledge rows after the first signal.
-    An instantaneous crash would not have allowed that.
+    labkit kills a server's processes one by one, so some may still acknowledge rows after the first signal. Those
+    rows would not have been acknowledged in an instantaneous crash.
     """
     late_writes = writes[(writes["outcome"] == "ok") & (writes["done_ns"] > fault_ns)]
     return int(np.isin(lost, collect_distinct_keys(late_writes)).sum())
 
 
 def is_loss_allowed(audit: Audit, replication: Replication) -> bool:
-    """Return whether the audit failed only because of lost rows, under a replication setting that may lose them."""
+    """Return whether lost rows are the audit's only finding, and the replication setting permits data loss."""
     defects = [name for name in DEFECT_CLASSES if len(getattr(audit, name))]
     return audit.verdict == "false" and defects == ["lost"] and not replication.guaranteed_replicas
 

@@ -79,9 +79,10 @@ def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotCon
         columns = np.ascontiguousarray(versions[chain].T)
         older_until, newer_from = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
         for column, snapshot_versions in zip(columns, versions.T, strict=True):
-            # `chain` lists snapshots from oldest to newest. For each snapshot S that is checked, the entries before
-            # `older_until` have nothing newer than S, and the entries from `newer_from` on have nothing older than S.
-            # An entry in between has both a newer and an older version, so it conflicts with S.
+            # `chain` lists snapshots from oldest to newest. Both arrays hold a position in `chain` for each snapshot S:
+            #   chain[:older_until]            S contains every write of these snapshots
+            #   chain[newer_from:]             these contain every write of S
+            #   chain[older_until:newer_from]  neither holds, so these conflict with S
             older_until = np.minimum(older_until, np.searchsorted(column, snapshot_versions, side="right"))
             newer_from = np.maximum(newer_from, np.searchsorted(column, snapshot_versions, side="left"))
         conflicting = np.flatnonzero((newer_from > older_until) & (first_conflict < 0))

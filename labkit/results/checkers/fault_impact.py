@@ -45,9 +45,10 @@ def measure_fault_impact(
 ) -> FaultImpact:
     """Summarize the requests that were scheduled between the fault (`trouble_ns`) and the trial's end (`to_ns`).
 
-    `back_ns` is when the faulted node came back as a replica, or None if it did not. `replicas` is the number of
-    replicas from then on. `wrong_ns` is the (start, end) of the period in which the faulted node should have served no
-    request, or None if there was no such period.
+    Args:
+        back_ns: when the faulted node came back as a replica; None if it did not.
+        replicas: the number of replicas after it came back.
+        wrong_ns: the (start, end) of the period in which the faulted node should have served no request, if any.
     """
     affected = reads.select((reads.asked_ns >= trouble_ns) & (reads.asked_ns < to_ns))
     hanging = affected.latency_ns > HANG_THRESHOLD_NS

@@ -25,7 +25,7 @@ SPEED_UNITS, SPEED_CPU = "speed_pieces_total", "speed_pieces_cpu_seconds_total"
 """The counters of `CpuSpeedProbe`: how often it has run its fixed computation, and the CPU time that this took."""
 COUNTERS = (BUSY, IDLE, STOLEN, PROCESS_CPU_SECONDS, SPEED_UNITS, SPEED_CPU)
 _MIN_DURATION_S = 1.0
-"""A block shorter than this is averaged with its other rounds, to judge whether other programs disturbed it."""
+"""The shortest block whose CPU usage is judged on its own. Shorter blocks are averaged with their repetitions."""
 
 CounterSeries = tuple[Sequence[int] | npt.NDArray[np.int64], Sequence[float] | npt.NDArray[np.float64]]
 """The samples of one counter, as two parallel sequences: (times in ns, ascending; values)."""
@@ -34,9 +34,11 @@ CounterSeries = tuple[Sequence[int] | npt.NDArray[np.int64], Sequence[float] | n
 class CpuCounters:
     """The CPU counters of one machine, by node and metric, which can be queried for any time span.
 
-    `cores` is the machine's core count. `blind` is true if the CPU time of some servers on the machine could not be
-    measured. `late` names the servers whose counters are updated with a delay, as Docker's are. CPU time that they have
-    not reported yet must not be attributed to other programs.
+    Args:
+        cores: the machine's core count.
+        blind: whether the machine runs servers whose CPU time could not be measured.
+        late: the servers whose counters are updated with a delay, as Docker's are. CPU time that they have not
+            reported yet must not be attributed to other programs.
     """
 
     def __init__(
@@ -125,8 +127,8 @@ def _remove_counter_resets(
 ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]:
     """Return a counter's samples, adjusted so that the values start at 0 and never decrease.
 
-    With `restarts`, a decrease means that a server restarted and counts from zero again. Otherwise it is ignored: the
-    host's counters fall only through rounding or iowait accounting (proc(5)).
+    With `restarts`, a decrease means that a server restarted and counts from zero again. Without it, a decrease counts
+    as no change. That suits the host's counters, which fall only through rounding or iowait accounting (proc(5)).
     """
     times, values = np.asarray(series[0], dtype=np.int64), np.asarray(series[1], dtype=np.float64)
     steps = np.diff(values)
@@ -159,9 +161,9 @@ def compute_average_usage(weighted_usages: Sequence[tuple[HostCpu, float]]) -> H
 def find_disturbed_blocks(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
     """Return, by block number, whether other programs took enough CPU to disturb the block; None if unknown.
 
-    The kernel counts CPU time in ticks, which are too coarse for a short block, so short blocks are averaged in groups.
-    Diagnostic rounds, which change one setting to find the bottleneck, are grouped by workload and arm. Other blocks
-    of less than a second are grouped with their repetitions.
+    The kernel counts CPU time in clock ticks, which are too coarse for a short block. So a block of less than a second
+    is judged by the average over all its repetitions. The short diagnostic rounds that look for the bottleneck are
+    averaged by workload and arm.
     """
     groups: dict[Hashable, list[tuple[Block, HostCpu]]] = {}
     for block, usage in usages:

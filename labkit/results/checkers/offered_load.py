@@ -14,7 +14,7 @@ _MIN_THINK_SHARE = 0.9  # If users pause for more than this share of their time,
 
 
 def kept_up_with_rate(responses: float, offered_per_s: float, seconds: float) -> bool:
-    """Return whether about as many responses arrived in `seconds` as the offered request rate calls for."""
+    """Return whether `responses` reaches about `offered_per_s * seconds`, allowing for random variation."""
     # Allow five standard deviations. For a Poisson count, the standard deviation is the square root of the mean.
     expected = offered_per_s * seconds
     return responses >= _MIN_SERVED_SHARE * expected - 5 * math.sqrt(expected)
@@ -27,13 +27,13 @@ def has_too_many_errors(blocks: Sequence[LoadBlock]) -> bool:
 
 
 def explain_why_limited_by_offered_load(blocks: Sequence[LoadBlock]) -> str | None:
-    """If the servers could have handled more than these blocks offered, return the evidence as a phrase; else None.
+    """Explain why the offered load, and not the servers, limited the throughput of these blocks; None if it did not.
 
-    In an open loop, the responses must keep up with both the offered rate and the actual arrivals. The rate alone is
-    not enough, because the arrivals of a short block can deviate widely from it.
+    In an open loop, the servers must have kept up with both the configured request rate and the requests that actually
+    arrived. Both are checked, because in a short block the two can differ widely.
 
     In a closed loop, users must spend over 90 % of their time pausing between requests (think time), and the machine
-    must have spare CPU. Even instant responses would then raise throughput by at most a ninth.
+    must have spare CPU. Even instant responses would then raise throughput by only 11 %.
     """
     if has_too_many_errors(blocks):
         return None

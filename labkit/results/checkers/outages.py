@@ -1,7 +1,9 @@
 """Outages and split brain, computed from the acknowledgements in the writers' client-side log (the *ledger*).
 
-A ledger has the columns key, rows, node, intent_ns, done_ns and outcome. The functions here take it as `writes`. Their
-argument `present` holds the keys that were read back from the final primary, or is None if none were read.
+The functions here share two arguments:
+
+    writes   the ledger, with the columns key, rows, node, intent_ns, done_ns and outcome
+    present  the keys that were read back from the final primary; None if nothing was read back
 """
 
 from __future__ import annotations
@@ -102,9 +104,9 @@ def compute_longest_outage(writes: pd.DataFrame, fault_ns: int, to_ns: int) -> O
 class PrimaryPeriod:
     """A period in which a node acknowledged writes without a long pause.
 
-    `first_ns` is when its first acknowledgement arrived, so the node was a primary at some time before that. `last_ns`
-    is when its last acknowledged transaction was sent, so it was also a primary at some time after that. With a single
-    transaction, `last_ns` is earlier than `first_ns`.
+    The bounds are conservative: the node became a primary no later than `first_ns`, and was still one at `last_ns` or
+    later. `first_ns` is when its first acknowledgement arrived. `last_ns` is when its last acknowledged transaction was
+    sent. With a single transaction, `last_ns` is therefore earlier than `first_ns`.
     """
 
     node: str
@@ -134,9 +136,9 @@ def find_dual_primary_spans(periods: list[PrimaryPeriod]) -> list[Span]:
 def detect_split_brain(writes: pd.DataFrame, present: Keys | None, pause_ns: int = PAUSE_NS) -> SplitBrain | None:
     """Count the rows that were acknowledged while there were two primaries; None if that never happened.
 
-    An acknowledged transaction committed at some time between its send and its response. If all transactions of one
-    node may have committed before all those of the other, an ordinary failover explains the ledger, and no split brain
-    is reported. Otherwise both nodes were primaries at once.
+    The client knows only that a transaction committed at some time between its send and its response. So a split brain
+    is reported only if no ordinary failover fits these times, that is, if one node cannot have finished all its commits
+    before the other node began.
     """
     spans = _split_at_pauses(writes, pause_ns)
     periods = [PrimaryPeriod(node, int(span["done_ns"].min()), int(span["intent_ns"].max())) for node, span in spans]

@@ -42,7 +42,7 @@ class StaleReads:
     reads: Int64Array  # the row numbers of the stale reads
     first: Int64Array  # for each stale read, the row of the earliest write or read whose version it missed
     versions: Int64Array  # for each stale read, the number of versions by which it was behind
-    stale_for_ns: Int64Array  # for each stale read, how long the earliest missed version had been due when it began
+    stale_for_ns: Int64Array  # for each stale read, the time from the end of operation `first` to the read's start
 
 
 class SessionOperations:
@@ -63,7 +63,7 @@ class SessionOperations:
 
         If `key` is given, it replaces the register keys of these rows.
         """
-        # Add 2, not 1, because the key can be -1: a reply in register 0 has no register before it.
+        # Reserve one extra id per session for the key -1, which the causality check derives from register 0.
         registers = int(self.key.max(initial=0)) + 2
         ids: Int64Array = self.session[rows] * registers + (self.key[rows] if key is None else key)
         return ids
@@ -121,7 +121,11 @@ def find_bounded_staleness_violations(ops: SessionOperations, bound_ns: int = 0)
 
 
 def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
-    """Find the reads in `returned` that got an older version than `due` required when they began, in O(n log n)."""
+    """Find the reads that returned an outdated version of a register, in O(n log n).
+
+    `due` says from what time on each version must be visible. `returned` says when each read began and which version it
+    got. A read is stale if a newer version was already due when it began.
+    """
     register = _compute_dense_ranks(np.concatenate([due.register, returned.register]))
     versions, rank = np.unique(np.concatenate([due.version, returned.version]), return_inverse=True)
     rank, ranks = rank + 1, len(versions) + 1  # Rank 0 means that the read need not see any version.
@@ -146,5 +150,5 @@ def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
 
 
 def _compute_dense_ranks(numbers: Int64Array) -> Int64Array:
-    """Replace each value by its rank among the distinct values, so that multiplying them cannot overflow."""
+    """Replace each value by its rank among the distinct values, which is small enough to multiply safely."""
     return np.unique(numbers, return_inverse=True)[1]

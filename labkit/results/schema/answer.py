@@ -18,7 +18,8 @@ class KeyFigure(StoredModel):
     measure: str  # the metric and its unit: `requests/s`, `p99, ms`
     value: int | float | None
     before: int | float | None = None  # the baseline's value
-    change: float | None = None  # the relative change, value / before - 1; all three describe a typical round
+    # The relative change, value / before - 1. Like `value` and `before`, it describes a typical round.
+    change: float | None = None
     low: float | None = None  # `low` and `high` bound the 95 % CI of `change`, or of `value` if there is no `before`.
     high: float | None = None
     better: BetterDirection | None = None
@@ -30,7 +31,7 @@ class KeyFigure(StoredModel):
 
     @property
     def significant_direction(self) -> Literal["better", "worse", "nothing"]:
-        """Whether the confidence interval shows a change for the `better` or `worse`; `nothing` if not significant."""
+        """The direction of the change: `better` or `worse` if it is statistically significant, else `nothing`."""
         if self.before is None or self.low is None or self.high is None or not self.better:
             return "nothing"
         if self.low <= 0 <= self.high:
@@ -57,15 +58,20 @@ class FollowUp(StoredModel):
 class Answer(StoredModel):
     """The conclusion of a run. It states only what the 95 % confidence intervals support.
 
-    `question` is what the experiment asks. The field `says` holds the answer in one sentence, `adds` an optional second
-    sentence, and `short` the answer in a few words. `rows` are the figures behind the answer. `doubts` are warnings,
-    the most serious first. `problems` say why the run is not valid; a valid run has none. `next` holds follow-up
-    questions with their answers.
+    Attributes:
+        question: what the experiment asks.
+        says: the answer, in one short sentence.
+        adds: an optional second sentence.
+        short: the answer in a few words.
+        rows: the figures behind the answer.
+        doubts: warnings, the most serious first.
+        problems: why the run is not valid. A valid run has none.
+        next: follow-up questions with their answers.
     """
 
     question: str
-    says: str  # the answer, in one short sentence
-    adds: str = ""  # an optional second sentence
+    says: str
+    adds: str = ""
     short: str  # summary for the list of runs, at most `MAX_SHORT_LENGTH` characters
     setup: str = ""  # the experimental setup, in a phrase
     rows: tuple[KeyFigure, ...] = ()
@@ -73,7 +79,7 @@ class Answer(StoredModel):
     doubts: tuple[Caveat, ...] = ()  # most serious first; the first is shown next to the answer
     next: tuple[FollowUp, ...] = ()
     notes: tuple[str, ...] = ()  # further details that are in no table, as sentences
-    problems: tuple[str, ...] = ()  # why the run is not valid
+    problems: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         warnings = [f"Not valid: {problem}." for problem in self.problems] + [f"! {self.doubt}."] * bool(self.doubt)

@@ -15,7 +15,7 @@ from labkit.results.layout import View
 from labkit.results.schema.base import ReplicationMode, StoredModel, Verdict
 
 SIGNIFICANT_CPU_SHARE = 0.1
-"""A share of a host's cores. The host is disturbed if other programs use more, and saturated if less is idle."""
+"""A host is *disturbed* if other programs use over this share of its cores, and *saturated* if less is idle."""
 
 
 class HostCpu(StoredModel):
@@ -110,7 +110,8 @@ class BlockSchedulePosition(StoredModel):
     round: int  # numbered from 0; blocks of one round are compared with each other
     budget: str = ""  # cpu-budget only: `limited` if each node has a CPU quota, else `shared`
     node_cpus: float | None = None  # cpu-budget only: CPUs that each node may use; None: no limit
-    node_connections: int | None = None  # connections to each CPU-limited node; None: all arms have the same total
+    # The connections to each node if nodes have a CPU limit. None if all arms have the same total number instead.
+    node_connections: int | None = None
     # The part of the experiment that the block belongs to. In max-throughput it is `doubling`, `bisection` or
     # `confirmation`; in service, `pool size` or `policy`; in routing, the name of a condition. A short diagnostic round
     # that changes one setting to find the bottleneck has the phase `intervention`.
@@ -189,9 +190,10 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     nodes: list[str]  # the nodes that served the load, directly or behind the service
     connections: dict[str, int]  # connections opened to each node, or to the service
     shards: list[LoadStats] = []  # the statistics of each process, if the load ran in several
-    replaced: bool = False  # discarded and rerun, as other programs disturbed it or the block it is compared with
-    # Confidence intervals are widened by this factor. It exceeds 1 if the rounds are not independent, because they are
-    # time windows of one imported recording, or if the run was allowed to stop early.
+    # Whether the block was discarded and rerun. That happens if other programs disturbed it or a block compared to it.
+    replaced: bool = False
+    # Confidence intervals are widened by this factor. It exceeds 1 in two cases: the run was allowed to stop early, or
+    # the rounds are time windows of one imported recording and so are not independent.
     widened_by: float = Field(default=1.0, ge=1, le=20)
     holds: bool = True  # max-throughput only: whether the rate was sustained
     reasons: list[str] = []  # max-throughput only: why the rate was not sustained
@@ -251,7 +253,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         """Return a mask of the requests scheduled in the measured part. Latencies and errors are based on these.
 
         Selecting the requests by completion time instead would leave out the slowest requests. In an interrupted block,
-        only requests that completed in time count, because the others were abandoned.
+        only requests that completed before the interruption count, because the others were abandoned.
         """
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
         return due & self.completed_mask(start_ns, latency_ns) if self.interrupted else due
@@ -311,7 +313,7 @@ class Outage(WriteStats):
 
     last_before_ns: int | None  # the last acknowledgement by the initial primary
     first_after_ns: int | None  # the first acknowledgement by any other node
-    rto_ms: float | None  # the time between those two acknowledgements; None if one is missing
+    rto_ms: float | None  # the recovery time, from `last_before_ns` to `first_after_ns`; None if either is None
 
 
 class ReplicationFields(StoredModel):
@@ -359,8 +361,8 @@ class SurvivingNodeState(StoredModel):
     role: str = "replica"  # older runs did not record the role
     on_disk: int | None = None  # the end of the WAL in its pg_wal, if the server reported no LSN
     delayed: bool = False  # whether the replica delays replay (recovery_min_apply_delay)
-    # Settings such as max_connections that pause replay because they are lower than on the primary: name -> the value
-    # that is required.
+    # Setting -> the value that this replica needs. Replay pauses while a setting such as max_connections is lower than
+    # on the primary.
     lacks: dict[str, int] = {}
     stray: bool = False  # whether the node's WAL has diverged from the primary's history
 
@@ -425,7 +427,7 @@ class AuditedBlock(Block, ReplicationFields, Outage):
 
     @property
     def measured_ns(self) -> tuple[int, int]:
-        """The time from the writers' start to the fault. It ends there, as a killed process has no CPU counters."""
+        """The time from the writers' start to the fault. After the fault, the killed server has no CPU counters."""
         return self.from_ns, self.fault_ns
 
 
@@ -469,7 +471,7 @@ class PromotionAttemptBlock(Block, PromotionAttempt):
     cause: TamperingCause
     tried: bool
     reason: str | None = None  # why the promotion was not tried
-    repaired: str | None = None  # after a failed promotion: the role once it was restarted and promoted again
+    repaired: str | None = None  # if the promotion failed: the node's role after a restart and a second promotion
 
     @model_validator(mode="after")
     def _has_required_fields(self) -> Self:

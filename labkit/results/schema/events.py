@@ -13,7 +13,7 @@ from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.results.schema.base import StoredModel
 
 CONTROL_ROWS = 20_000
-"""The rows that the control query counts: a query that reads no table, so that its time shows the CPU's speed."""
+"""The number of rows that the *control query* generates and counts. It reads no table, so it measures CPU speed."""
 MIN_EXPLAIN_EXECUTIONS = 6
 """The minimum number of EXPLAIN executions on each server for a confidence interval."""
 
@@ -108,7 +108,7 @@ class InsertTarget(Event):
 
     kind: str = "inserting"
     table: str
-    load: str  # the value of the column `load` in this run's rows
+    load: str  # identifies this run's rows, which have this value in their column `load`
     system_identifier: str  # the cluster's identifier, from pg_control_system()
 
 

@@ -13,7 +13,10 @@ _Positive = Annotated[float, Field(ge=1e-9, allow_inf_nan=False)]
 
 
 class ArmTimeSlices(StoredModel):
-    """The results of one arm. Consecutive time slices are summed into batches, which span the same time in all arms."""
+    """The results of one arm, summed over batches of consecutive time slices.
+
+    Batch i covers the same period in every arm.
+    """
 
     nodes: list[str]  # the nodes that served the arm
     connections: int  # the total over all nodes

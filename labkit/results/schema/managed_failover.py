@@ -17,11 +17,12 @@ class PhaseReached(StoredModel):
 
 
 class ManagerPreset(StoredModel):
-    """A failover manager with one preset of its timing settings, and the failover times that its manual leads to.
+    """A failover manager with one preset of its timing settings, and the failover times to expect from that preset.
 
-    `promises` maps a fault to the (shortest, longest) outage in seconds that is expected with these settings, according
-    to the document `source`. `phases` maps a fault and a failover phase to such a range for the time from the fault to
-    the end of that phase. Both are empty if nothing is documented.
+    Attributes:
+        promises: fault -> the expected (shortest, longest) outage, in seconds.
+        phases: fault -> failover phase -> the expected (shortest, longest) time from the fault to the phase's end.
+        source: the document from which these times are derived. Both mappings are empty if nothing is documented.
     """
 
     manager: names.Manager
@@ -40,7 +41,7 @@ class FaultKind(StoredModel):
 
     fault: str
     does: str  # the fault's description, as a sentence without a full stop
-    serves: bool  # whether the primary can keep serving during this fault, so that a failover is a false positive
+    serves: bool  # whether the primary keeps working during this fault; if so, a failover is a false positive
 
 
 class SkippedCase(StoredModel):
@@ -56,7 +57,7 @@ class PrimaryClaim(StoredModel):
     node: str
     from_ns: int
     to_ns: int
-    committed_ns: int | None = None  # when it committed a test write sent directly to it; None if it did not
+    committed_ns: int | None = None  # when the node committed a test write sent directly to it; None: never
 
 
 class AcknowledgementSpan(StoredModel):

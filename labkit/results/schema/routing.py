@@ -19,15 +19,16 @@ class FaultImpact(StoredModel):
     requests: int  # the requests scheduled between the fault and the end of the trial
     errors: int  # how many of the `requests` failed
     hanging: int  # requests that took longer than a second, whether or not they succeeded
-    bad_s: float  # the time with errors: 0.1 s for each 0.1 s interval in which a failed or hanging request was due
+    # How long requests failed or hung. Time is cut into 0.1 s bins, and a bin counts if such a request was due in it.
+    bad_s: float
     longest_s: float
     misled: float | None
-    """The share of misrouted requests; None if the fault never makes the node a wrong target.
+    """The share of misrouted requests; None if the faulted node was always allowed to serve them.
 
     A read is misrouted if the faulted node served it while that node should have served none. A write is misrouted if
     it reached a node that could not accept writes.
     """
-    even_s: float | None  # from the node's return until it served half its fair share of reads; None: never
+    even_s: float | None  # how long the recovered node took to get half its fair share of reads; None: it never did
 
 
 class RouteBlock(LoadBlock):

@@ -243,7 +243,7 @@ class RunRecord(StoredModel, Generic[B]):
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
     dataset: SeedingStats | None = None
     comparisons: list[Comparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
-    # Measurements that alternate between the arms in short time slices. Throughput changes are computed from these.
+    # Measurements that alternate between the arms in short time slices. They give the throughput differences.
     interleaved: list[InterleavedResult] = []
     replication: list[ReplicationStatRow] = []  # pg_stat_replication before the load
     replication_after: list[ReplicationStatRow] = []
@@ -310,7 +310,7 @@ class Summary(StoredModel):
     status: Status
     valid: bool
     problems: list[str]  # why the run is not valid
-    disturbed: bool | None = None  # other programs took CPU while it was measured; None: not known
+    disturbed: bool | None = None  # whether other programs took CPU time during the measurement; None: not known
     headline: list[dict[str, Any]]  # the rows of the experiment's main results table; unknown values are None
     differences: list[dict[str, Any]]  # the rows of the table that compares the arms
     verdicts: list[str]  # the run's conclusion, as sentences

@@ -21,7 +21,7 @@ class StepEvent(TrialEvent):
 
     caption: ClassVar[str] = ""  # the default result of `label()`
     mark: ClassVar[str] = ""  # the event's label in the outage chart; empty if the chart omits the event
-    # Set only for an event that is not logged: the name of the trial block's field that holds the event's time.
+    # Some events are not in events.jsonl. Their time is in a field of the trial's block, and this is that field's name.
     time_field: ClassVar[str] = ""
 
     def label(self) -> str:
@@ -245,7 +245,7 @@ class ReplicasRepointed(StepCompleted):
 
 
 class StepFailed(StepEvent):
-    """A failover step was refused or failed. The event also has the step's result fields that were already known."""
+    """A failover step was refused or failed. The event includes the step's results up to that point."""
 
     problem: str
     table: list[CandidateRow] = []

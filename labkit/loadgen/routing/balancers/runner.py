@@ -166,7 +166,7 @@ class RunningBalancer:
     def write(self, user: User = "app") -> str:
         """Return the connection string of the endpoint that forwards to the primary.
 
-        Raises ClusterError, with an alternative, if the balancer cannot detect which node is primary.
+        Raises ClusterError if the balancer cannot detect which node is the primary.
         """
         if self._spec.health_checks == "none":
             raise ClusterError(
@@ -249,8 +249,8 @@ class _HasPatroniApi(Protocol):
 def _assign_health_ports(cluster: Cluster, taken: Sequence[int]) -> tuple[dict[str, int], dict[int, str]]:
     """Assign a health check port to each node.
 
-    Returns two mappings: each node's name to its port, and each port that the sidecar must serve to the connection
-    string of its node. The second is empty if Patroni serves the checks.
+    Returns two mappings. The first is node name -> port. The second is port -> connection string, for the checks that
+    labkit's sidecar process must serve; it is empty if Patroni serves them.
     """
     if isinstance(cluster, _HasPatroniApi):
         return {node.name: cluster.rest[node.name] for node in cluster.nodes}, {}

@@ -27,7 +27,7 @@ class BalancerSpec:
         position: the sort order in lists.
         package: the Debian or Python package that installs it.
         in_package: for a Python package, the path of the executable within it.
-        oldest: the oldest version that accepts the generated configuration.
+        min_version: the oldest version that accepts the generated configuration.
         version_option: the option that prints the version.
         modes: the balancing or pooling modes. The first is the default.
         routes: the modes that the `routing` experiment offers.
@@ -36,7 +36,7 @@ class BalancerSpec:
             one for writes. `sql`: by querying the servers, with one port. `none`: not at all, with one read-only port.
         writer: extra connection keywords for the write endpoint.
         stop_signal: the signal that stops it immediately, even with clients connected.
-        programs: returns the processes to start, with their configuration files.
+        build_processes: returns the processes to start, with their configuration files.
         list_backends: returns its backends. Raises OSError, HTTPException or ValueError if it is unresponsive.
         check: raises ProviderUnavailable if the given version and mode cannot work on this machine.
     """

@@ -142,7 +142,7 @@ def run_sidecar(directory: BalancerWorkdir, health: Mapping[int, str]) -> Iterat
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=output,
-            start_new_session=True,  # Ctrl-C reaches only this process, which then stops the sidecar
+            start_new_session=True,  # Keep Ctrl-C away from the sidecar, which labkit stops itself.
         )
     assert process.stdin is not None
     assert process.stdout is not None
@@ -151,8 +151,8 @@ def run_sidecar(directory: BalancerWorkdir, health: Mapping[int, str]) -> Iterat
         settings = {"folder": str(directory.folder), "ended_by": directory.balancer.stop_signal, "health": health}
         process.stdin.write(f"{json.dumps(settings)}\n".encode())
         process.stdin.flush()
-        # Wait for the sidecar only if it serves health checks. Its other job, stopping the balancer, works even if
-        # labkit exits before the sidecar has started.
+        # Wait for the sidecar only if it serves health checks. It can stop the balancer even if labkit exits while
+        # the sidecar is still starting.
         if health:
             _wait_for_sidecar(process.stdout, directory)
         yield

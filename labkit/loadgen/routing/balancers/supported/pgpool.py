@@ -51,7 +51,7 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
 
 
 def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
-    """Read the backends with SHOW POOL_NODES. They count as checked once Pgpool-II has found the primary."""
+    """Read the backends with SHOW POOL_NODES. Their roles are reliable once Pgpool-II has found the primary."""
     nodes, pools = config.ask("SHOW POOL_NODES", "SHOW POOL_POOLS", application_name=_WRITER_APP_NAME)
     connections = Counter(row["backend_id"] for row in pools if int(row["pool_backendpid"]))
     checked = any(row["role"] == "primary" and row["status"] == "up" for row in nodes)
@@ -89,8 +89,9 @@ def _render_backend_settings(number: int, node: UpstreamNode) -> str:
     return "".join(f"backend_{name}{number} = {value}\n" for name, value in settings.items())
 
 
-# failover_on_backend_error is off, because a session that an administrator terminates also counts as an error. Only
-# health checks detach a server, which is reattached once it streams from the primary again. Pgpool-II never promotes.
+# failover_on_backend_error is off, or Pgpool-II would detach a server whenever an administrator terminates a session.
+# Only a failed health check detaches a server. It is reattached once it streams from the primary again. Pgpool-II never
+# promotes a replica.
 _CONFIG_TEMPLATE = """\
 backend_clustering_mode = 'streaming_replication'
 listen_addresses = '{host}'
