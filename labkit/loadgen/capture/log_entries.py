@@ -39,10 +39,13 @@ _DATABASE_PATTERNS: Final = [
         ("=", r"\bdb=([^,=]*),user="),  # the prefix of Cloud SQL and pgBadger
         ("=", r"\b(?:db|database|dbname|datname)=[\[']?([^\s,;\]']*)"),
         ("@", r"\S@(?![\d.]+\s)([^\s:,@/\[\]()]+)(?::\[\d+\]:| +)$"),  # the prefix of Debian and Amazon RDS
-        ("@", r"[\w\]]@\[?(?![\d.]+(?![\w-])|local\])([\w$.-]++)(?!@)"),  # %u@%d anywhere, but not %u@%h
+        ("@", r"[\w\]]@\[?(?![\d.]+(?![\w-])|local\])([\w$.-]++)(?!@)"),  # user@database, but not user@host
     )
 ]
-"""Patterns that find the database name (%d) in a line's prefix, each with a character that the prefix must contain."""
+"""(character, pattern) pairs that find the database name (%d) in a log line's prefix.
+
+For speed, a pattern is tried only if the prefix contains its character.
+"""
 _PLAIN_PID: Final = re.compile(r"\[(\d+)\]")
 _SESSION_ID: Final = re.compile(
     r'\[(\d+)-\d+\]|\b(?:pid|proc|process|p) ?[=:] ?"?(\d+)|\b([0-9a-f]{8}\.[0-9a-f]+)\b|\s\((\d+)\)'
@@ -121,8 +124,8 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
                     skipped[NOT_POSTGRESQL_FORMAT] += bool(item.strip())
                 continue
             if label := _LABEL.search(item) or (None if has_two_spaces else _COLLAPSED_LABEL.search(item)):
-                # If a log collector's prefix is still on the lines, the tab that marks a continuation line is not at
-                # the start. Count the tabs before the label, so that such a line is not taken for a new entry.
+                # A continuation line begins with a tab, but a log collector's prefix may precede that tab. So a line
+                # with more tabs before its severity (such as "LOG:") than earlier lines had is not a new entry.
                 before = item[: label.start()]
                 tabs = before.count("\t") + before.count("#011")
                 min_tabs = min(min_tabs, tabs)
@@ -138,8 +141,8 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
         elif label:
             severity, prefix, lines = label[1], item[: min(label.start(), 1000)], [item[label.end() :]]
             database = _extract_database(prefix)
-            # A field such as DETAIL belongs to the preceding message's session, unless its prefix has a PID. A
-            # collector may store the field as a separate record, whose origin then says nothing about the session.
+            # A field such as DETAIL belongs to the preceding message's session, unless its prefix has a PID. Do not
+            # use the field's `origin`: a log collector may have stored the field as a separate record.
             if severity not in MESSAGE_FIELD_LABELS or _PLAIN_PID.search(prefix):
                 session = _extract_session(prefix, origin)
             has_two_spaces |= label[2] == "  "

@@ -114,7 +114,8 @@ class LogReader:
     def _count_call(self, call: LoggedCall) -> None:
         database = call.database
         self.untimed_calls += not (call.is_timed or call.time_ms)
-        if call.is_timed:  # only these calls reveal a threshold set by log_min_duration_statement
+        # log_min_duration_statement logs a call together with its duration, so the fastest one hints at that setting.
+        if call.is_timed:
             self.fastest_ms = min(self.fastest_ms, call.time_ms)
         with contextlib.suppress(UnicodeError, LookupError):
             database = self._decode_entry_text(database)
@@ -161,7 +162,7 @@ def assemble_logged_calls(entries: Iterable[LogEntry], tally: Counter[str]) -> I
     Yield a call when its session logs the next statement or the log ends. Count the entries by kind in `tally`.
     """
     sessions: OrderedDict[str, _SessionParseState] = OrderedDict()
-    awaiting_duration = 0  # how many statements still await their duration, among entries that name no session
+    awaiting_duration = 0  # the number of statements without a session ID whose duration has not been logged yet
     for entry in entries:
         session = sessions.setdefault(entry.session, _SessionParseState())
         sessions.move_to_end(entry.session)

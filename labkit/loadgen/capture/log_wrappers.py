@@ -93,8 +93,8 @@ def parse_json_document(lines: Iterator[str]) -> Iterator[JsonLogRecord | None]:
         try:
             record, offset = _DECODER.raw_decode(text, offset)
         except (ValueError, RecursionError) as error:
-            # The error may only mean that the buffer ends within a record. JSON tokens cannot span lines, so that is
-            # possible only if the error is on the buffer's last line.
+            # If the error is on the buffer's last line, the record may just be incomplete, so read more. An error on an
+            # earlier line is real, because a JSON token cannot span lines.
             may_continue = text.find("\n", getattr(error, "pos", offset)) < 0 and len(text) - offset < MAX_LINE_CHARS
             if may_continue and (more := _read_min_characters(lines, max(_BUFFER_CHARS, len(text) - offset))):
                 text, offset = text[offset:] + more, 0
@@ -154,7 +154,7 @@ class LogFragment(NamedTuple):
 
 
 LogItem = str | MessageOrigin | JsonLogRecord
-"""A line of text, the start of a message, or a record of jsonlog or CloudNativePG."""
+"""One item of a log: a text line, a marker for the start of a message, or a jsonlog or CloudNativePG record."""
 
 
 @dataclass
@@ -178,9 +178,10 @@ def peek_text_lines(items: Iterator[LogItem]) -> tuple[list[str], Iterator[LogIt
 
 
 def strip_terminal_formatting(line: str) -> str:
-    """Remove the ANSI colour codes and no-break spaces that a copy from a terminal or web console adds to a line.
+    """Remove ANSI colour codes and no-break spaces from a line that was copied from a terminal or web console.
 
-    They are removed only if some occur before the line's first quotation mark; otherwise they may be part of a value.
+    Inside quotation marks, they may be part of a value. So they are removed only if some also occur before the line's
+    first quotation mark.
     """
     if ("\xa0" not in line and "\x1b" not in line) or "LOG:" not in line or line.startswith("\t"):
         return line
@@ -260,7 +261,7 @@ def _extract_payloads(
         elif key == "log" and (keeps_newlines or record[key].endswith("\n")):
             is_terminal = record.get("stream") == "stdout"
             yield LogFragment(origin, record[key].replace("\r\n", "\n") if is_terminal else record[key])
-        else:  # Each record is one message. Its continuation lines may have lost their leading tab.
+        else:  # The record holds a whole message. Restore the leading tab of its continuation lines if it is missing.
             first, *rest = strip_terminal_formatting(record[key]).removesuffix("\n").split("\n")
             rest = [line if line.startswith("\t") or _CLOUD_SQL_PREFIX.match(line) else f"\t{line}" for line in rest]
             yield LogFragment(origin, "\n".join([first, *rest, ""]))
@@ -325,7 +326,7 @@ def reassemble_messages(fragments: Iterable[LogFragment | JsonLogRecord]) -> Ite
             keys[number] = key
         message.texts[chunk if is_numbered else len(message.texts) + 1] = text
         if not chunk and not text.startswith(("\t", "\n")) and not _LABEL.search(text):
-            del latest[key]  # the output of other programs must not pile up in one message
+            del latest[key]  # this line is not from PostgreSQL, so do not append the following lines to it
         if len(pending) > _MAX_PENDING_MESSAGES:
             oldest, message = pending.popitem(last=False)
             if latest.get(key := keys.pop(oldest)) is message:
@@ -352,9 +353,10 @@ def _join_chunks(message: _PendingMessage) -> Iterator[LogItem]:
 
 
 def _is_message_field(text: str, first: str) -> bool:
-    """Return whether a syslog chunk starts a field, such as DETAIL, of the message that begins with `first`.
+    """Return whether the syslog chunk `text` starts a field such as DETAIL. `first` is its message's first chunk.
 
-    A field repeats the log_line_prefix of its message. Digits are ignored, because the timestamp may differ.
+    A field has the same log_line_prefix as its message. The comparison ignores digits, because the timestamps may
+    differ.
     """
     prefixes = [re.sub(r"\d+", "", line[: label.start()]) for line in (text, first) if (label := _LABEL.search(line))]
     return len(prefixes) == 2 and prefixes[0] == prefixes[1]

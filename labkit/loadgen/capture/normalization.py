@@ -121,7 +121,11 @@ class StatementAggregator:
         return None
 
     def add_statistics_row(self, sql: str, calls: int, time_ms: float, rows: int) -> None:
-        """Count a row of pg_stat_statements. Rows that differ in a visible constant (ORDER BY 2) stay separate."""
+        """Count the calls in a row of pg_stat_statements.
+
+        pg_stat_statements keeps some constants in the text, as in `ORDER BY 2`. Rows that differ in such a constant
+        count as different statements.
+        """
         try:
             statements = normalize_sql(sql)
         except UnusableStatement as reason:

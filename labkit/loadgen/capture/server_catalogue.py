@@ -215,7 +215,8 @@ def open_catalogue(name: str, dsn: str) -> Iterator[ServerCatalogue]:
 
     connection = connect("UTF8")
     if connection.pgconn.parameter_status(b"server_encoding") == b"SQL_ASCII":
-        connection.close()  # with UTF8, one invalid byte in an SQL_ASCII database would fail a whole query
+        # Reconnect without encoding conversion: with UTF8, one invalid byte in the data would fail a whole query.
+        connection.close()
         connection = connect("SQL_ASCII")
     with contextlib.closing(connection):
         yield ServerCatalogue(name, connection)

@@ -107,7 +107,7 @@ def find_referenced_tables(tree: _Node) -> list[tuple[str, str]]:
 
 
 def filter_function_names(tree: _Node, words: Iterable[str]) -> list[str]:
-    """Return the entries of `words` that are function names."""
+    """Return the `words` that are functions: either sqlglot knows them, or they are called in `tree`."""
     parser = Postgres.parser_class
     names = {*parser.FUNCTIONS, *parser.FUNCTION_PARSERS, *(call.name.upper() for call in tree.find_all(exp.Anonymous))}
     return [word for word in words if word.upper() in names]
@@ -138,10 +138,10 @@ class ColumnResolver:
         return role and ParameterUse(*role, is_cast)
 
     def _is_interval(self, node: _Node) -> bool:
-        """Return whether `node` is an interval that is added or subtracted.
+        """Return whether `node` is the interval in an expression such as `now() - $1`.
 
-        Without a cast, the $1 in `now() - $1` could be an interval or a timestamp. It is taken for an interval only if
-        the difference is compared with a date or time column, or stored in one.
+        Without a cast, that $1 could also be a timestamp. It counts as an interval only if the expression is compared
+        with a date or time column, or stored in one.
         """
         total = node.parent
         if not isinstance(total, exp.Add | exp.Sub):
@@ -224,7 +224,7 @@ class ColumnResolver:
         if isinstance(other, exp.Lower | exp.Upper):
             other = other.this
         if isinstance(other, exp.Cast) and other.is_type("text") and isinstance(other.this, exp.Column):
-            column = self._resolve_column(other.this, 0)  # Django generates UPPER(name::text).
+            column = self._resolve_column(other.this, 0)  # ignore the cast, as in Django's UPPER(name::text)
             return (use, column) if column and column.category == "S" else None
         return (use, self._resolve_column(other, 0)) if isinstance(other, exp.Column) else None
 

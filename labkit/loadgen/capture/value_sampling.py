@@ -79,7 +79,7 @@ def is_secret_column(column: str) -> bool:
 def make_dummy_literal(value: str, number: int = 0) -> str:
     """Return an SQL literal to use in place of the secret `value`, in the same format: text, uuid, JSON or array.
 
-    The literal consists of `number`, so that different secrets can be given different replacements.
+    The dummy value is `number`, as in '7', so that different secrets can get different replacements.
     """
 
     def format_dummy_value(text: str) -> str:
@@ -140,7 +140,7 @@ def _touches_secret_column(node: exp.Expr) -> bool:
 
 
 def _is_column(name: exp.Expr) -> bool:
-    """Return whether an identifier names a column, unlike the table name in `token.id`."""
+    """Return whether an identifier is a column name. In `token.id`, `id` is a column name but `token` is not."""
     return name.arg_key == "this" and isinstance(name.parent, exp.Column | exp.Kwarg)
 
 
@@ -220,7 +220,7 @@ class ScriptBodyBuilder:
         return f"{shape[:index]} ON CONFLICT DO NOTHING{shape[index:]}"
 
     def _generate_unique_key_sql(self, use: ParameterUse | None) -> str | None:
-        """If the parameter is stored in a unique key, return SQL for a random, probably unused value. Else None."""
+        """Return SQL for a random, probably unused key if the parameter is stored in a unique column, else None."""
         column = use.column if use and use.kind == "stored" else None
         if not column or not column.is_unique or column.is_foreign_key or not self._catalogue:
             return None
@@ -309,10 +309,10 @@ class ScriptBodyBuilder:
     # -- values from pg_stats ---------------------------------------------------------------------------------
 
     def _guess_hidden_constants(self, totals: StatementTotals) -> StatementTotals:
-        """Guess constants that pg_stat_statements replaced with $n, from the keyword before them, such as date_trunc.
+        """Guess the constants that pg_stat_statements hides as $n after known keywords, as in `date_trunc($1, …)`.
 
-        pg_stat_statements may replace a constant in the select list, but keep the same constant in GROUP BY. The two
-        must match, so if a constant is still visible after the same keyword, use it instead of the default guess.
+        pg_stat_statements may hide a constant in the select list, but show the same constant in GROUP BY. The two must
+        match, so a constant that is shown after the same keyword is preferred to the default guess.
         """
         tree = sql_analysis.parse_sql(parameterize_statement(totals)[0])
         if not tree or sql_analysis.modifies_existing_rows(tree):
@@ -342,7 +342,7 @@ class ScriptBodyBuilder:
             raise UnusableStatement(
                 "the statement changes all rows beyond a hidden bound, which is unsafe to guess; capture from a log"
             )
-        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. Choose its value where it is compared to a column.
+        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. Let the use that has a column decide its value.
         values: dict[str, str] = {}
         for index in sorted(self._uses, key=lambda index: (self._uses[index].column is None, index)):
             if constants[index] not in values:
@@ -355,7 +355,7 @@ class ScriptBodyBuilder:
         statement = self._render_statement(constants, {index: values[constants[index]] for index in self._positions})
         branch_count = max(map(len, self._choices), default=1)
         choice = self._add_variable("choice", f"random(1, {branch_count})") if branch_count > 1 else ""
-        parts = statement.split(PLACEHOLDER)  # the odd parts are indexes into self._choices
+        parts = statement.split(PLACEHOLDER)  # SQL text alternates with indexes into self._choices
 
         def render_branch(number: int) -> str:
             chosen = [choices[number % len(choices)] for choices in self._choices]
@@ -364,7 +364,7 @@ class ScriptBodyBuilder:
         self._add_branches([(f"{choice} = {number + 1}", render_branch(number)) for number in range(branch_count)])
 
     def _add_per_branch_values(self, values: Sequence[str], column: ColumnInfo) -> str:
-        """Register one value for each \\if branch, and return a placeholder that is later replaced with that value."""
+        """Store a parameter's values, one for each \\if branch. Return the placeholder that marks it in the SQL."""
         is_plain = column.category == "N" and all(re.fullmatch(NUMBER, value) for value in values)
         self._choices.append([value if is_plain else escape_for_pgbench(quote_literal(value)) for value in values])
         return f"{PLACEHOLDER}{len(self._choices) - 1}{PLACEHOLDER}"
@@ -429,8 +429,8 @@ class ScriptBodyBuilder:
             patterns = [f"{value}%" for value in _pick_evenly_spaced(values, min(self._max_values, MAX_BRANCHES))]
             return self._add_per_branch_values(patterns, column)
         if use.kind in ("from", "to"):
-            # Take the lower and the upper bound from neighbouring histogram entries, so that the range is neither empty
-            # nor half of the table.
+            # For `a > $1 AND a < $2`, use two neighbouring bounds of the column's histogram. Independent choices could
+            # select no rows, or half of the table.
             self._body.guesses.append(f"The range of {column} is not known; the bounds are values of pg_stats.")
             values = _pick_evenly_spaced(values, _HISTOGRAM_BOUNDS)
             ends = (values[:-1] if use.kind == "from" else values[1:]) or values
@@ -453,7 +453,10 @@ class ScriptBodyBuilder:
 
 
 def _allows_array_lookup(use: ParameterUse, distinct: int) -> bool:
-    """Return whether a script may pick this parameter from an SQL array, which hides its value from the planner."""
+    """Return whether a script may pick this parameter's value from an SQL array.
+
+    The planner cannot see such a value, so this is allowed only where the query plan hardly depends on it.
+    """
     return use.kind in ("stored", "step", "shown") or (use.kind in ("equal", "element") and distinct > MAX_BRANCHES)
 
 
@@ -467,10 +470,13 @@ def _pick_evenly_spaced(values: list[str], limit: int) -> list[str]:
 def _build_array_lookup(
     values: Sequence[str | None], type_: str, variable: str, use: ParameterUse | None = None, first: int = 1
 ) -> str:
-    """Return a subquery that indexes an array literal of `values` with `variable`. Indexes start at `first`."""
+    """Return a subquery that picks one of `values`, such as `(SELECT ('{a,b}'::text[])[:n])`.
+
+    `variable` is the script variable that holds the array index. The array's indexes start at `first`.
+    """
     bounds = f"[{first}:{first + len(values) - 1}]=" if first > 1 else ""
     array = escape_for_pgbench(quote_literal(bounds + "{" + ",".join(map(_quote_array_element, values)) + "}"))
-    if type_.endswith("[]"):  # there are no arrays of arrays
+    if type_.endswith("[]"):  # PostgreSQL has no arrays of arrays, so store each array as text and cast it
         return f"(SELECT ({array}::text[])[{variable}]::{type_})"
     return f"(SELECT ({array}::{type_}[])[{variable}])" + (f"::{type_}" if use and use.kind == "element" else "")
 

@@ -37,7 +37,7 @@ from labkit.loadgen.workloads.script.script_files import MAX_SCRIPT_MIB, MAX_SCR
 
 LEFT_OUT_FILE: Final = "left_out.txt"
 _MAX_WEIGHT: Final = 1_000_000_000
-"""pgbench rejects a weight that does not fit into a 32-bit integer."""
+"""The largest weight that a script gets. pgbench rejects a weight that does not fit into a 32-bit integer."""
 _MAX_VALUES: Final = 10_000
 _MAX_SECONDS: Final = 86_400
 _MAX_LISTED: Final = 200
@@ -67,7 +67,10 @@ _READ_ONLY_FUNCTIONS: Final = re.compile(
     r"|cardinality|array_(?:length|position|to_string|to_json)|string_to_array|row_to_json"
     r"|jsonb?_(?:build_(?:object|array)|(?:array_elements|each|extract_path)(?:_text)?|array_length|typeof)"
 )
-"""SQL keywords and PostgreSQL functions that only read. sqlglot's own list includes other databases' functions."""
+"""Matches the PostgreSQL functions and function-like SQL keywords that are known to be read-only.
+
+sqlglot's list of functions cannot be used instead, because it includes those of other databases.
+"""
 _ADMIN_FUNCTIONS: Final = re.compile(
     r"set_config|dblink\w*|pg_(?!(?:try_)?advisory_xact_lock|sleep|notify|typeof|column_size|size_pretty)\w+"
 )

@@ -43,7 +43,7 @@ S = TypeVar("S", bound=TargetProvider, covariant=True)
 
 @runtime_checkable
 class RoutingStrategy(Protocol):
-    """A set of nodes with its own rule for routing requests. Targets without such a rule are used round-robin."""
+    """A set of nodes with its own policy for routing requests. A load on any other targets uses round-robin."""
 
     def apply_routing(self, load: LoadSpec) -> LoadSpec:
         """Return a copy of the load spec that uses this routing."""
@@ -107,9 +107,10 @@ class BlockRunner:
     seed: int
     live: LiveView | None
     widened_by: float = field(default=1.0, kw_only=True)
-    """The factor by which confidence intervals are widened, because the run may stop as soon as a result is clear.
+    """The factor by which the run's confidence intervals are widened.
 
-    The factor is stored with each block, so that it is also available if the run is interrupted.
+    A run that may stop early, as soon as its result is significant, needs wider intervals. The factor is stored with
+    each block, so that it is also available if the run is interrupted.
     """
     stop_file: Path | None = field(default=None, kw_only=True)
     """A block ends early when this file appears. By default, each block gets its own stop file."""
@@ -118,10 +119,10 @@ class BlockRunner:
         """Called when the load starts, with its measurement window in monotonic ns. Subclasses override this hook."""
 
     def run_block(self, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
-        """Run one block and record it in the run, even if it is interrupted.
+        """Run one block and record it in the run, even if it is interrupted. Raises LoadError, LoadInterrupted.
 
-        With an HTTP service, the run's table `timings` also gets a latency breakdown for a sample of the responses.
-        With several scripts, the table `scripts` records which one each request ran. Raises LoadError, LoadInterrupted.
+        A load on an HTTP service also fills the run's table `timings`, with a latency breakdown of sampled responses. A
+        load with several scripts also fills the table `scripts`, with the script that each request ran.
         """
         planned.prepare_servers()
         run, block_number = self.run, len(self.run.blocks)
@@ -173,8 +174,8 @@ class BlockRunner:
             if live:
                 live.end_block(files)
         self.bar.update(progress_before_s + length_s)
-        # Move the client's log of write transactions into the run's tables. Ctrl-C skips this step, and labkit then
-        # reads the log file directly.
+        # Move the client's log of write transactions into the run's tables. After Ctrl-C this does not happen, and
+        # the analysis reads the log file instead.
         if spec.ledger is not None:
             client_write_log.move_ledger_to_table(spec.ledger, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)

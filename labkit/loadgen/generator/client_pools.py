@@ -71,7 +71,7 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
 
 
 class MultiHostSelector(HostSelector):
-    """Tries the hosts, at random or `in_order`, until one matches the connection's target_session_attrs.
+    """Tries the hosts until one matches target_session_attrs. The order is random unless `in_order` is set.
 
     `passes` has one list of connection strings for each pass over the hosts. With prefer-standby, for example, the
     first pass accepts only standbys. If it finds none, a second pass accepts any server.
@@ -93,7 +93,7 @@ class BalancerHostSelector(HostSelector):
     """Connects through a load balancer. Each new connection queries which node it has reached."""
 
     identity_query = b"SHOW port"
-    """The port identifies the node, because all servers run on one machine."""
+    """The port is enough to identify the node, because all servers behind a balancer run on one machine."""
 
     def __init__(self, conninfo: str, targets: Sequence[Target]) -> None:
         super().__init__(conninfo)
@@ -117,11 +117,12 @@ class _FifoIdleList(list[ConnectionSlot]):
 
 
 class _RotatingIdleList(list[ConnectionSlot]):
-    """A list of idle connections that hands out `active` of them round-robin, and the rest only if those are busy.
+    """A list of idle connections that uses `active` of them round-robin, and the others only if those are all busy.
 
-    pgbench also uses its connections round-robin, so the results are comparable; reusing one backend would be faster.
-    `active` is the number of connections that the warm-up has enough requests for. Any further connection would still
-    be cold during the measurement, which would then include its backend's initial query planning.
+    Reusing a single connection would be faster, but round-robin keeps the results comparable with pgbench's.
+
+    The warm-up has enough requests to warm only `active` connections. Using more would add their backends' initial
+    query planning to the measurement.
     """
 
     def __init__(self, active: int) -> None:

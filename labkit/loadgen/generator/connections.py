@@ -79,7 +79,10 @@ class ConnectionSlot(ABC):
     )
 
     consume: Callable[[], Any]
-    """Read input, like PQconsumeInput. Return the complete response, or None if it must be fetched with `get`."""
+    """Read from the socket, like PQconsumeInput.
+
+    Return the response if it was parsed without libpq. Otherwise return None, and the caller uses `busy` and `get`.
+    """
     busy: Callable[[], int]
     get: Callable[[], Any]
     send: Callable[[Any], int]
@@ -95,7 +98,7 @@ class ConnectionSlot(ABC):
         self.state = DOWN
         self.fd = -1
         self.node = 0
-        """The index, among the load's targets, of the node that this connection reaches or last reached."""
+        """The node that this connection is or was last connected to, as an index into the load's targets."""
         self.script = 0
         """The 1-based number of the script that the request runs, or 0 if the request is not a script."""
         self.start_ns = self.sent_ns = self.connect_started_ns = 0
@@ -107,7 +110,7 @@ class ConnectionSlot(ABC):
         """Response bytes that were read from the socket without libpq and have not been processed yet."""
         self.result: Any = None
         self.warning = ""
-        """The WARNING that the server sent during the request, if any. Writers reset it before each request."""
+        """The WARNING that the server sent, if any. A load with a write log clears it before each request."""
 
     @property
     def bypasses_libpq(self) -> bool:
@@ -229,7 +232,10 @@ class NodeConnectionPool:
             self._start_connect(self.down.pop(), now, by_fd)
 
     def expire_connect_attempts(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
-        """Move timed-out connection attempts on to their next host. Return True if an attempt has no host left."""
+        """Abandon the connection attempts that have timed out, and try the next host for each.
+
+        Return True if one of the connections has no host left to try.
+        """
         if self.open_count + len(self.down) == len(self.slots):
             return False
         failed = False

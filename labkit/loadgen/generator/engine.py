@@ -43,10 +43,10 @@ from labkit.loadgen.generator.write_log_writer import open_write_log
 from labkit.results.schema import LoadStats
 
 _TICK_NS = 10_000_000
-_LONG_TIMEOUT_NS = 5_000_000_000  # timeouts of at least this length are checked only every 100 ms
-# The grace periods for reads and writes that are in flight when a stop is requested.
+_LONG_TIMEOUT_NS = 5_000_000_000  # a request timeout of at least this length is checked only every 100 ms
+# When a load is stopped early, it waits this long for the reads or writes that are still in flight.
 _READ_GRACE_NS, _WRITE_GRACE_NS = 400_000_000, 1_000_000_000
-# Minimum and maximum backoff of a user whose requests are all refused.
+# The shortest and the longest pause of a virtual user whose requests fail because the nodes refuse connections.
 _REFUSAL_BACKOFF_NS = (100_000_000, 1_000_000_000)
 # Users back off only after this many consecutive refused requests. While another node is up, a random routing policy is
 # unlikely to pick the refusing node that many times in a row.
@@ -185,16 +185,17 @@ class LoadEngine:
     # -- event loop -------------------------------------------------------------------------------------------
 
     def _loop(self, until: int, drain: bool = False, stopped: bool = False) -> None:
-        """Process events until the monotonic time `until`, or until a stop is requested.
+        """Process events until the monotonic time `until`, or until the load is asked to stop.
 
-        With `drain`, issue no new requests and return once none is outstanding. With `stopped`, ignore a stop request.
+        With `drain`, issue no new requests, and return as soon as all requests have completed. Pass `stopped` to keep
+        running although the load has already been asked to stop.
         """
         clock, wait, by_fd, pools = time.monotonic_ns, self._poller.wait, self._by_fd, self._pools
         recorder, check, pick, send, ledger = self._recorder, self._check, self._pick, self._send_request, self._ledger
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.record_size, recorder.limit
         epoch = self._spec.epoch_ns
-        # With no think time and a constant user count, this loop sends a user's next request directly. Otherwise it
-        # calls _schedule_next_user_request.
+        # A load is `plain` if it has a constant number of users and no think time. The loop then sends each user's next
+        # request immediately, without calling _schedule_next_user_request.
         plain = not drain and isinstance(self._spec.arrivals, ClosedLoop) and not self._spec.arrivals.think_s
         plain = plain and not self._spec.arrivals.stages
         if plain and any(slot.bypasses_libpq for slot in by_fd.values()):
@@ -289,7 +290,7 @@ class LoadEngine:
             self._drop_connection(slot, records.CONNECTION_LOST, str(error), now)
 
     def _requeue_and_reconnect(self, slot: ConnectionSlot, start: int, now: int) -> None:
-        """Requeue the request at the front, and reopen a connection that accepts no more requests."""
+        """Reopen an expired or closed connection, and put its unsent request back at the front of the queue."""
         slot.pool.waiting.appendleft(start)
         slot.pool.reconnect(slot, now, self._by_fd)
 
@@ -308,7 +309,7 @@ class LoadEngine:
             self._send_queued_requests(pool, now)
 
     def _schedule_next_user_request(self, now: int, pause_ns: int = 0) -> None:
-        """Schedule a closed-loop user's next request, or remove the user if the load has more users than scheduled."""
+        """Schedule a closed-loop user's next request. If the load is ramping down, remove the user instead."""
         arrivals = self._spec.arrivals
         if isinstance(arrivals, OpenLoop) or now >= self._to or self._stopped:
             return
@@ -370,9 +371,11 @@ class LoadEngine:
     def _compute_refusal_backoff_ns(self) -> int:
         """Return how long a user pauses, in ns, after its request failed because the node refuses connections.
 
-        Such requests fail instantly, so without a pause they would spin the loop. But users must not be slowed down
-        while other nodes are healthy, so each request that reaches a node exempts a few refused requests from the
-        pause. Otherwise the pause is one millisecond per user, clamped to `_REFUSAL_BACKOFF_NS`.
+        Such requests fail instantly, so without a pause the loop would spin. The pause is 1 ms times the number of
+        users, clamped to `_REFUSAL_BACKOFF_NS`.
+
+        Users must not be slowed down while other nodes are healthy, however. So for each request that does reach a
+        node, a few refused requests skip the pause.
         """
         sent = self._recorder.count - self._sqlstates[records.CANNOT_CONNECT]
         new_exemptions, self._last_sent_count = 2 * len(self._pools) * (sent - self._last_sent_count), sent
@@ -384,7 +387,7 @@ class LoadEngine:
         return min(max(self._users * 1_000_000, shortest), longest)
 
     def _handle_suspect_response(self, slot: ConnectionSlot, result: Any, now: int) -> bool:
-        """Examine a response that failed the quick check. Record a failure and return True unless it is correct."""
+        """Diagnose a response that may be an error or a wrong result. If it is, record that and return True."""
         failure = slot.diagnose(result, now)
         if failure is None:
             return False

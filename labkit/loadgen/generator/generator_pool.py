@@ -40,7 +40,8 @@ from labkit.loadgen.workloads.base import HttpWorkload, Workload
 from labkit.results.schema import LoadStats
 
 _STOP_TIMEOUT_S = 10.0
-_REMOTE_START_DELAY_NS = 800_000_000  # A load on remote workers starts this much later, so that all have received it.
+# A load on remote workers starts this long after it is submitted, so that every worker has received its shard.
+_REMOTE_START_DELAY_NS = 800_000_000
 # A load on remote workers is also delayed by this much per connection, so that all workers have time to connect.
 _DELAY_PER_CONNECTION_NS = 4_000_000
 
@@ -77,15 +78,17 @@ class LoadInterrupted(KeyboardInterrupt):
 class GeneratorPool:
     """A pool of worker processes, each of which runs one shard (an equal share) of a load. It is a context manager.
 
-    By default, `processes` workers are started on this machine. If an `executor` is given, its workers run that many
-    shards instead. Their records then come back as bytes, their timestamps are converted to this machine's clock, and
-    `close` leaves the executor open. Pass `run` to replace labkit's engine with an external generator such as k6, which
-    runs the whole load in one local process. With `wait=False`, the constructor returns while the workers are still
-    starting; call `wait_ready` later.
-
     Only this process handles Ctrl-C and SIGTERM, even if the whole process group gets them. It stops the workers by
     creating the load's stop file, and keeps their measurements. Remote workers cannot see that file, so their results
     are kept only if they finish within ten seconds.
+
+    Args:
+        processes: the number of shards. Without an `executor`, this many workers are started on this machine.
+        executor: runs the shards instead, possibly on other machines. Their records come back as bytes, and their
+            timestamps are converted to this machine's clock. `close` leaves the executor open.
+        run: replaces labkit's engine with an external generator such as k6, which runs the whole load in one local
+            process.
+        wait: if false, the constructor returns while the workers are still starting; call `wait_ready` later.
     """
 
     def __init__(
@@ -146,9 +149,8 @@ class GeneratorPool:
         """Split a load among all workers, start the shards together and return their results. See `run` for errors."""
         if self.shards > 1 or not self.is_local:
             self._initialise_on_workers(spec)
-        if (
-            not self.is_local
-        ):  # Remote workers need a start time. Local workers meet at a barrier once all are connected.
+        if not self.is_local:
+            # Remote workers cannot wait for each other at a barrier as local ones do, so give them a start time.
             lead_ns = _REMOTE_START_DELAY_NS + _DELAY_PER_CONNECTION_NS * spec.connections
             spec = replace(spec, start_ns=max(spec.start_ns, time.monotonic_ns() + lead_ns))
         return self.run(spec.split(self.shards), while_waiting, on_start)
@@ -373,7 +375,10 @@ _START_DELAY_NS = 20_000_000  # the time allowed for all workers to wake up from
 
 @contextlib.contextmanager
 def _block_sigint() -> Iterator[None]:
-    """Block SIGINT. Workers started meanwhile inherit the mask until `_init_worker` makes them ignore the signal."""
+    """Block SIGINT during the with-block, so that Ctrl-C cannot kill a worker that is still starting.
+
+    New workers inherit the blocked signal, and unblock it once `_init_worker` has set it to be ignored.
+    """
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
@@ -407,7 +412,10 @@ def _set_start_time() -> None:
 
 
 def _wait_at_barrier() -> int:
-    """Wait for all workers and return the common start time. Blocking here also gives each worker exactly one task."""
+    """Wait for all workers and return the common start time.
+
+    A waiting worker cannot take a second task, so n tasks that call this function run on n different workers.
+    """
     if _barrier is None or _start_ns is None:
         time.sleep(0.05)  # Remote workers have no barrier, so stay busy to make the next task go to another worker.
         return 0
@@ -425,6 +433,6 @@ def _initialise_workload(workload: Workload, over_http: bool, nonce: int) -> Non
 
 
 def _wait_for_workers_and_get_pid() -> int:
-    """Return the worker's PID once all workers are up. Running this task makes the worker import this module."""
+    """Return the worker's PID once all workers have started. As a side effect, the worker imports this module."""
     _wait_at_barrier()
     return os.getpid()

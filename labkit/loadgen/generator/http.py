@@ -54,7 +54,7 @@ class HttpTransport:
         self.requests, self.checker = workload.http_requests, workload.http_checker
         sampled = np.random.default_rng([spec.seed, 1]).random(_SAMPLE_CYCLE_LENGTH) < spec.checked_share
         self.is_next_sampled: Callable[[], bool] = itertools.cycle(sampled.tolist()).__next__
-        """Return whether the next response belongs to the sample whose JSON body is parsed and verified."""
+        """Return whether to verify the next response's JSON body. Only a random sample of responses is verified."""
         self.check = workload.http_checker()
         self.check_json = workload.json_checker() if spec.checked_share else None
         self.timings = (
@@ -228,7 +228,7 @@ class HttpConnection(ConnectionSlot):
         except OSError:
             if self._last_used_ns > self.connect_started_ns:
                 raise RequestNotSent from None
-            raise  # this is the connection's first request, so the cause cannot be an expired keep-alive
+            raise  # a new connection cannot have hit the server's keep-alive timeout, so this error is real
         self._last_used_ns = now
         if sent < len(data):
             self._unsent = data[sent:]
@@ -302,7 +302,7 @@ class HttpConnection(ConnectionSlot):
         headers, self._headers = self._headers, None
         if headers is not None:
             self._parser, self._feed = self._body_parser, self._body_parser.feed_data
-        # If the connection had closed without a response, an exception would already have been raised.
+        # There is always a response here, because `consume` raises if the connection closes without one.
         assert result is not None
         if result.code >= 300:
             body = result.body[: 4 * _MAX_BODY_CHARS].decode(errors="replace")[:_MAX_BODY_CHARS]

@@ -38,10 +38,10 @@ _WARMUP_SLICES = 4
 
 @dataclass(frozen=True)
 class InterleavedSpec:
-    """The closed-loop loads to compare, one per arm (configuration). They have no think time and store no requests.
+    """The closed-loop loads to compare, one for each arm (a configuration under test).
 
-    Each arm runs for `duration_s` in total. `node_cpus` is the nodes' CPU quota during the comparison, if they have
-    one.
+    The loads have no think time, and their requests are not recorded. Each arm runs for `duration_s` in total.
+    `node_cpus` is the nodes' CPU quota during the comparison, if they have one.
     """
 
     workload: str
@@ -89,9 +89,10 @@ class _PausableEngine(LoadEngine):
         return service_s
 
     def take_turn(self, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
-        """Run the load for one time slice and drain it. Return the number of correct responses and the seconds taken.
+        """Run the load for one time slice, wait for the last responses, and return (correct responses, seconds).
 
-        If `lead_in_s` is set, the load first runs unmeasured for that long, and the drain is not measured either.
+        If `lead_in_s` is set, the load first runs for that long without being measured. The wait for the last responses
+        is then not measured either.
         """
         responses, began_ns = self._count_successes(), time.monotonic_ns()
         self._to = began_ns + int((lead_in_s + length_s) * 1e9)

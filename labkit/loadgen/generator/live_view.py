@@ -80,7 +80,10 @@ class LiveView:
         return duration_s >= _MIN_BLOCK_S
 
     def add_short_block(self, block: LoadBlock) -> None:
-        """Add a bar for a finished short block, unless a per-second chart is already shown."""
+        """Show a finished block as one bar, because it was too short for per-second values.
+
+        Do nothing if a per-second chart is already shown.
+        """
         if not self._blocks:
             self._short_blocks = [*self._short_blocks, block][-_MAX_BARS:]
             self._colours.setdefault(block.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
@@ -153,10 +156,10 @@ def create_live_view(folder: Path) -> LiveView | None:
 
 
 def render_time_series(blocks: Sequence[ChartedBlock], colours: Mapping[str, str], first_second: int = 0) -> str:
-    """Render throughput and latency (log scale, p99 dashed) over time as SVG, headed by the latest block's values.
+    """Render an SVG chart of throughput and latency over time, with the latest block's values as its heading.
 
-    The chart covers the last two minutes, and only blocks of the current workload, since workloads differ in scale. The
-    time axis starts at `first_second`, when the load began.
+    Latency has a log scale, and p99 is dashed. The chart covers the last two minutes. It shows only blocks of the
+    current workload, since workloads differ in scale. The time axis starts at `first_second`, when the load began.
     """
     current = blocks[-1]
     last_second = max((second for block in blocks for second in block.seconds), default=0)
@@ -240,7 +243,10 @@ class _AxisScale:
 
     @classmethod
     def logarithmic(cls, values: Sequence[float]) -> _AxisScale:
-        """Build a log axis around the values, with 1-2-5 ticks. A wide axis has inner ticks only at powers of ten."""
+        """Build a log axis that encloses the values, with ticks at 1, 2, 5, 10, 20, ….
+
+        If that gives more than five ticks, keep only the two ends and the powers of ten.
+        """
         steps = _find_enclosing_ticks([v for v in values if v > 0] or [1.0])
         inner = [step for step in steps[1:-1] if len(steps) <= 5 or math.log10(step) % 1 == 0]
         return cls((steps[0], *inner, steps[-1]), log=True)

@@ -33,7 +33,7 @@ from labkit.loadgen.workloads.base import ExpectedKeysFunction, Parameters, Work
 STATEMENT_NAME = b"labkit"
 BINARY_FORMAT = 1
 _MAX_ABANDONED_PER_HOST = 2
-"""A connection is not reopened to a host while this many of its abandoned queries are still running there."""
+"""The limit on a connection's abandoned queries that still run on a host. At the limit, reconnecting there fails."""
 
 
 class PostgresTransport:
@@ -78,7 +78,10 @@ class HostSelector:
         self._conninfo = conninfo
 
     def list_candidate_hosts(self) -> list[tuple[int | None, str]]:
-        """Return the hosts to try as (node index, conninfo), in reverse order. An index of None leaves `node` as is."""
+        """Return the hosts to try as (node index, conninfo). The last one is tried first.
+
+        If the index is None, the connection keeps its current `node`.
+        """
         return [(None, self._conninfo)]
 
     def compute_expiry_ns(self) -> int:
@@ -285,7 +288,10 @@ class PostgresConnection(ConnectionSlot):
         return self._pgconn is not None and self._pgconn.status == pq.ConnStatus.OK
 
     def _poll_result(self, status: pq.ExecStatus) -> tuple[int, pq.abc.PGresult | None]:
-        """Return (events to wait for, None), or (0, result) once done. A wrong status raises OperationalError."""
+        """Poll for a command's result. Return (0, result) if it has arrived, else (events to wait for, None).
+
+        Raises OperationalError unless the result has the expected `status`.
+        """
         unsent = self.flush()
         self.consume()
         while not self.busy():
@@ -305,7 +311,7 @@ class PostgresConnection(ConnectionSlot):
         if severity == b"WARNING":
             self.warning = notice.error_message.decode(errors="replace").strip()
         elif severity == b"FATAL":
-            # The server is about to close this idle connection, as on idle_session_timeout, so send nothing more.
+            # The server is closing this idle connection, for example after idle_session_timeout. Stop using it.
             self.expires_ns = 0
 
 

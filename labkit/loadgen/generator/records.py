@@ -37,7 +37,10 @@ CLIENT_ERROR_MESSAGES = {
 
 OK, FAIL, UNKNOWN = range(len(OUTCOMES))
 SUCCESS_CODE = 0
-"""The value of a record's `ended` field for a successful request. Other values each stand for a (SQLSTATE, outcome)."""
+"""The value of a record's field `ended` if the request succeeded.
+
+A recorder assigns a further code to each (SQLSTATE, outcome) pair that it sees.
+"""
 
 _FORMAT = struct.Struct("<qqqihBB")
 REQUEST_RECORD_DTYPE = np.dtype(
@@ -76,9 +79,10 @@ class RequestRecorder:
         keep_fresh: bool = False,
         scripts: tuple[PartWriter, Sequence[str]] | None = None,
     ) -> None:
-        """Create the buffer. Without a `writer`, the records are discarded. `keep_fresh` enables `take_new_records`.
+        """Create the buffer. Without a `writer`, the records are discarded.
 
-        If `scripts` is given as (writer, script names), that writer gets a copy of each record with its script's name.
+        `keep_fresh` keeps each record in memory until `take_new_records` has returned it. `scripts` is a second writer
+        and the script names; that writer gets a copy of each record, with the name of the script that it ran.
         """
         self.buffer = bytearray(_CAPACITY * self.record_size)
         self.limit = len(self.buffer)
@@ -93,7 +97,7 @@ class RequestRecorder:
         self.flushed_rows = 0
         self.window = (0, 0)  # The start and end of the measurement window, on the same clock as start_ns.
         self.measured = 0  # the number of requests that completed in the measurement window
-        # The total time that connections were busy. Of each request, only the part inside the window is counted.
+        # The total time that connections spent on requests within the measurement window.
         self.busy_ns = 0
 
     @property
@@ -112,7 +116,7 @@ class RequestRecorder:
         outcome: int,
         script: int = 0,
     ) -> None:
-        """Record one request. This is the slow path, used for failures."""
+        """Record one request. The event loop calls this only for failures, and writes successes into `buffer`."""
         ended = self._codes.setdefault((sqlstate, outcome), len(self._codes))
         self.pack_into(self.buffer, self.offset, start_ns, wait_ns, latency_ns, rows, ended, node, script)
         self.offset += self.record_size

@@ -61,7 +61,10 @@ class ScriptStep(Protocol):
     """One compiled command of a script."""
 
     def execute(self, client: ScriptClient) -> int:
-        """Execute the step, and return the next step's index. If the script must wait first, return ~index (< 0)."""
+        """Execute the step, and return the index of the next step.
+
+        If the script must first wait for a result or a sleep, return the index as a negative number, `~index`.
+        """
         ...
 
 
@@ -143,7 +146,7 @@ class StatementStep:
             variables = client.variables
             try:
                 parameters = [
-                    # Inline the common integer case: a function call per value has a measurable cost.
+                    # Format integers here, because calling encode_parameter for each value is measurably slower.
                     b"%d" % value if type(value := variables[name]) is int else encode_parameter(value)
                     for name in self._names
                 ]

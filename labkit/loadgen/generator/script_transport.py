@@ -81,7 +81,10 @@ class ScriptTransport:
         return itertools.repeat(())
 
     def checker(self) -> Callable[[Any, Any], bool]:
-        """Return the function that checks a single-statement script's result. Other scripts are checked as they run."""
+        """Return the function with which the engine checks a result.
+
+        It checks only single-statement scripts. Longer scripts check each statement's result themselves.
+        """
         if self._connection_class is ScriptConnection:
             return lambda _result, _request: True
         return lambda result, request: request[0].needs_no_check or not request[0].check_result(result, {})

@@ -1,7 +1,7 @@
-"""A fast path for scripts that only set variables and run one statement. This module calls such a script a lookup.
+"""A fast path for lookups: scripts that only set variables and then run one statement, as most read scripts do.
 
-Most read scripts are lookups. The engine reads a lookup's response directly, so it costs little more than a built-in
-workload's request. If every variable is a random integer from a fixed range, the values are sampled in batches.
+The engine reads a lookup's response directly, so a lookup costs little more than a request of a built-in workload. If
+every variable is a random integer from a fixed range, the values are sampled in advance, in batches.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def is_single_statement_script(script: Script) -> bool:
 
 
 class SingleStatementConnection(ScriptConnection):
-    """A connection that runs single-statement scripts, and computes their variables itself for each request."""
+    """A connection for single-statement scripts. It evaluates a script's variables just before sending it."""
 
     __slots__ = ()
 
@@ -120,7 +120,7 @@ class PresampledLookups:
         (statement,) = script.statements
         statement_name = make_statement_name(number, len(script.steps) - 1)
         step = StatementStep(statement, statement_name, 0, in_pipeline=False, script=script.name)
-        # Do not bypass libpq if the workload writes, or if it checks a column in every row, which libpq does faster.
+        # Always use libpq if the workload writes. Also use it for `-- expect column`, since it reads all rows faster.
         if self.workload.writes or not all(isinstance(expectation, ExpectedRows) for expectation in statement.expects):
             step.prepared.libpq_countdown = sys.maxsize
         while not statement.variables:
@@ -135,10 +135,10 @@ class PresampledLookups:
 
 
 def presample_lookups(workload: ScriptWorkload) -> PresampledLookups | None:
-    """Return the workload in a form whose parameter values are sampled in advance, or None if that is impossible.
+    """Return a request source that samples the scripts' values in advance, or None if the workload does not allow it.
 
-    Each script must be one statement whose variables are uniformly random integers. Also, every script must be allowed
-    on every node, so the workload must not have a `writer`.
+    Each script must be one statement whose variables are uniformly random integers. Every script must also be able to
+    run on every node, so the workload must not reserve its writes for a `writer` node.
     """
     if workload.writer:
         return None

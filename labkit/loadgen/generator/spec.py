@@ -44,7 +44,7 @@ class ClientSpec:
     session: Literal["read-write", "prefer-standby", "primary"] = "read-write"
     through: str = ""
     name: str = "primary"
-    """The name used in the error message when no client finds a node."""
+    """The name of the node that the clients search for, as the error message shows it if they find none."""
 
 
 @dataclass(frozen=True)
@@ -63,8 +63,8 @@ class LoadSpec:
         ledger_transactions: the write log is rotated after this many transactions, or never if None.
         checked_share: for HTTP, the fraction of responses whose JSON is parsed and verified. The others get only a
             quick check of status and body.
-        beside: the Parquet file for an additional table, if any: `timings` (the latency breakdown) for HTTP, or
-            `scripts` (the script of each request) for a mix of scripts.
+        extra_table_file: the Parquet file for an additional table, if any: `timings` (the latency breakdown) for HTTP,
+            or `scripts` (the script of each request) for a mix of scripts.
         policy: the routing policy that picks each request's target.
         route: a file that lists the targets to use. Rewrite it to reroute the running load. If None, all are used.
         clients: clients that choose their own nodes. If set, the targets have no connections of their own.
@@ -95,9 +95,8 @@ class LoadSpec:
     def fails_fast(self) -> bool:
         """Whether a request fails at once, instead of waiting, if its node refuses connections.
 
-        This is false if requests are not tied to one node: `clients` search for a node themselves, and writers with a
-        `route` file are rerouted to the new primary. Their requests wait for the next attempt to connect, so the load
-        resumes as soon as a node accepts it.
+        This is false for loads that can move to another node: those with `clients`, and write loads with a `route`
+        file. Their requests wait for the next attempt to connect, so the load resumes as soon as a node accepts it.
         """
         return self.clients is None and not (self.route and self.workload.writes)
 

@@ -27,8 +27,8 @@ _MAX_REQUEST_BYTES: Final = 1024  # A request of this size always fits into an e
 MAX_READ_BYTES: Final = 8000
 _MAX_TEMPLATES: Final = 4096
 _ENCODE_BATCH_SIZE: Final = 128  # Encoding a batch of this many requests takes about 0.1 ms.
-# After a response that libpq had to parse, send this many requests through libpq, because handing a request back
-# to libpq costs as much as five requests.
+# If this module cannot parse a response, it hands the request back to libpq, which costs as much as five requests. So
+# after one such response, this many requests use libpq from the start.
 _LIBPQ_FALLBACK_REQUESTS: Final = 100
 
 
@@ -65,10 +65,13 @@ class PreparedStatement(dict[Any, bytes]):
         self.libpq_countdown = 0
         """How many of the next requests must go through libpq."""
         self.row_prefixes: dict[int, bytes] = {}
-        """The first bytes of correct single-row responses, by response length. Later matches are not parsed again."""
+        """A cache of how a correct single-row response begins, keyed by the response's length.
+
+        The fast path compares a new response with these bytes, and skips parsing it if they match.
+        """
 
     def encode_messages(self, requests: Sequence[Any]) -> list[bytes]:
-        """Return the protocol messages for each request, given as its parameter values. They are b"" if too long."""
+        """Encode each request's parameter values as protocol messages. A request that is too long gives b""."""
         if {*map(len, filter(None, requests))} == {1} and all(requests):
             return [(template := self[len(value)]) and template % value for (value,) in requests]
         return [
@@ -93,10 +96,16 @@ class PreparedStatement(dict[Any, bytes]):
 
 
 EncodedRequest = tuple[Any, Sequence[bytes] | None, int, PreparedStatement, bytes, bytes]
-"""A request encoded in advance: (checker's argument, parameter values, script number, statement, message, key).
+"""A request that was encoded in advance. Its fields are:
 
-The key is the expected value of the result's first column, or b"" if any value will do. Once the checker has accepted
-one single-row response, later single-row responses are checked only against their key.
+0. the request as the workload's checker takes it;
+1. the parameter values;
+2. the script number;
+3. the prepared statement;
+4. the protocol messages to send;
+5. the key: the expected value of the result's first column, or b"" if any value will do.
+
+Once the checker has accepted one single-row response, later single-row responses are checked only against their key.
 """
 
 
@@ -118,9 +127,10 @@ class SimpleResponseParser:
         self._first_row_offset = self.nfields = self.ntuples = 0
 
     def read(self, data: bytes) -> bool:
-        """Parse `data`, and return whether it is exactly one complete simple response, outside a transaction.
+        """Parse `data`, and return whether it is exactly one short, successful response with no open transaction.
 
-        Messages are skipped by their length fields, because a value may contain the bytes that end a response.
+        The parser follows the messages' length fields. It cannot search for the bytes that end a response, because a
+        value may contain them too.
         """
         try:
             header, at, columns = _unpack_header(data)
@@ -250,7 +260,10 @@ def _borrow_socket(fd: int) -> Iterator[socket.socket]:
 
 
 def is_unencrypted(fd: int) -> bool:
-    """Detect an unencrypted connection: its socket holds a plaintext ParseComplete, unlike with TLS or GSSAPI."""
+    """Return whether the connection is unencrypted. Call this when the response to a Parse message has arrived.
+
+    It peeks at the socket for a plaintext ParseComplete message, which TLS or GSSAPI would have encrypted.
+    """
     with contextlib.suppress(OSError), _borrow_socket(fd) as sock:
         return sock.recv(len(_PARSE_COMPLETE), socket.MSG_PEEK) == _PARSE_COMPLETE
     return False

@@ -1,11 +1,11 @@
 """Workloads: the SQL that a virtual user sends, its parameters, and the check of each response.
 
-A workload is a small picklable description. `requests` and `checker` run inside the load generator, so they work on
-bytes in PostgreSQL's binary format and cost about a microsecond per request.
+A workload is a small picklable object. Its methods `requests` and `checker` run inside the load generator. For speed,
+they work on bytes in PostgreSQL's binary format, and cost about a microsecond per request.
 
-A module in this package that sets `OFFERED` to a subclass of `ReadWorkload` becomes a choice for the parameters
-`workload` and `workloads`. The parameter classes and the HTTP service import such a module, so it may import only the
-standard library, base.py and `labkit._internal.names`.
+To add a choice to the parameters `workload` and `workloads`, add a module to this package that sets `OFFERED` to a
+subclass of `ReadWorkload`. That module may import only the standard library, base.py and `labkit._internal.names`,
+because the parameter classes and the HTTP service import it.
 """
 
 from __future__ import annotations

@@ -72,10 +72,14 @@ class Workload(Protocol):
 def get_expected_keys_function(workload: Workload) -> ExpectedKeysFunction | None:
     """Return the workload's optional `keys` method, or None. The method lets the generator check results faster.
 
-    `keys` takes a batch of requests and returns, for each, the expected value of the result's first column, such as a
-    user's id. These values must all have the same length. A read workload may define `keys` only if one row with the
-    expected first column is always a correct result, and if its checker uses only `ntuples` and `get_value`. An
-    inherited `keys` is ignored, because a subclass may check more.
+    `keys` takes a batch of requests. For each, it returns the expected value of the result's first column, such as a
+    user's id. A read workload may define `keys` only if:
+
+    - all these values have the same length;
+    - a single row with the expected first column is always a correct result;
+    - its checker uses only `ntuples` and `get_value`.
+
+    An inherited `keys` is ignored, because the subclass may have a stricter checker.
     """
     return getattr(workload, "keys", None) if "keys" in vars(type(workload)) else None
 

@@ -154,13 +154,16 @@ class Session:
             await self._read_reply_and_original(self._rng.randrange(self._shared_register_count))
 
     async def _write_reply_register(self) -> None:
-        """Create a causal dependency: read the previous session's row, and store its version in this session's row."""
+        """Read the previous session's shared row, then store the version that was read in this session's shared row.
+
+        The write then depends causally on that row, as a reply depends on the original message.
+        """
         key = self._number
         original = await self.read(key - 1) if key else 0
         await self.write(key, original or 0)
 
     async def _read_reply_and_original(self, key: int) -> None:
-        """Test causal consistency: read a row, and then the row that its writer had read before writing it."""
+        """Test causal consistency: read the row `key` (a reply), then the row that it depends on (the original)."""
         await self.read(key)
         if key:
             await self.read(key - 1)
@@ -200,8 +203,8 @@ class Session:
     async def read(self, key: int) -> int | None:
         """Read a register (test row) on the node that the policy picks. Return its version, or None on failure.
 
-        If there are read-only scripts, one runs after the register is read, so it sees data at least as new. A policy
-        that tracks LSNs then needs a separate query, because the node's LSN must be read after both.
+        If the load has read-only scripts, one of them runs afterwards, and so sees data at least as new as the
+        register. A policy that tracks LSNs then reads the node's LSN in a separate query, after the script.
         """
         if await self._think_and_check_end():
             return None
@@ -234,7 +237,10 @@ class Session:
         return self._state.is_over
 
     async def _run_read_script(self, runner: ScriptRunner, node: int) -> tuple[Sequence[Any], int]:
-        """Run the next read-only script on `node`. Return ([the node's LSN], outcome), or no LSN if none is needed."""
+        """Run the next read-only script on `node`, and return (row, outcome).
+
+        The row holds the node's LSN after the script. It is empty on failure, or if the policy does not track LSNs.
+        """
         try:
             await runner.run(node, "reads")
             if not self._uses_lsn_tokens:
@@ -255,8 +261,8 @@ class Session:
     ) -> tuple[int, Sequence[Any], int]:
         """Run `query` on the node that `pick` chooses, and return (node, row, outcome).
 
-        A query that could not be sent is retried, on another node if `pick` chooses one. If a query was sent but got no
-        response, its outcome is `no_response`: FAIL for a read, and UNKNOWN for a write, which may have committed.
+        If the query cannot be sent, `pick` is called again and the query is retried. If it was sent but got no
+        response, the outcome is `no_response`. Pass FAIL for a read, and UNKNOWN for a write, which may have committed.
         """
         deadline = time.monotonic() + self._timeout_s
         while True:

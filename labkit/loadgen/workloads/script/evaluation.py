@@ -110,7 +110,10 @@ def _compile_strict_call(
 
 
 def _compile_and_or(operands: Sequence[CompiledExpression], *, stop_at: bool) -> CompiledExpression:
-    """Compile AND or OR. If the left operand is NULL or equals `stop_at`, the right one is not evaluated."""
+    """Compile AND (`stop_at` is False) or OR (`stop_at` is True).
+
+    The right operand is skipped if the left one is NULL or equals `stop_at`.
+    """
     first, second = operands
 
     def evaluate_and_or(variables: Variables) -> Value:

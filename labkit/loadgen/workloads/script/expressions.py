@@ -63,7 +63,7 @@ _ARITY: Final = {
 }
 """The minimum and maximum number of arguments of each function."""
 _SEEDED: Final = {"hash": 2, "hash_murmur2": 2, "hash_fnv1a": 2, "permute": 3}
-"""The functions that take an optional seed as their last argument, each with its argument count including the seed."""
+"""The functions whose last argument is an optional seed. The value is the number of arguments, including the seed."""
 _ALIASES: Final = {"pow": "power", "hash": "hash_murmur2", "!=": "<>"}
 
 _OR, _AND, _NOT, _IS, _COMPARISON, _BITS, _SUM, _PRODUCT, _SIGN = range(1, 10)

@@ -48,7 +48,7 @@ def choose_types_for_values(prepared: tuple[int, ...], parameters: Sequence[byte
     for index, text in enumerate(parameters):
         current = prepared[index]
         if text is None or (current in INTEGER_TYPES and len(text) < 10 and text.isdigit() and text[0] != 48):
-            continue  # the common case: a short integer without a leading zero (ASCII 48)
+            continue  # keep the type for NULL, and for a short integer that does not begin with "0" (ASCII 48)
         if (
             current in _LITERAL_TYPES
             and (needed := infer_literal_type(text)) != current

@@ -291,7 +291,10 @@ class _ScriptParser(SqlParser):
                 self._record_variable_uses(argument)
 
     def _is_variable_possibly_set(self, name: str) -> bool:
-        """Return whether a variable may be set here. Any name with the prefix of an earlier \\gset or \\aset may be."""
+        """Return whether the variable may have a value at this point of the script.
+
+        The parser does not know a result's columns, so after `\\gset p_` or `\\aset p_` it accepts any name like `p_…`.
+        """
         return name in self._known_variables or name.startswith(tuple(self._gset_prefixes))
 
     def _record_variable_use(self, name: str, at: int) -> None:

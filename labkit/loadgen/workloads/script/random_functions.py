@@ -97,7 +97,10 @@ def permute(value: Value, size: Value, seed: Value) -> Value:
     mask = (1 << width) - 1
 
     def apply_random_bijection(number: int) -> int:
-        """Shuffle a number within 0 to `mask`; return a larger one unchanged. Both cases use up two random words."""
+        """Map a number from 0 to `mask` to another in that range, one-to-one. Return a larger number unchanged.
+
+        Every call consumes two random numbers, so that the sequence does not depend on the input.
+        """
         factor, other = next(words) & mask | 1, next(words) & mask
         if number > mask:
             return number

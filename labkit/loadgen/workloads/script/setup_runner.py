@@ -67,16 +67,16 @@ UNION SELECT tableoid, oid, 0 FROM pg_catalog.pg_namespace
 UNION SELECT tableoid, oid, 0 FROM pg_catalog.pg_extension
 UNION SELECT pg_class.tableoid, oid, attnum FROM pg_catalog.pg_class JOIN pg_catalog.pg_attribute ON attrelid = oid
       WHERE oid >= 16384 AND relkind IN ('r', 'p', 'f', 'c') AND attnum > 0 AND NOT attisdropped"""
-"""Selects every object and column that DROP CASCADE could remove, except built-in ones and parts of other objects.
+"""A query for every object and column that DROP CASCADE could remove.
 
-initdb's objects have OIDs below 16384. A part of another object is, for example, a table's row type.
+It omits built-in objects (OIDs below 16384) and objects that are part of another, such as a table's row type.
 """
 _OBJECTS_NOT_CREATED_BY_SETUP: Final = f"""
 SELECT classid, objid, objsubid, pg_describe_object(classid, objid, objsubid)
 FROM (({_DROPPABLE_OBJECTS}) EXCEPT TABLE labkit_setup.made) AS parts (classid, objid, objsubid)
 ORDER BY objid, objsubid"""
 _DROP_OR_SEARCH_PATH: Final = re.compile(r"\bdrop\b|\bset\s+search_path\b", re.IGNORECASE)
-"""Matches statements after which labkit cannot predict which objects the rest of the file replaces."""
+"""Matches DROP and SET search_path. Past either, labkit cannot predict which objects a setup file will replace."""
 _TABLES_NOT_ALL_VISIBLE: Final = """
 SELECT oid::regclass::text FROM pg_class
 WHERE oid >= 16384 AND relkind IN ('r', 'm') AND relpages > 100 AND relallvisible < relpages / 2"""
@@ -147,8 +147,8 @@ def _execute_statements(
     """Execute the statements one by one in a separate session, because a dump changes session settings."""
     with primary.session(client_encoding="UTF8") as connection:
         protected_objects = _find_objects_not_created_by_setup(connection).keys() if replaces else set()
-        # First try all DROPs in a transaction that is rolled back. labkit refuses a DROP that would remove a user's own
-        # objects, and must do so now: halfway through the file, some tables would already have been emptied.
+        # labkit refuses a DROP that would also remove a user's own objects. Find such a DROP before anything changes,
+        # by trying all DROPs in a transaction that is rolled back. Refusing later would leave some tables emptied.
         if replaces:
             predictable = itertools.takewhile(lambda step: not _DROP_OR_SEARCH_PATH.search(step.sql), script.statements)
             with contextlib.suppress(psycopg.Error), connection.transaction(force_rollback=True):

@@ -60,7 +60,10 @@ class Statement:
     """The offset of the first keyword in `sql`, after any leading comments."""
 
     source_map: tuple[tuple[int, int, int], ...] = ()
-    """Maps positions in `sql` back to the script, as (offset, line, column). They shift where $1 replaced :name."""
+    """Maps offsets in `sql` to positions in the script, as (offset, line, column), to locate a server's error.
+
+    The positions differ, because `sql` has $1 where the script has :name.
+    """
 
     parameter_offsets: tuple[int, ...] = ()
     """The offsets of $1, $2, … in `sql`."""
@@ -99,7 +102,7 @@ class Statement:
 
     @property
     def may_allow_writes(self) -> bool:
-        """Whether the statement sets [default_]transaction_read_only to anything but a literal `on`."""
+        """Whether the statement may turn off transaction_read_only or default_transaction_read_only."""
         return (
             self.changes_setting
             and "transaction_read_only" in self.sql.lower()
@@ -136,7 +139,10 @@ class SleepCommand:
 
 @dataclass(frozen=True)
 class JumpStep:
-    """A jump to the step with index `to`, taken unless the condition `unless` is true. \\if blocks compile to jumps."""
+    """A jump to the step with index `to`. The parser turns \\if blocks into jumps.
+
+    If the condition `unless` is set and true, the script continues with the next step instead.
+    """
 
     unless: Expression | None
     to: int

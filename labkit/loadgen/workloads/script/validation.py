@@ -39,7 +39,7 @@ current_setting('default_transaction_read_only'))"
 _STATIC_ERROR_CLASSES: Final = (b"42", b"0A", b"3F")
 """Error classes that do not depend on variable values: syntax or access rule, unsupported feature, invalid schema."""
 _UNRELATED_ERROR_CLASSES: Final = (b"34", b"40")
-"""SQLSTATE classes that a valid statement may get in a dry run: an unopened cursor, or a transaction conflict."""
+"""SQLSTATE classes for an unknown cursor and a transaction conflict. A valid statement may get them in a dry run."""
 _INTEGER_OIDS: Final = (20, 21, 23)  # OIDs of int8, int2, int4
 _FLOAT_OIDS: Final = (700, 701)
 _TEXT_OIDS: Final = (19, 25, 1042, 1043)
@@ -115,15 +115,16 @@ def validate_scripts(
         if problems := variable_problems + validator.problems:
             lag_hint = _build_replica_lag_hint(node, nodes[0]) if i else []
             raise BadInput([*dict.fromkeys(problems), *lag_hint])
-        current = current if i else validated  # keep the values and types from the primary
+        current = current if i else validated  # keep the scripts as validated on the primary (node 0)
     parameters = {key: values for key, (values, sqlstate) in trials.items() if not sqlstate}
     return ValidatedScripts(tuple(current), tuple(map(tuple, write_reasons)), parameters)
 
 
 def _find_problems_by_reparsing(scripts: Sequence[Script], names: set[str]) -> list[str]:
-    """Parse the scripts again, now that all variable names are known, and return the errors.
+    """Parse the scripts again to find variables that are never set, and return the errors.
 
-    The names now include those that \\gset sets, and those that an earlier run of a script leaves on its connection.
+    Only validation reveals all variable `names`: those that \\gset sets, and those that a connection keeps from an
+    earlier run of a script.
     """
     problems = []
     for script in scripts:
@@ -159,13 +160,14 @@ class _ScriptValidator:
         self._trials, self._replica = trials, replica
         self._error_prefix = f"{replica}, a replica, rejects the statement: " if replica else ""
         self._samples: list[Variables] = [{**variables, "client_id": 0} for _ in range(_TYPE_SAMPLES)]
-        self._variables = self._samples[0]  # of these samples, the dry runs use only the first
+        self._variables = self._samples[0]  # dry runs use these values; the other samples only serve to infer types
         self.names = {*self._variables}
         self._column_types: dict[str, int] = {}  # type OIDs for `-- values` variables that are not integer or numeric
-        # The variables that may hold text, which pgbench would paste into the SQL.
+        # The variables that may hold text. pgbench would paste such a value into the SQL, but labkit binds it.
         self._string_variables = {*variables}
         self._names_incomplete = False  # true once a \gset or \aset statement fails, so its variables are unknown
-        self._settings_lost = False  # true after a SET in the script, because the dry run rolls that SET back
+        # True once the script has run a SET. The dry run rolls it back, so later statements run without that setting.
+        self._settings_lost = False
         self._evaluator = ExpressionCompiler(Random(0), {})
         self.problems: list[str] = []
         self.writes: list[str] = []
@@ -309,7 +311,7 @@ class _ScriptValidator:
         types = (parameter_types.UNTYPED,) * len(literal_types)
         if literal_types == types or self._can_prepare(step.sql, literal_types):
             return literal_types
-        if not self._can_prepare(step.sql, types):  # it also fails without types, so they are not the cause
+        if not self._can_prepare(step.sql, types):  # the statement fails without types too, so they are not the cause
             return literal_types
         for index, kind in enumerate(literal_types):
             candidate = (*types[:index], kind, *types[index + 1 :])
@@ -370,14 +372,15 @@ class _ScriptValidator:
         sqlstate = _get_sqlstate(result)
         if sqlstate in _WRITE_SQLSTATES:
             self.writes.append(f"{location}: {_format_error(result)}")
-            # The server rejected the write before checking privileges, so check those with EXPLAIN, which runs nothing.
+            # The read-only error hides any missing privilege. EXPLAIN checks privileges without running the statement.
             nulls = b", ".join([b"NULL"] * len(parameters))
             result = self._execute(b"EXPLAIN EXECUTE %b%b" % (prepared, b"(%b)" % nulls if nulls else b""))
             sqlstate = _get_sqlstate(result)
         if not self._replica:
             self._trials[key] = parameters, sqlstate
         may_be_invalid = sqlstate and not sqlstate.startswith(_UNRELATED_ERROR_CLASSES)
-        # An error may be due to the dry run itself: to its sample values, a blocked earlier write or a rolled-back SET.
+        # A statement may fail only in the dry run: if it gets sample values, or if it needs an earlier write or SET,
+        # which the dry run has rejected or rolled back.
         is_realistic = not (step.variables or self.writes or self._settings_lost)
         if sqlstate == _QUERY_CANCELED:
             self.problems.append(

@@ -20,10 +20,10 @@ class ScriptWorkload:
     Attributes:
         name: the label in reports.
         variables: the initial (name, value) pairs of every connection's variables.
-        writing: for each script, whether it writes. It may be empty if none does.
+        writes_by_script: for each script, whether it writes. It may be empty if none does.
         writer: the name of the node that runs the scripts that write. If empty, every script runs on every node.
         readers: the names of the nodes that run all other scripts.
-        first: statements that every connection runs when it is opened.
+        session_statements: statements that every connection runs when it is opened.
     """
 
     name: str
@@ -50,9 +50,9 @@ class ScriptWorkload:
 
     @property
     def read_write_label(self) -> str:
-        """The workload's label when reads and writes are chosen separately, such as `a.sql@3,b.sql@1,write.sql`.
+        """The label for a load that picks read and write scripts separately, such as `a.sql@3,b.sql@1,write.sql`.
 
-        A weight is shown only if the script competes with others of its kind (reading or writing).
+        The weight is omitted for the only read script or the only write script, where it has no effect.
         """
         kinds = self.writes_by_script or (False,) * len(self.scripts)
         return ",".join(
