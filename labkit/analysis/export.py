@@ -232,7 +232,7 @@ _TRIAL_TABLES = {
 """Experiment name -> the function that builds its table of trials."""
 
 _BLOCK_TABLES: dict[str, Callable[[Run], pd.DataFrame]] = {"read-consistency": _tabulate_consistency_blocks}
-"""Experiment name -> the function that builds its table of blocks, for experiments without `LoadBlock`s."""
+"""Experiment name -> the function that builds its `blocks` CSV table, if its blocks are not LoadBlocks."""
 
 FORMATS: dict[str, tuple[str, Callable[[Run, TextIO], None]]] = {
     "hlog": (".hlog", write_hlog),
@@ -269,7 +269,8 @@ def export_run(run: Run, name: str, path: Path | None = None) -> Path:
         files.write_atomically(path := run.derived / f"{name}{suffix}", text.getvalue(), durable=False)
         return path
     try:
-        path.write_text(text.getvalue(), encoding="utf-8")  # Not an atomic rename: the path may be /dev/stdout.
+        # Write directly instead of renaming a temporary file, because the path may be /dev/stdout.
+        path.write_text(text.getvalue(), encoding="utf-8")
     except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
         raise BadInput(f"{path} cannot be written: {error.strerror}") from error
     return path

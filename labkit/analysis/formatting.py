@@ -55,7 +55,7 @@ class TextTable(Table):
 
 
 class OmittedTable(TextTable):
-    """A placeholder table. A notebook displays it; a report omits it, together with the text that introduces it."""
+    """A placeholder for an empty table that only notebooks show. A report drops it and its introductory text."""
 
     _classes = f"words {OMITTED_CSS_CLASS}"
 

@@ -77,10 +77,12 @@ def describe_rows(server: ServerView, frame: Frame) -> RichText:
 
 
 def _is_catching_up(server: ServerView, frame: Frame) -> bool:
-    """Return whether the server's missing rows are only delayed, so that replication will still deliver them.
+    """Return whether replication will still deliver the rows that this server is missing.
 
-    That is the case if its link to the upstream node works and there is no second primary. If the upstream node is a
-    primary, it must have all acknowledged rows itself.
+    Three conditions must hold:
+    - The link to its upstream node works.
+    - There is no second primary.
+    - If the upstream node is a primary, that primary has all acknowledged rows.
     """
     link_ends = [node for node in frame.servers if node.name in (server.name, server.follows)]
     primaries = [node for node in frame.servers if node.role == "primary" and node.state == "up"]

@@ -76,8 +76,8 @@ class Clip:
 def render_replay_html(clips: Sequence[Clip], *, with_script: bool = True) -> str:
     """Return self-contained HTML for a replay. With several clips, the reader gets buttons to choose one.
 
-    A page with a Content Security Policy omits the script here and includes `build_animation_script()` once,
-    below all replays.
+    For a page with a Content Security Policy, pass `with_script=False`. That page must include the script from
+    `build_animation_script()` once, below all its replays.
     """
     if not clips or not all(clip.frames for clip in clips):
         raise ValueError("a replay needs at least one clip, and each clip at least one frame")
@@ -128,7 +128,8 @@ def _encode_frame(frame: Frame) -> dict[str, object]:
 
 
 def _encode_server(server: ServerView, frame: Frame) -> dict[str, object]:
-    # Send the LSN as text and compute the replay lag here, because a JavaScript number cannot hold every LSN.
+    # A JavaScript number cannot hold every 64-bit LSN exactly. So send the LSN as text, and compute the replay lag in
+    # Python.
     has_lsns = server.wal_lsn is not None and server.replayed_lsn is not None
     return _encode_dataclass(server) | {
         "wal_lsn": None if server.wal_lsn is None else format_lsn(server.wal_lsn),

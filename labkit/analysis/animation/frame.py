@@ -7,7 +7,7 @@ from typing import Literal
 
 Tone = Literal["plain", "strong", "good", "late", "bad"]
 Icon = Literal["", "plug", "kill", "freeze", "cut", "start", "crown", "copy", "switch", "fence"]
-"""The icon on a button or on the time slider."""
+"""The name of an icon on a button or on the time slider. js/dom.js defines the shapes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class ActionButton:
     """A second line of text on the button, such as "26 orders lost". It may change in every frame."""
     tone: Tone = "plain"
     wide: bool = False
-    """Whether the button gets a line of its own. This is used for an action that resolves the current fault."""
+    """Whether the button takes a full line, to stand out as the action that resolves the current fault."""
     urged: bool = False
     """Highlight the button, because the hint shown to the user suggests clicking it."""
     explanation: str = ""
@@ -66,7 +66,7 @@ class PotentialLoss:
     rows: int
     at_least: bool = False
     at_most: int | None = None
-    """The most rows that could be lost, if known. It applies only with `at_least`, which makes `rows` a lower bound."""
+    """With `at_least`, the loss is a range: at least `rows`, and at most this many (None if unknown)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,10 @@ class ServerView:
     pid: int | None = None
     follows: str | None = None
     wire: Literal["whole", "cut"] = "whole"
-    """The state of the link from its upstream. It is also drawn as cut if either end is dead or partitioned."""
+    """The state of the replication link from the node named in `follows`.
+
+    The link is also drawn as cut if either node is dead or partitioned.
+    """
     has: int | None = None
     """The number of acknowledged rows on the server; None if unknown."""
     lacks: int | None = None
@@ -92,7 +95,10 @@ class ServerView:
     alone: int = 0
     """The number of acknowledged rows that only this primary has, during a split brain."""
     price: PotentialLoss | None = None
-    """The rows that promoting this server would lose. Shown on its promote button, or as text if it has no buttons."""
+    """The rows that promoting this server would lose.
+
+    The number is shown on the promote button, or as a line of text if the server has no buttons.
+    """
     offers: tuple[ActionButton, ...] = ()
     caption: str = ""
     """The text next to the server's name. The default is `captions.describe_role_and_state()`."""
@@ -125,7 +131,7 @@ class ReaderStats:
 
 @dataclass(frozen=True, slots=True)
 class SelectorOption:
-    """One selectable option. `words` is its label, and `urged` highlights it."""
+    """One option of an OptionSelector. `words` is its label. `urged` highlights it as the suggested choice."""
 
     value: str
     words: str
@@ -175,7 +181,10 @@ class LostOrDivergedRows:
 
 @dataclass(frozen=True, slots=True)
 class EventMark:
-    """An event marked on the time slider. It is enough to list it in one frame; duplicates are ignored."""
+    """A marker on the time slider for an event, such as a fault. It stays once any frame has listed it.
+
+    Listing the same marker in later frames does not duplicate it.
+    """
 
     time_s: float
     sign: Icon
@@ -217,7 +226,10 @@ class Frame:
     writers: WriterStats | None = None
     readers: ReaderStats | None = None
     at_risk: int | None = None
-    """The rows that a failover would lose now, charted on the time slider. By default, the least `ServerView.price`."""
+    """The number of rows that a failover would lose now, which the time slider shows as a chart.
+
+    The default is the smallest loss among the servers' `price` fields.
+    """
     switches: tuple[OptionSelector, ...] = ()
     quests: tuple[Quest, ...] = ()
     audit: tuple[LostOrDivergedRows, ...] = ()

@@ -25,7 +25,10 @@ class Segment:
 
 @dataclass(frozen=True)
 class Bar:
-    """One bar, stacked if it has `parts`. Next to it is `text` (by default its value), and `small` in small print."""
+    """One bar of a BarChart, which is a stacked bar if it has `parts`.
+
+    `text` is printed next to the bar, and defaults to the formatted value. `small` follows it in a smaller font.
+    """
 
     label: str
     value: float | None

@@ -37,7 +37,7 @@ class ChangeChart(Chart):
 
     def html(self) -> Markup:
         scale, is_interleaved = self.scale(), any(row.interleaved for row in self.rows)
-        # A tick label at the very edge would overlap the adjacent column header.
+        # Omit the ticks at either end of the axis, because their labels would overlap the adjacent column headers.
         inner_ticks = [tick for tick in scale.ticks(5) if 0.04 < scale.fraction(tick) < 0.96]
         ticks = [tag("span", format_change_tick(tick), style=_position_at(tick, scale)) for tick in inner_ticks]
         names = [tag("span.n", name) for name in self.sides]

@@ -12,7 +12,7 @@ from labkit.analysis.charts.markup import Chart, Tone, render_legend, render_tit
 
 @dataclass(frozen=True)
 class GridCell:
-    """One cell. `small` follows the text in a smaller font. A cell without a `tone` is not coloured."""
+    """One cell of a GridChart. `small` is extra text in a smaller font. `tone` is the cell's colour, if any."""
 
     text: str
     small: str = ""

@@ -27,7 +27,8 @@ class Metric:
     lines: tuple[str, ...] = ()
     divisor: float = 1.0  # the DataFrame's values are divided by this to get `unit`
     optional: bool = False
-    postgres_hint: str = ""  # added to `hint`, except for imported runs, which may not have measured PostgreSQL
+    # PostgreSQL-specific text to append to `hint`. It is omitted for imported runs, which may not be of PostgreSQL.
+    postgres_hint: str = ""
 
 
 def _define_latency_metric(name: str, title: str, prefix: str, hint: str) -> Metric:

@@ -32,7 +32,7 @@ PlotKey = tuple[str, str]  # the row and the column of a plot
 LinesByPlot = dict[PlotKey, dict[str, tuple[FloatArray, FloatArray]]]
 
 MAX_POINTS = 300
-"""A line with more points is downsampled."""
+"""The maximum number of points in a chart's line. Longer lines are downsampled."""
 _MAX_DIVIDERS = 30
 _GAP_FACTOR = 3.5  # a line is broken at a gap longer than this many median sampling intervals
 _TIME_AXIS = Axis("measured time, rounds concatenated", "s")

@@ -13,7 +13,8 @@ from labkit.analysis.charts.xy_plot import Plot, render_series_legend
 
 TABS_OPENING_TAG = '<form class="views choice"'
 """The start of a tabbed chart's HTML, by which a report recognises it."""
-_MAX_PER_ROW = 3  # Up to this many plots fit in one row and share a y axis. More wrap, each with its own y ticks.
+# Up to this many plots fit in one row, where they share the y-axis labels. With more, each plot has its own labels.
+_MAX_PER_ROW = 3
 _CHECKED_RADIO, _UNCHECKED_RADIO = (Markup(f'<input type="radio" name="view"{state}>') for state in (" checked", ""))
 
 

@@ -1,4 +1,7 @@
-"""Plots of lines, dots and columns on x and y axes. Shapes are SVG and stretch; text is HTML and keeps its size."""
+"""Plots of lines, dots and columns on x and y axes.
+
+The data is drawn as SVG, which stretches to the page's width. Labels are HTML, so their font size stays the same.
+"""
 
 from __future__ import annotations
 
@@ -199,7 +202,7 @@ class PlacedLabel(NamedTuple):
     height: float
     extends_left: bool
     needs_leader: bool
-    """The label is so far above its point that a line must connect the two."""
+    """Whether the label is so far above its point that a leader line must connect the two."""
 
 
 def stack_labels(

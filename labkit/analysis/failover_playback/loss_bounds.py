@@ -4,7 +4,7 @@ A row counts as lost if it was acknowledged by that moment but is missing in the
 real failover, in which the primary stops before the replicas are queried. Three sources narrow the bounds:
 
 - The samples of WAL positions bound the LSN of each row.
-- The audit of a node shows exactly which rows are missing at that node's last LSN.
+- The audit, which reads a node's rows back after the failover, shows exactly which rows are missing at its last LSN.
 - A commit that waited for k synchronous replicas is present on the k most advanced replicas.
 
 The bounds on LSNs are computed separately for each primary, over the rows that it acknowledged.
@@ -40,11 +40,12 @@ _MIN_COMMIT_BYTES = 40
 class PrimaryTenure:
     """A period in which one node was the primary, with the rows that it acknowledged in that period.
 
-    The period starts at `from_ns`. Rows count until `until_ns`, when the same node is promoted again.
+    The period starts at `from_ns`. It includes all rows that the node acknowledged before `until_ns`, the time of its
+    next promotion.
 
-    The LSN of a commit is not recorded, but the samples of the primary's LSN bound it. A row that was acknowledged
-    before a sample's query was sent has a lower LSN than that sample. A row that was sent after the query returned has
-    a higher one.
+    The LSN of each commit is not recorded, but labkit queries the primary's LSN regularly, which gives bounds:
+    - A row that was acknowledged before such a query was sent has a lower LSN than the query's result.
+    - A row that was sent after the query returned has a higher LSN.
     """
 
     def __init__(self, record: FailoverRecord, node: str, from_ns: int, until_ns: int, *, first: bool) -> None:
@@ -54,15 +55,18 @@ class PrimaryTenure:
         samples = [s for s in record.samples.get(node, ()) if s.role == "primary" and since_ns <= s.t_ns < until_ns]
         self.timelines = {sample.timeline for sample in samples}
         self.fork_lsns: tuple[int, int] | None = None
-        """The node's (replayed, received) LSNs when it was promoted. The WAL between them holds no commit record."""
+        """The node's (replayed, received) LSNs when it was promoted, which is where its new timeline forks.
+
+        The WAL between these two LSNs holds no commit record.
+        """
         if samples and not first and samples[0].replayed > 0:
             self.fork_lsns = samples[0].replayed, samples[0].wal_end
         commits_are_flushed = record.replication is not None and record.replication.level != "off"
         self._requested_ns = to_int_array([s.asked_ns for s in samples])
         self._responded_ns = to_int_array([s.t_ns for s in samples])
         self._sync_replica_counts = [sample.waits_for for sample in samples]
-        # Binary search needs ascending LSNs, but after a crash the WAL resumes from an earlier LSN. Make both arrays
-        # ascending, each in the direction that widens the bounds.
+        # Binary search needs ascending LSNs, but after a crash the WAL resumes from an earlier LSN. So take the running
+        # maximum of one array and the reverse running minimum of the other. Both only widen the row bounds.
         self._acknowledged_lsn = np.maximum.accumulate(
             to_int_array([s.flushed if commits_are_flushed else s.inserted for s in samples])
         )
@@ -100,7 +104,7 @@ class PrimaryTenure:
         return min(self._sync_replica_counts[max(0, next_sample - 1) : next_sample + 1], default=0)
 
     def is_followed_by(self, sample: NodeSample) -> bool:
-        """Return whether a node's sample shows one of this primary's timelines; True if a timeline is unknown."""
+        """Return whether the sampled node follows this primary, judging by its timeline; True if that is unknown."""
         return sample.timeline is None or sample.timeline in self.timelines or not self.timelines
 
 
@@ -131,7 +135,7 @@ def find_primary_tenures(record: FailoverRecord) -> list[PrimaryTenure]:
 
 
 def _was_promoted(record: FailoverRecord, node: str, at_ns: int) -> bool:
-    """Return whether the node became primary by promotion, unlike an old primary that restarts on its own timeline."""
+    """Return whether the node was promoted; False for an old primary that merely restarted on the same timeline."""
     if node != record.old:
         return True
     samples = [sample for sample in record.samples.get(node, ()) if sample.role == "primary"]
@@ -179,7 +183,7 @@ class LossEstimator:
         )
 
     def tenure_at(self, at_ns: int) -> PrimaryTenure:
-        """Return the tenure of the most recently promoted primary at `at_ns`."""
+        """Return the tenure of the node that was the newest primary at `at_ns`."""
         return next((tenure for tenure in reversed(self.tenures) if tenure.from_ns <= at_ns), self.tenures[0])
 
     def previous_tenure(self, tenure: PrimaryTenure) -> PrimaryTenure | None:
@@ -232,7 +236,10 @@ class LossEstimator:
         return {node: bounds for node, bounds in by_node.items() if bounds}
 
     def lost_rows(self, tenure: PrimaryTenure, at_ns: int) -> RowCountBounds | None:
-        """Return bounds on the rows that other primaries acknowledged by `at_ns` and that `tenure.node` lacks."""
+        """Return bounds on the rows that promoting `tenure.node` has lost, as of `at_ns`.
+
+        These are the rows that other primaries acknowledged, but that this node does not have.
+        """
         previous = self.previous_tenure(tenure)
         if previous is None:
             return RowCountBounds(0, 0)
@@ -279,7 +286,10 @@ class LossEstimator:
         return observation is not None and observation.sample.role == "primary"
 
     def _bound_missing_rows(self, tenure: PrimaryTenure, max_lsn: int, min_lsn: int, at_ns: int) -> RowCountBounds:
-        """Return bounds on the rows of `tenure` that a node lacks if its WAL ends between `min_lsn` and `max_lsn`."""
+        """Return bounds on how many of one primary's acknowledged rows are missing on another node.
+
+        `tenure` identifies the primary. The other node's WAL ends somewhere between `min_lsn` and `max_lsn`.
+        """
         min_rows, max_rows = tenure.min_rows_after(max_lsn, at_ns), tenure.max_rows_after(min_lsn, at_ns)
         if tenure is self.tenures[0] and len(self.tenures) == 2:
             successor = self.tenures[1]

@@ -38,7 +38,8 @@ def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_n
         lost = _describe_loss(None if record.lost is None else RowCountBounds(record.lost, record.lost))
         return (f"{record.old} is the only primary again. ", lost), (f"{tenure.node} was a primary for a while.",)
     if tenure is not views.losses.tenures[0]:
-        # Without a recorded promotion time, the new primary's first commit gives only an upper bound: "within 2 s".
+        # If the promotion time was not recorded, all we know is that it preceded the new primary's first commit. The
+        # text then reads "took over within 2 s" instead of "after 2 s".
         preposition = "after" if record.samples or record.claims or record.promoted_ns else "within"
         delay = format_duration((tenure.from_ns - _failure_time_ns(record)) / NS_PER_MS)
         lost = _describe_loss(views.losses.lost_rows(tenure, at_ns))

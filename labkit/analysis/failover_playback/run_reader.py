@@ -98,7 +98,7 @@ def _read_audited_trial(
     """
     writes = run.table("writes", block=block.block) if run.has("writes", block.block) else None
     confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
-    # Without the write log, commit times are estimates, so WAL samples cannot bound the lost rows.
+    # Ignore the WAL samples if there is no `writes` table. They bound the lost rows only with exact commit times.
     samples = {} if writes is None else _read_samples(run, block.block)
     faults = [event for event in run.events_of(happened.FaultInjected) if event.block == block.block]
     node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
@@ -278,7 +278,10 @@ def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None
 def _group_acknowledged_rows(
     writes: pd.DataFrame, present_keys: np.ndarray | None = None
 ) -> dict[str, AcknowledgedRows]:
-    """Group the acknowledged rows by node. If `present_keys` is given, keep only the lost rows, whose keys it lacks."""
+    """Group the acknowledged rows of a `writes` table by the node that acknowledged them.
+
+    `present_keys` holds the keys that the audit found on a server. If it is given, return only the rows not among them.
+    """
     by_node = {}
     for node, group in writes[writes["outcome"] == "ok"].sort_values("done_ns").groupby("node", observed=True):
         rows = to_int_array(group["rows"])
@@ -292,7 +295,7 @@ def _group_acknowledged_rows(
 
 
 def _estimate_evenly_spaced_rows(spans: Iterable[tuple[str, int, int, int]]) -> dict[str, AcknowledgedRows]:
-    """Estimate evenly spaced rows from spans of (node, first time, last time, row count)."""
+    """Estimate commit times by spreading rows evenly over each span of (node, first time, last time, row count)."""
     times: dict[str, list[np.ndarray]] = {}
     for node, first_ns, last_ns, rows in spans:
         times.setdefault(node, []).append(np.linspace(last_ns, first_ns, max(rows, 0)).round())
@@ -311,9 +314,9 @@ def _read_samples(run: Run, block: int) -> dict[str, list[NodeSample]]:
     rows = table.itertuples(index=False, name=None)
     for node, asked_ns, t_ns, role, reported_timeline, streams, waits_for, *positions in rows:
         samples = by_node.setdefault(node, [])
-        # A replica that is not streaming reports no timeline, so keep its previous one. If a streaming replica reports
-        # none, the database user may lack the privilege to see it. Its timeline is then unknown, as it may have
-        # changed.
+        # A sample may lack the timeline for two reasons:
+        # - The replica is not streaming. Keep its previous timeline.
+        # - It is streaming, but the database user cannot see the timeline. That may have changed, so use None.
         previous_timeline = samples[-1].timeline if samples and not streams else None
         timeline = reported_timeline if reported_timeline > 0 else previous_timeline
         received, replayed, flushed, inserted = positions

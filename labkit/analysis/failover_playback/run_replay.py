@@ -70,7 +70,10 @@ def build_clip(record: FailoverRecord, label: str, description: str = "") -> Cli
 
 
 def choose_frame_times(views: ServerViewBuilder) -> list[int]:
-    """Choose the time of each frame. Only the times of events and samples qualify: the state in between is unknown."""
+    """Choose the times of the animation's frames.
+
+    Frames are placed only at events and samples, because the servers' state between those times is unknown.
+    """
     record, later_tenures = views.record, views.losses.tenures[1:]
     key_times = [record.fault_ns, *record.held_back_ns.values(), *(tenure.from_ns for tenure in later_tenures)]
     key_times += [int(tenure.acknowledged.done_ns[0]) for tenure in later_tenures if len(tenure.acknowledged.done_ns)]
@@ -117,7 +120,10 @@ def choose_frame_times(views: ServerViewBuilder) -> list[int]:
 def _compute_writer_stats(
     views: ServerViewBuilder, servers: Sequence[ServerView], before_ns: int, at_ns: int
 ) -> WriterStats:
-    """Return the writers' state. The write rate covers the time since the previous frame, or more if rows are few."""
+    """Return the writers' row count, write rate and target servers at `at_ns`.
+
+    The rate is measured since the previous frame, or over a longer window if too few rows were written since then.
+    """
     record, per_s, targets = views.record, 0.0, []
     for server in servers:
         rows = record.acknowledged.get(server.name)
@@ -157,7 +163,7 @@ class Replay:
         return bool(self.clips)
 
     def html(self, *, with_script: bool = True) -> str:
-        """Return self-contained HTML. Without the script, the page must add `build_animation_script()` below it."""
+        """Return the replay as HTML. With `with_script=False`, add `build_animation_script()` to the page below it."""
         return render_replay_html(self.clips, with_script=with_script) if self else f"<p>{escape(repr(self))}</p>"
 
     def _repr_html_(self) -> str:

@@ -11,7 +11,7 @@ from labkit.analysis.failover_playback.loss_bounds import LossEstimator, RowCoun
 
 _DEMOTED_CAPTION = "no longer the primary"
 _OUTAGE_GAP_NS = 300 * NS_PER_MS
-_CLAIM_INTERVAL_NS = 150 * NS_PER_MS  # polling interval of the monitor that records which nodes claim to be primary
+_CLAIM_INTERVAL_NS = 150 * NS_PER_MS  # how often a trial queries each node for whether it is a primary
 
 
 class ServerViewBuilder:
@@ -91,7 +91,7 @@ class ServerViewBuilder:
         return any(sample.role == "primary" and from_ns <= sample.t_ns <= at_ns for sample in self.record.samples[node])
 
     def _stopped_before_promotion(self, node: str, at_ns: int) -> bool:
-        """Return whether an old primary last responded before the promotion, and so is not a second primary."""
+        """Return whether an old primary stopped responding before the promotion, which rules out a split brain."""
         tenure, last = self.losses.tenure_at(at_ns), self.losses.last_sample(node, at_ns + _OUTAGE_GAP_NS)
         return node != tenure.node and last is not None and last.t_ns < tenure.from_ns
 
@@ -144,7 +144,7 @@ class ServerViewBuilder:
         missed = self.record.missing_rows.get(view.name)
         finally_missing = sum(len(part.done_ns) for part in missed.rows.values()) if missed else 0
         if self.record.estimated and 0 < bounds.low < finally_missing:
-            # The count rests on estimated commit times. Show it as "about N rows missing", without a `PotentialLoss`.
+            # Commit times are only estimates, so show "about N rows missing" instead of an exact loss on promotion.
             return replace(view, holds=(failure_span(_format_approximate_rows(bounds.low)), " missing"))
         holds: RichText = ()
         if bounds.high and not bounds.low:

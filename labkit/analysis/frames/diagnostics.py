@@ -126,13 +126,14 @@ def littles_law(run: Run) -> pd.DataFrame:
             continue
         seconds = sum(block.measured_s for block in blocks)
         responses = sum(block.ended for block in blocks)
-        # The mean time per request depends on the number of users, so in a sweep compute it for each user count.
+        # A concurrency sweep varies the number of users, which changes the mean latency. So apply the law to each user
+        # count separately.
         steps = group_by(blocks, lambda block: (block.facts.vus, block.facts.think_s))
         total_s = sum(map(_total_user_time_s, steps.values()))
         vus = _average_by_duration(blocks, lambda facts: facts.vus)
         deviation = (total_s / seconds / vus - 1) * 100
-        # With few responses, tolerate two standard errors of the mean time. That is 200 / √n percent, assuming that the
-        # standard deviation of the times equals their mean.
+        # With few responses the mean time is noisy, so tolerate a deviation of two standard errors. That is 200 / √n
+        # percent, assuming that the standard deviation of the times equals their mean.
         limit = max(MAX_DEVIATION_PERCENT, 200 / np.sqrt(max(responses, 1)))
         rows.append(
             {"workload": workload, "arm": arm, "vus": vus, "answers_per_s": responses / seconds}
@@ -143,7 +144,7 @@ def littles_law(run: Run) -> pd.DataFrame:
 
 
 def _total_user_time_s(blocks: list[MeasuredBlock]) -> float:
-    """Return the number of responses × (mean latency + think time), in seconds."""
+    """Return the seconds that all users spent waiting or thinking: responses × (mean latency + think time)."""
     requests = sum(block.requests for block in blocks)
     mean_s = sum(block.latency_ms for block in blocks) / 1e3 / requests if requests else np.nan
     return sum(block.ended for block in blocks) * (mean_s + blocks[0].facts.think_s)

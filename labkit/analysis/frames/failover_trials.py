@@ -50,7 +50,10 @@ def tabulate_durability_trials(run: Run) -> pd.DataFrame:
 def summarize_trials_by_settings(
     trials: pd.DataFrame, key: list[str], summarize_extra: Callable[[pd.DataFrame], dict[str, Any]]
 ) -> pd.DataFrame:
-    """Group trials by the `key` columns. Return each group's data loss, plus the columns from `summarize_extra`."""
+    """Return one row for each group of trials with equal values in the `key` columns.
+
+    The other columns come from `summarize_data_loss(group)` and `summarize_extra(group)`.
+    """
     groups = trials.groupby(key, sort=False)
     return pd.DataFrame(
         dict(zip(key, names, strict=True)) | summarize_data_loss(group) | summarize_extra(group)

@@ -55,7 +55,7 @@ def host_cpu(run: Run) -> pd.DataFrame:
 
 
 def cores_by_consumer(usage: HostCpu) -> dict[str, float]:
-    """Return the cores used by each consumer, with servers listed by name; NaN where unknown."""
+    """Return CPU usage in cores by name: each server, the load generator, the kernel and so on; NaN if unknown."""
     parts = {name: getattr(usage, name) for name in _CPU_FIELDS}
     if usage.service is not None:
         parts[checker.SERVICE] = usage.service
@@ -151,7 +151,10 @@ def uneven_speed(run: Run) -> list[str]:
 
 
 def compute_slowest_relative_cpu_speed(run: Run) -> float:
-    """Return the CPU's speed in its slowest round ÷ its speed in the fastest with the same settings; 1 if unknown."""
+    """Return how much the CPU's speed varied between rounds, as slowest ÷ fastest; 1 if unknown.
+
+    Only rounds with the same settings are compared, and the lowest such ratio is returned.
+    """
     speeds: dict[str, list[float]] = {}
     for block, usage in _measured_blocks_with_usage(run):
         if usage is not None and usage.speed is not None:

@@ -31,9 +31,10 @@ def interleaved(run: Run) -> pd.DataFrame:
 
 
 def get_paired_throughputs(run: Run, workload: str, arm: str, against: str) -> tuple[list[float], list[float]] | None:
-    """Return two lists of requests/s, for the arms `against` and `arm`, with one value per batch of time slices.
+    """Return the requests/s of the baseline arm `against` and of `arm`, as two lists with a value per batch.
 
-    Return None unless both arms alternated in time slices, without a wrong response and with at most 1 % errors.
+    A batch is a group of the short time slices in which the arms alternated. Return None if these arms did not
+    alternate, or if either had a wrong response or more than 1 % errors.
     """
     for result in run.record.interleaved:
         if result.workload == workload and {arm, against} <= result.arms.keys():

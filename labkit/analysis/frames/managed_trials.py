@@ -150,7 +150,8 @@ def _summarize_new_primary(block: ManagedFailoverBlock, *, fatal: bool) -> dict[
     failed_over = bool(new_primary_claims or block.false_failover) or block.new not in (None, block.old)
     restarted = fatal and bool(later_claims) and later_claims[0].node == block.old
     outage_end_ns = block.first_after_ns
-    # The primary became writable at its first commit. That commit may be a writer's or the probing client's.
+    # Find the primary's first commit after the fault. It may come from a writer, or from the monitoring client that
+    # sends test commits to detect a writable primary.
     if failed_over:
         claims = new_primary_claims
         acknowledged_ns = [span.from_ns for span in block.acknowledged if span.node != block.old]

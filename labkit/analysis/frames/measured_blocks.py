@@ -101,7 +101,7 @@ def _decode_categorical(column: pd.Series[Any]) -> tuple[npt.NDArray[np.object_]
 
 @dataclass
 class _RequestChunk:
-    """The requests of one block within one row group: their location on disk, their number and their time span."""
+    """The part of a block's requests that is stored in one Parquet row group. `rows` is None unless cached."""
 
     location: RowGroupLocation
     count: int
@@ -119,9 +119,9 @@ class MeasuredBlock:
     """Counts and sums of the requests scheduled in a block's measured part, with access to the individual requests."""
 
     facts: LoadBlock
-    begins_s: float  # the block's start on a time axis that joins the measured parts of its arm's blocks
+    begins_s: float  # the total measured time of the earlier blocks of the same workload and arm
     answers: float = 0.0  # successful responses; a request partly outside the measured part counts as a fraction
-    ended: float = 0.0  # like `answers`, but including error responses
+    ended: float = 0.0  # all responses, including errors, counted in the same way as `answers`
     requests: int = 0
     errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> number of failed requests
     latency_ms: float = 0.0  # the total latency of all requests
@@ -180,8 +180,8 @@ class MeasuredBlock:
                 edges, buffered_rows = [*edges, span], 0
             buffered_rows += chunk.count
         for first, end in itertools.pairwise([*edges, np.inf]):
-            # A chunk's first and last times have float32 rounding errors. So also read the chunks within one bin of
-            # this range, and select the exact requests below.
+            # Read the chunks that overlap bins `first` to `end`, with a margin of one bin, because a chunk's start and
+            # end times have float32 rounding errors. The loop below selects the exact requests.
             overlapping_chunks = [
                 chunk
                 for chunk in self._chunks
@@ -238,10 +238,9 @@ class MeasuredBlock:
             )
 
     def _add_responses(self, batch: OpsRowGroup) -> None:
-        """Add this block's responses in one row group to `answers` and `ended`, from which throughput is computed.
+        """Add a row group's responses to this block's counters `answers` and `ended`, which give the throughput.
 
-        A request that began before the measured part and ended after it counts too, although `_select_requests` omits
-        it.
+        Unlike `_select_requests`, this includes a request that began before the measured part and ended after it.
         """
         in_block = batch.block == self.facts.block
         weights = self.facts.throughput_weights(batch.start_ns[in_block], batch.latency_ns[in_block])
@@ -286,7 +285,10 @@ def compute_block_offsets(blocks: Sequence[LoadBlock]) -> list[float]:
 
 
 def choose_time_bin_widths(blocks: Sequence[LoadBlock]) -> list[float]:
-    """Return each block's time bin width: 1 s, or more if its arm would otherwise exceed `MAX_TIME_BINS` bins."""
+    """Return the width in seconds of each block's time bins, for charts over time.
+
+    The width is 1 s. In a long run it grows, so that a workload and arm has at most `MAX_TIME_BINS` bins.
+    """
     arms = group_by(blocks, lambda block: (block.workload, block.arm))
     seconds = {arm: sum(block.measured_s for block in arm_blocks) for arm, arm_blocks in arms.items()}
     return [max(1.0, seconds[block.workload, block.arm] / MAX_TIME_BINS) for block in blocks]
@@ -369,7 +371,8 @@ def _read_blocks(
     keep = True
     for location, frame in row_groups:
         batch = OpsRowGroup(frame)
-        # Skip requests of blocks that are not listed, such as one that was interrupted before its measured part.
+        # A row group may also hold requests of blocks that the caller did not ask for, such as one that was interrupted
+        # during its warm-up. Skip those.
         for number in blocks.keys() & set(pd.unique(batch.block).tolist()):
             blocks[number]._add_row_group(batch, location, keep=keep)
         if keep and sum(block.requests for block in blocks.values()) > MAX_CACHED_ROWS:

@@ -36,9 +36,9 @@ _CLUSTER_OPERATIONS = ("failover", "switchover")
 
 @dataclass(frozen=True)
 class NodeOutage:
-    """An outage in which a node was down for `down_s` of the `load_s` seconds during which it should have served.
+    """An outage of one node: it was down for `down_s` of the `load_s` seconds in which it should have served.
 
-    Both are 0 if the outage was outside all blocks, in the phase in which the arms alternate in short time slices.
+    Both are 0 for an outage during the short time slices in which the arms alternate, because those are not blocks.
     """
 
     node: str
@@ -140,6 +140,7 @@ def _measure_downtime_ns(run: Run, block: LoadBlock, span: _UnreachableSpan) -> 
         bins.append(np.unique(done_ns[ok & in_span] // _BIN_NS))
         has_failed, has_served = has_failed or bool((in_span & ~ok).any()), has_served or bool(ok.any())
     gap_ns = int(np.diff(np.sort(np.concatenate(bins))).max()) * _BIN_NS
-    # If the node is still down at the end of the load, count the outage even if no request failed.
+    # Decide whether the node was certainly down, not just slow: the sampler's query failed without a timeout, and
+    # either a request failed too or the node stayed unreachable beyond the end of the block.
     is_certain = not span.timed_out and (has_failed or span.noticed_ns <= block.to_ns < span.to_ns - _PROBE_TIMEOUT_NS)
     return gap_ns if has_served and gap_ns >= (_MIN_GAP_NS if is_certain else _PROBE_TIMEOUT_NS) else 0

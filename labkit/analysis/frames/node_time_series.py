@@ -32,7 +32,10 @@ NODE_METRICS = {name: (name,) for name in _COPIED_METRICS} | {
 HOST_METRICS = {"load1": ("load1",), "runnable": ("runnable",), "host_cpu_percent": ("cpu_percent",)}
 _COLUMNS = ["workload", "arm", "second", "node", "role", *NODE_METRICS, *HOST_METRICS]
 _BIN_HALF_WIDTH = 0.6
-"""A time bin averages the samples within this many bin widths of its middle. 0.5 could miss a sample on its edge."""
+"""How far from its middle a time bin collects samples, in bin widths.
+
+This is slightly more than 0.5, so that a sample exactly on the edge between two bins is not missed.
+"""
 _MAX_SAMPLE_DISTANCE = 1.5
 """A bin without a sample takes the nearest one, up to this many sampling intervals away."""
 
@@ -92,8 +95,7 @@ def _build_frame_per_node(
         in_recovery = pd.Series(sum_metrics_per_bin(node.name, ["in_recovery"])).ffill().bfill()
         role = np.where(in_recovery.isna(), node.role or "down", np.where(in_recovery >= 0.5, "replica", "primary"))
         for trial in (block for block in run.blocks if isinstance(block, TrialBlock) and block.new == node.name):
-            # The node is primary from its promotion on. This matters for runs of earlier releases, which sampled no
-            # roles.
+            # Mark the node as primary from its promotion on, because older labkit releases did not sample roles.
             role = np.where(times_ns >= trial.promoted_ns, "primary", role)
         # The sampler notices an outage only at its next sample, so use the node's state at the end of each bin.
         down = _is_down(run, node.name, times_ns + 1e9 * _BIN_HALF_WIDTH * width_s)

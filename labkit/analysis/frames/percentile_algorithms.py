@@ -26,7 +26,8 @@ The smallest positive latency (1 ns = 1e-6 ms) is larger than that, so bucket 0 
 """
 BUCKET_COUNT = (int(np.float32(2.0**31).view(np.uint32)) >> _LOW_BITS) - _BUCKET_OFFSET
 
-_MAX_PERCENT_GAP = 1.0  # Summaries can be pooled only if they list a percentile at least every 1 % (p0, p1, p2, …).
+# Load generator summaries can be pooled only if their percentiles are at most this far apart, as in p0, p1, p2, ….
+_MAX_PERCENT_GAP = 1.0
 
 
 @dataclass(frozen=True)

@@ -75,7 +75,8 @@ def tabulate_requests(run: Run) -> pd.DataFrame:
 
 def _is_counted_in_result_table(run: Run, rows: pd.DataFrame, blocks: pd.DataFrame) -> Any:
     """Return a mask of the requests that the statistics in `run.table()` are computed from."""
-    # Compare rates with a tolerance, because older runs stored the highest sustained rate with a rounding error.
+    # For max-throughput, select the requests sent at the highest sustained rate. Compare with a tolerance, because
+    # older runs stored that rate with a rounding error.
     if run.experiment == "max-throughput":
         return np.isclose(rows["offered_per_s"], run.record.found_per_s or np.nan, rtol=1e-9, atol=0.0)
     if isinstance(run.blocks[0], ConsistencyBlock):

@@ -10,7 +10,7 @@ from labkit.results.schema import RouteBlock
 from labkit.results.store import Run
 
 _MIN_OBSERVATION_NS = 1_500_000_000
-"""The minimum time for which a recovered node is observed before deciding whether the load is balanced again."""
+"""A node must be back for at least this long before we judge whether it gets its share of the load again."""
 
 
 @cache_frame_per_run

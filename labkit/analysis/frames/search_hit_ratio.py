@@ -13,7 +13,7 @@ from labkit.results.store import Run
 
 
 def get_hit_ratio(run: Run) -> float:
-    """Return the fraction of searches for names that exist; 0 for experiments without the `hit_ratio` parameter."""
+    """Return the fraction of the run's search queries that match a user; 0 if it has no `hit_ratio` parameter."""
     return float(run.parameters.get("hit_ratio") or 0)
 
 

@@ -107,7 +107,7 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
 
 
 def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
-    """Draw each change with its confidence interval and the individual rounds. Return the legend."""
+    """Draw a ChangeChart: each change, its confidence interval and a dot per round. Return the legend's handles."""
     _set_title(ax, f"Change from {chart.sides[0]} to {chart.sides[1]}", "", line_chars)
     scale = chart.scale()
     handles: dict[str, Artist] = {}

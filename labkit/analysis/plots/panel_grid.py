@@ -48,7 +48,7 @@ class Panel:
     nodes: str = ""  # whose samples to draw: "servers", "host", or "" for both
 
     def rows(self, frame: pd.DataFrame) -> pd.DataFrame:
-        """Select the rows of a frame that this panel draws."""
+        """Return the rows of `frame` that match this panel's `metrics` and `nodes`; all rows if it names no metrics."""
         if not self.metrics:
             return frame
         selected = frame["metric"].isin(self.metrics)
@@ -140,9 +140,10 @@ def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, 
 
 
 def _bbox_without_ticks(ax: Axes, renderer: Any = None, **_: Any) -> BboxBase:
-    """Return a panel's bounding box without measuring its tick labels.
+    """Return a panel's bounding box for matplotlib's layout, without measuring the panel's tick labels.
 
-    Measuring them is the slowest part of the layout, and they need no more room than those of the panel to the left.
+    Measuring tick labels is the slowest part of the layout. It can be skipped here, because this panel's labels need no
+    more room than those of the panel to its left.
     """
     panel, overhang = ax.get_window_extent(renderer), _TICK_OVERHANG_IN * ax.figure.dpi
     left_and_right = Bbox.from_extents(panel.x0 - overhang, panel.y0, panel.x1 + overhang, panel.y1)
@@ -156,7 +157,8 @@ def _add_legend(sheet: Sheet) -> None:
         for handle, label in zip(*ax.get_legend_handles_labels(), strict=True):
             first = handles.setdefault(label, handle)
             if isinstance(handle, Line2D) and first.get_color() != handle.get_color():
-                # This line has a different colour in each arm's panel. Show it in black, identified by its line style.
+                # Lines with this label have a different colour in each arm's panel. Draw their legend entry in black,
+                # so that only the line style identifies them.
                 handles[label] = Line2D([], [], color="black", linestyle=handle.get_linestyle())
     if len(handles) > 1:
         sheet.legend(list(handles.values()), list(handles), loc="outside upper right", ncols=min(len(handles), 6))

@@ -21,7 +21,7 @@ _ROW_DESCRIPTIONS = {"blocks": "one row for each block of the load", "trials": "
 
 @dataclass(frozen=True)
 class Download:
-    """A downloadable CSV file. `rows` describes its rows to the reader, and `text` is its content."""
+    """A downloadable CSV file. `text` is its content, and `rows` a description such as "one row for each trial"."""
 
     name: str
     rows: str

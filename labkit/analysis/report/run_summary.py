@@ -33,7 +33,7 @@ class Findings(Protocol):
 
 @runtime_checkable
 class FindingsWithDifferences(Protocol):
-    """The additional function in the `findings` module of an experiment that compares arms."""
+    """The protocol of a `findings` module that also provides `differences`, as experiments that compare arms do."""
 
     def differences(self, run: Run, /) -> pd.DataFrame:
         """Return each arm's change from its baseline arm, with confidence intervals."""
@@ -67,10 +67,11 @@ def was_disturbed(run: Run) -> bool | None:
 def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
     """Return the run's summary (`answer`) with node outages, validity problems and CPU warnings added."""
     if down := node_outages.describe_down_nodes(run):
-        # The headline describes outages that were caused on purpose. Unplanned ones are listed as validity problems.
+        # Put the outage into the headline. Give details only for injected faults, because unplanned outages are listed
+        # in full among the validity problems.
         injected = " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected)
         answer = answer.changed(says=injected or f"{down}.", adds=answer.heading, short=f"{down}; {answer.short}")
-    # Floats are times or rates, and ints are counts. Only the former depend on the machine's speed.
+    # Warn about a noisy machine only if the summary shows times or rates (floats). Counts (ints) are unaffected.
     has_timings = any(isinstance(row.value, float) for row in answer.rows)
     updates = {
         "short": paired_changes.truncate_short_summary(answer.short),

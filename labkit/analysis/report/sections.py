@@ -44,7 +44,7 @@ class Section:
 
 
 def render_sections(document: Document, without: str) -> tuple[str, list[Section]]:
-    """Return a notebook's title and its sections, omitting the one headed `without`.
+    """Return a notebook's title and its sections, except the section whose heading equals `without`.
 
     The last section is a glossary of the terms used.
     """

@@ -63,7 +63,10 @@ def figures(frame: pd.DataFrame, *names: str) -> dict[str, pd.Series[str]]:
 
 
 def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.DataFrame:
-    """Build a table of `columns` whose index comes from `frame`: its workload, its arm, and the columns in `more`."""
+    """Build a table from `columns` (header -> values), with rows labelled by `frame`'s workload and arm.
+
+    `more` names further columns of `frame` to add to the row labels.
+    """
     names = [frame["workload"], frame["arm"].map(arm_label), *(frame[name] for name in more)]
     return pd.DataFrame(columns).set_index(names).rename_axis([None] * len(names))
 

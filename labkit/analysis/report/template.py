@@ -121,8 +121,10 @@ class CellExecutor:
     """Executes notebook cells in this process, in one shared namespace.
 
     As in Jupyter, a cell's outputs are its stdout and its last value. If a cell raises, its error output is kept in
-    `failed`. If a cell opens a run that is among `opened`, its variable is rebound to that Run object, whose DataFrames
-    are already cached. With `as_images`, charts are output as images instead of HTML.
+    `failed`. With `as_images`, charts are output as images instead of HTML.
+
+    `opened` holds Run objects that the caller has already loaded. If a cell opens one of these runs again, it gets the
+    caller's object instead, to reuse the cached DataFrames.
     """
 
     def __init__(

@@ -61,14 +61,14 @@ from labkit.results.store import Run
 
 UNKNOWN = "unknown"
 MIN_RELEVANT_GAIN = SIGNIFICANT_CPU_SHARE
-"""An intervention counts as ineffective only if its confidence interval rules out a gain of this fraction."""
+"""The smallest throughput gain that matters. A change is ineffective only if its interval ends below this."""
 _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "connections doubled": ("pool", "twice the connections"),
     "users halved": ("users", "half the users"),
     "one load generator more": ("client", "one more load generator"),
     "CPU limit doubled": ("servers", "twice the CPU limit"),
 }
-"""Changed setting -> (the bottleneck if the change raises throughput, a description of the change)."""
+"""Intervention -> (the bottleneck that it reveals if it raises throughput, its description in a sentence)."""
 BOTTLENECK_DESCRIPTIONS = {
     "offered": "the offered load",
     "pool": "the number of connections",
@@ -190,10 +190,10 @@ def _workload_and_arm(block: LoadBlock) -> tuple[str, str]:
 
 
 def _blocks_with_same_load(measured: Sequence[LoadBlock], short: Sequence[LoadBlock]) -> list[LoadBlock]:
-    """Return the `measured` blocks that had the same number of users and request rate as the bottleneck search.
+    """Return those of the regular blocks (`measured`) that ran the same load as the short intervention rounds.
 
-    `short` holds the search's blocks; only those without a changed setting are compared. If no block matches, return
-    all `measured` blocks.
+    The load is the number of users and the request rate, taken from the control blocks in `short`, which changed no
+    setting. If no block matches, return all `measured` blocks.
     """
     unchanged = [block for block in short if block.intervention == "nothing"]
     matching = [block for block in measured if any(_has_same_load(block, other) for other in unchanged)]
@@ -230,15 +230,16 @@ class _InterventionEffect:
 
     @property
     def gain_description(self) -> str:
-        """The description of a change that raised throughput, with its confidence interval."""
+        """This change as text for a reported gain, with the gain in percent, its interval and the number of rounds."""
         limits = f"95 % interval {format_percent_interval(self.low, self.high)}, {self.rounds}"
         return f"{self.description} ({format_percent_one_decimal(self.relative)}, {limits})"
 
 
 def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_InterventionEffect]:
-    """List each tested change's effect on throughput, from the short extra rounds and from arms with more connections.
+    """List the effect on throughput of each change that was tested to find the bottleneck.
 
-    If another arm already ran with twice the connections, omit the short rounds that doubled them too.
+    `short` holds the results of the short extra rounds, and `larger_pools` those of arms with more connections. If such
+    an arm has exactly twice the connections, it replaces the short rounds that test the same change.
     """
     changes = [
         _InterventionEffect("pool", _describe_connections(row), row.relative, row.low, row.high, row.n, "measured")
@@ -264,8 +265,9 @@ def _identify_bottleneck(
 ) -> tuple[str, str]:
     """Return the bottleneck of one workload and arm (a key of `BOTTLENECK_DESCRIPTIONS`), and the reason for it.
 
-    `blocks_by_period` holds all blocks that the conclusion depends on, with the arm's own measured blocks first. If
-    other programs took CPU during a period, its key ends the reason: "other programs used … while it was measured".
+    `blocks_by_period` maps a phrase such as "while it was measured" to the blocks of that period. Its first entry holds
+    the arm's own measured blocks. If other programs took CPU in any period, the bottleneck is unknown, and the reason
+    quotes that phrase.
     """
     measured = next(iter(blocks_by_period.values()))
     if down := node_outages.describe_down_nodes(run, [node for block in measured for node in block.nodes]):

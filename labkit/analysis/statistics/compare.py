@@ -82,7 +82,10 @@ def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDi
         return [ServerDifference(property_name, *distinct_values)] if len(set(values)) > 1 else []
 
     def compare_nodes(property_name: str, value: Callable[[ServerConfiguration], str]) -> Iterator[ServerDifference]:
-        """Yield the differences in one server property. A difference that only some nodes have names those nodes."""
+        """Yield how one server property differs between the runs.
+
+        If only some nodes have the difference, its name lists them, as in "work_mem on pg2, pg3".
+        """
         nodes_by_difference: dict[ServerDifference, list[str]] = {}
         for node in nodes:
             for difference in compare_values(property_name, [value(record.configured[node]) for record in records]):
@@ -106,8 +109,8 @@ def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDi
             )
     servers = [record.configured[node] for record in records for node in nodes]
     defaults = {name: tuned.default for server in servers for name, tuned in server.settings.items()}
-    # A server that does not override a setting has the default that another server recorded. Defaults may differ
-    # between major versions, so if those differ, show just the word "default".
+    # A server records only the settings that it overrides, each with its default. For the other servers, assume that
+    # same default. Defaults may change between major versions, so with mixed versions show the word "default" instead.
     one_major = len({server.version.partition(".")[0] for server in servers}) == 1
     for name in sorted(defaults.keys() - ({"ssl"} if tls else set())):  # a difference in TLS is already listed above
         result += compare_nodes(name, _make_setting_getter(name, defaults[name] if one_major else "default"))
@@ -250,7 +253,7 @@ def sides(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
 def open_baseline_and_candidate(
     runs_a: str, runs_b: str, opened: Callable[[str], Run] = open_run
 ) -> tuple[list[Run], list[Run]]:
-    """Open the baseline and candidate runs like `sides`, but do not check that they are comparable."""
+    """Open the baseline and candidate runs from comma-separated names. Unlike `sides`, skip `check_comparable`."""
     b = _open_by_names(runs_b, opened)
     return [_find_previous_run(b)] if runs_a.strip() == PREVIOUS and b else _open_by_names(runs_a, opened), b
 
@@ -458,7 +461,8 @@ def check_comparable(a: RunGroup, b: RunGroup) -> None:
     problems = [
         problem for one, other in itertools.combinations(all_runs, 2) if (problem := explain_duplicate_run(one, other))
     ]
-    # A run may be compared with itself. In a larger comparison, a duplicate would count as an independent repetition.
+    # Comparing one run with itself is allowed. With more than two runs, reject duplicates, because each would count as
+    # an independent repetition.
     if problems and len(all_runs) > 2:
         raise BadInput(problems, subject="comparison")
     for other in all_runs[1:]:

@@ -12,9 +12,9 @@ import scipy  # submodules load lazily, which matters because few reports fit a 
 from labkit.analysis.statistics.intervals import CONFIDENCE, Vector
 
 MISFIT_TOLERANCE = 0.10
-"""A model is only an approximation, so it may always deviate from a measurement by this fraction."""
+"""The relative error between model and measurement that is always accepted, as a model is only approximate."""
 MAX_MISFIT = 0.25
-"""With noisy rounds a model may deviate more, but at most by this fraction. More would let a wrong model pass."""
+"""The largest relative error that is accepted, however noisy the rounds are. More would let a wrong model pass."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -92,7 +92,7 @@ def count_trials_needed(share: float) -> int:
 
 
 def binomial_upper_quantile(trials: int, share: float = 1 - CONFIDENCE, surprise: float = 0.01) -> int:
-    """Return the upper quantile k of a count X ~ Binomial(`trials`, `share`), such that P(X > k) ≤ `surprise`."""
+    """Return the smallest count k with P(X > k) ≤ `surprise`, where X ~ Binomial(`trials`, `share`)."""
     cdf = scipy.special.bdtr(np.arange(trials + 1), trials, share)
     return int(np.searchsorted(cdf, 1 - surprise))
 
@@ -218,7 +218,10 @@ def widen_interval(limits: Interval, factor: float) -> Interval:
 
 
 def bonferroni_factor(intervals: int, values: int) -> float:
-    """Return the Bonferroni widening factor for `intervals` simultaneous t intervals, each of sample size `values`."""
+    """Return the factor by which t intervals must widen to have 95 % coverage all together (Bonferroni).
+
+    `intervals` is the number of intervals, and `values` the sample size of each.
+    """
     t_single, t_simultaneous = scipy.special.stdtrit(values - 1, [_QUANTILE, 1 - (1 - _QUANTILE) / intervals])
     return float(t_simultaneous / t_single)
 
@@ -237,8 +240,8 @@ def can_stop_early(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -
     measures their coverage.
     """
     _, low, high = early_stopping_ratio(before, after)
-    # The interval must be narrow both in percentage points, as the summary shows it, and on the log scale. Ratios below
-    # 1 have narrower intervals in percentage points, so that test alone would stop sooner on a slowdown.
+    # Require a narrow interval both in percentage points, as the summary shows it, and on the log scale. Percentage
+    # points alone would stop sooner on a slowdown, because a ratio below 1 has a narrower interval in those units.
     half_width = np.maximum(high - low, np.log(high / low)) / 2
     return np.asarray((half_width <= within) & (np.shape(before)[-1] >= MIN_ROUNDS_TO_STOP))
 

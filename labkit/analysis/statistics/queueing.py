@@ -124,7 +124,7 @@ class PoolModel(FitQuality):
     elsewhere_s: float
     """The time for which a request holds its connection outside the bottleneck, for example on the network."""
     crowding: float
-    """The slowdown from contention: each further request at the bottleneck lengthens `busy_s` by this fraction."""
+    """The cost of contention: `busy_s` grows by this fraction for each additional request at the bottleneck."""
 
     def rates(self, connections: int) -> Vector:
         """Return the requests per second with 1 … `connections` connections in use."""

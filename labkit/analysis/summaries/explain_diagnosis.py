@@ -57,7 +57,7 @@ class Explanation(Chart):
         says: a sentence that compares the times.
         because: sentences that explain `cause` and its evidence, or why the cause is unknown.
         also: further causes that the evidence supports.
-        is_held_up: whether the replica is short of CPU, judging by mean times. `ratio` may not show that, because it
+        is_short_of_cpu: whether mean times show that the replica gets less CPU. `ratio` may not show that, because it
             compares the fastest executions.
     """
 
@@ -213,8 +213,8 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
     if not remaining_low > (_DIFFERENT_FACTOR if evidence else 1):
         return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. It may get less CPU."}
     extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / remaining_ratio)
-    # The control query reads no table: it only generates and counts rows. Checking a row's visibility costs less than
-    # that. So visibility checks cannot explain an extra time per row above the control query's time per row.
+    # Rule out visibility checks if the extra time is too large for them. Checking one row's visibility costs less than
+    # one row of the control query, which only generates and counts rows.
     if slow is primary or extra_ms > primary.all_visible_rows * _estimate_typical_ms(replica.control_ms) / CONTROL_ROWS:
         why = "" if slow is primary else ", and no sequential scan reads enough all-visible pages to explain it"
         hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)

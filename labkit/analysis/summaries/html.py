@@ -46,7 +46,7 @@ def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") 
 
 
 def build_summary_output(answer: Answer) -> CellOutput:
-    """Return the summary's conclusion and its most serious warning, for display above a notebook's chart."""
+    """Return a notebook cell output with the summary's conclusion and main warning, to be shown above its chart."""
     return html_output(
         *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
         tag("span", _render_conclusion(answer), style="font-size:1.25em"),

@@ -22,10 +22,10 @@ _LARGE_CHANGE = 0.1
 class OfferedLoadRows:
     """The throughput rows of a comparison that reflect how fast the clients sent, not how fast the server was."""
 
-    client_limited: tuple[KeyFigure, ...] = ()  # all such rows; the comparison's conclusion ignores them
-    different_rates: tuple[
-        KeyFigure, ...
-    ] = ()  # those rows in which A's and B's clients clearly sent at different rates
+    client_limited: tuple[KeyFigure, ...] = ()
+    """All rows whose throughput the clients determined. The comparison's conclusion ignores them."""
+    different_rates: tuple[KeyFigure, ...] = ()
+    """The subset in which the clients clearly sent at different rates in the baseline and the candidate."""
 
 
 def find_offered_load_rows(rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]) -> OfferedLoadRows:

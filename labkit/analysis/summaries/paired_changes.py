@@ -131,7 +131,10 @@ class GainVerdict:
 
 
 def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: str = "on this machine") -> GainVerdict:
-    """Decide whether the rows show an improvement. `measure_name` appears in the text: `reads`, `p99 latency`."""
+    """Decide whether a summary's rows show a significant improvement, and word the conclusion.
+
+    `measure_name` is the metric's name in that text, such as "reads" or "p99 latency".
+    """
     with_interval = [row for row in rows if row.low is not None and row.high is not None]
     if not rows or len(with_interval) < len(rows):
         n = min((len(row.rounds) for row in rows if row not in with_interval), default=0)
@@ -168,10 +171,12 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
 def describe_no_effect(
     effect: str, rows: Sequence[KeyFigure], max_effect: float, where: str, of: str = ""
 ) -> tuple[str, str, str]:
-    """Word a summary in which no change is significant. Return its headline, second sentence and short form.
+    """Return the headline, second sentence and short form of a summary in which no change is significant.
 
-    For example: "No significant gain.", "Any gain on this machine is under 4 %.", "no significant gain (−2 … +4 %)".
-    Here `effect` is "gain", `where` is "on this machine", and `max_effect`, the highest confidence limit, is 0.04.
+    `max_effect` is the highest confidence limit. With effect="gain", where="on this machine" and max_effect=0.04:
+    - "No significant gain."
+    - "Any gain on this machine is under 4 %."
+    - "no significant gain (−2 … +4 %)"
     """
     low, high = min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)
     limits = formatting.format_change_interval(low, high)
@@ -202,7 +207,7 @@ def explain_no_interval(n: int, unit: str = "round") -> str:
 
 
 def truncate_short_summary(short: str) -> str:
-    """Truncate a run's one-line result to `MAX_SHORT_LENGTH`. It may contain user-defined names of any length."""
+    """Truncate a run's one-line result to `MAX_SHORT_LENGTH`, which long user-defined names can exceed."""
     return short if len(short) <= MAX_SHORT_LENGTH else f"{short[: MAX_SHORT_LENGTH - 1]}…"
 
 

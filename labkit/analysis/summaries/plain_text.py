@@ -116,7 +116,8 @@ def render_table(
     truncated, unless `keep_full_cells` is true.
     """
     label, measure, remark = (["", *(getattr(row, name) for row in rows)] for name in ("label", "measure", "remark"))
-    # The header of the first column says how the values were measured. It is omitted if it would widen the column.
+    # Use the first column's header to show whether the values come from rounds or from time slices. Leave it empty if
+    # that text would widen the column.
     is_from_rounds = rows and all(row.rounds and not row.interleaved for row in rows)
     if is_from_rounds and _max_line_width(label) >= len(_TYPICAL_HEADER):
         label[0] = _TYPICAL_HEADER

@@ -118,10 +118,10 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
 
 
 def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: RunGroup, b: RunGroup) -> Answer:
-    """Replace the heading "Inconclusive" of a comparison by a verdict such as "B breaks p99 < +10 %", if there is one.
+    """Replace a comparison's heading "Inconclusive" with a threshold verdict, such as "B breaks p99 < +10 %".
 
-    There is one if any of the user's thresholds is broken, or all hold. With too few runs to measure the noise between
-    runs, the verdict assumes a noise level, and the heading says so.
+    This happens only if one of the user's thresholds is broken, or all of them hold. With too few runs to measure the
+    noise between runs, the verdict assumes a noise level, and the heading states that assumption.
     """
     broken = [row for row in decisions.rows if row.verdict == "broken"]
     all_held = decisions.passed and all(row.verdict == "held" for row in decisions.rows)
@@ -205,8 +205,9 @@ def _state_conclusion(
 ) -> _Conclusion:
     """State whether the candidate runs differ from the baseline runs, judging by the confidence intervals.
 
-    Unlike rounds, runs are not paired, so other programs' CPU use can cause or hide any difference. The result is then
-    inconclusive. If that CPU use is unknown, as with attached servers on this machine, the result only gets a warning.
+    The result is inconclusive if other programs used the CPU (`disturbed`). Unlike rounds, runs are not paired, so such
+    a disturbance can cause or hide any difference. If the CPU use of other programs is unknown, as with attached
+    servers on this machine, the conclusion stands and only gets a warning.
     """
     differences = [text for measure, rows in by_measure.items() if (text := _describe_difference(measure, rows))]
     if disturbed:

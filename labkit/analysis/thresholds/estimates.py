@@ -52,10 +52,10 @@ def _make_unbounded_estimate(value: float, unit: str = "rounds", low: float = 0.
 
 
 def estimate_mean(value: float, rounds: Values, unit: str = "rounds") -> Estimate:
-    """Return an Estimate of `value`, which was computed from all requests, with an interval from the per-round values.
+    """Attach a confidence interval to `value`, a metric that was computed over the requests of all rounds.
 
-    The interval is that of the mean of `rounds`. If `value` is above that mean, the upper limit is raised in
-    proportion; if it is below, the lower limit is lowered.
+    The interval is that of the mean of the per-round values in `rounds`. `value` may differ from that mean, so the
+    interval is stretched towards it: the limit on its side is multiplied by `value` ÷ mean.
     """
     known = [result for result in rounds if math.isfinite(result)]
     if len(known) < MIN_ROUNDS:
@@ -108,7 +108,8 @@ def estimate_percentile(
         min_share, max_share = intervals.clustered_proportion_interval(count_slower(value), counts)
         below, above = pooled_percentiles([100 * (1 - max_share), 100 * (1 - min_share)])
         low, high = min(low, below), max(high, above)
-    # With too few requests, even the slowest one may be below the true percentile.
+    # A high percentile needs enough requests for an upper limit. With too few, even the slowest request may be faster
+    # than the true percentile.
     if sum(counts) < (needed := intervals.count_trials_needed(1 - percent / 100)):
         return Estimate(value, low, math.inf, f"an upper limit needs {needed:,} responses")
     return Estimate(value, low, high)

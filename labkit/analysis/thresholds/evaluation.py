@@ -27,7 +27,10 @@ from labkit.results.store import Run
 T = TypeVar("T")
 RunGroup = Sequence[Run]
 Measurement = tuple[str, Estimate, str]
-"""What a threshold is checked against: (title such as "get-user, replicas", estimate of the metric, remark)."""
+"""One result to check a threshold against, as (title, estimate, remark).
+
+The title names what was measured, such as "get-user, replicas". The remark is printed after the verdict.
+"""
 
 
 def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict:
@@ -117,9 +120,10 @@ def _collect_by_target(
 def _match_targets(
     candidates: Sequence[ThresholdTarget], baselines: Sequence[ThresholdTarget]
 ) -> dict[ThresholdTarget, ThresholdTarget]:
-    """Pair each target (workload and arm, or kind of trial) of the candidate runs with the same one of the baseline.
+    """Map each target of the candidate runs to the equal target of the baseline runs.
 
-    If the candidate and the baseline have one target each, the two are paired even if their names differ.
+    A target is a workload on an arm, or a kind of trial. If the candidate and the baseline have one target each, the
+    two are paired even if their names differ.
     """
     if len(candidates) == len(baselines) == 1:
         return {candidates[0]: baselines[0]}
@@ -174,7 +178,10 @@ def _widen_if_data_missing(threshold: Threshold, estimate: Estimate, blocks_by_r
 
 
 def _choose_observation_units(blocks_by_run: Sequence[Blocks]) -> Sequence[Blocks]:
-    """Group blocks into independent observations: one per run if there are at least three runs, else one per round."""
+    """Group blocks into the observations from which a confidence interval is computed.
+
+    With at least three runs, each run is one observation. With fewer, each round is one.
+    """
     if len(blocks_by_run) >= MIN_ROUNDS:
         return blocks_by_run
     return [blocks for run in blocks_by_run for blocks in measurements.group_blocks_by_round(run).values()]

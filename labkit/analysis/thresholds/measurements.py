@@ -75,8 +75,8 @@ def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estim
     estimate = _estimate_from_units(threshold, units)
     if threshold.is_exact and any(load_block.sample_weight > 1 for load_block in load_blocks):
         return estimate._replace(high=math.inf, why="the log holds only a sample of the requests")
-    # Widen the interval only if the observations are time segments of one recording, which are autocorrelated.
-    # Whole runs are independent of each other, even if each was split into segments.
+    # A single long recording is split into time segments that serve as rounds. Segments are autocorrelated, so widen an
+    # interval that is computed from them. An interval over whole runs needs no widening, because runs are independent.
     factor = max((unit[0].facts.interval_widening_factor for unit in units if len(unit) == 1), default=1.0)
     estimate = _widen_for_segments(estimate, factor)
     is_error_rate = threshold.metric == "errors" and not threshold.is_exact

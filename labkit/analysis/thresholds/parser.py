@@ -46,9 +46,11 @@ class Threshold:
     """A parsed threshold. `limit` is in ms, requests per second, rows or requests, or is a fraction from 0 to 1."""
 
     text: str
-    names: tuple[str, ...]  # the lower-case workloads, arms or faults before the colon; empty applies to all
+    # The lower-case names in a prefix such as `replicas: p99 < 5 ms`, which select workloads, arms or faults.
+    # Without a prefix, the threshold applies to all of them.
+    names: tuple[str, ...]
     metric: Metric
-    percent: float  # For a percentile metric, this is its rank, such as 99.
+    percent: float  # for a percentile metric, which percentile it is: 99 for p99
     comparison: str
     limit: float
     of: Literal["value", "share", "change"]

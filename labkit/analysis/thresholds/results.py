@@ -79,7 +79,10 @@ class ThresholdReport:
     allowed: tuple[str, ...] = ()  # high error rates that do not invalidate the run, because a threshold allows them
 
     def waive_allowed_errors(self, answer: Answer) -> Answer:
-        """Return the run's summary, with error rates that a threshold allows shown as warnings, not as problems."""
+        """Return the run's summary, but with each error rate that a threshold allows turned into a mere warning.
+
+        Without such a threshold, an error rate above 1 % is a problem that makes the run invalid.
+        """
         allowed = [Caveat(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
         problems = tuple(why for why in answer.problems if why not in self.allowed)
         return answer.changed(problems=problems, doubts=(*allowed, *answer.doubts))

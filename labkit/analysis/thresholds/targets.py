@@ -39,7 +39,10 @@ class ThresholdTarget:
         return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
 
     def title(self, all_targets: Sequence[ThresholdTarget]) -> str:
-        """Return a title such as `replicas`: the names that not all targets share, or else all of its names."""
+        """Return a short title that tells this target apart from `all_targets`.
+
+        For example, it is `replicas` if all targets have the same workload. A single target gets all its names.
+        """
         distinguishing = [name for name in self.names if not all(name in other.names for other in all_targets)]
         return ", ".join(map(arm_label, distinguishing or self.names))
 
