@@ -1,4 +1,7 @@
-"""A registry of demos and playgrounds running in this process. A measurement stops them first, to free the CPU."""
+"""A registry of the demos and playgrounds that are running in this process.
+
+An experiment stops them all before it starts, so that they do not take CPU time from the measurement.
+"""
 
 from __future__ import annotations
 

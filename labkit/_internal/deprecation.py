@@ -24,7 +24,10 @@ That module depends on all of labkit, so it cannot be imported directly here.
 
 
 def register_alias_loader(loader: Callable[[], types.ModuleType]) -> None:
-    """Set the function that imports the aliases, and start resolving the module names of earlier releases."""
+    """Make the old module names of earlier releases importable.
+
+    `loader` imports and returns the module that maps old names to new ones.
+    """
     global _load_aliases
     _load_aliases = loader
     sys.meta_path.append(_LegacyModuleFinder)
@@ -81,7 +84,7 @@ class _CallableModule(types.ModuleType):
 
 
 def make_module_callable(module: str, home: str) -> None:
-    """Make `module` callable: a call runs the function that has the module's name and is defined in module `home`.
+    """Make `module` callable, so that `package.x(...)` calls the function `x` that is defined in the module `home`.
 
     Use this when a package has both a submodule and a function called `x`. Importing the submodule overwrites
     `package.x`, so the order of imports would decide which of the two the user gets. A callable module serves as both.

@@ -11,7 +11,8 @@ __version__ = "0.4.0"
 FULL_NAME = "postgres-labkit"
 SLIM_NAME = "postgres-labkit-slim"
 """The same code, with only the dependencies that analysis needs."""
-_LEGACY_NAME = "labkit"  # the former name, still found in a checkout that was pulled but not reinstalled
+_LEGACY_NAME = "labkit"
+"""The former distribution name. A checkout that was updated with `git pull` keeps it until it is reinstalled."""
 
 
 def find_installed_distribution() -> Distribution | None:

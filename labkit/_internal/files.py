@@ -17,9 +17,9 @@ from labkit.errors import BadInput, LabkitError
 _RETRY_INTERVAL_S = 0.05
 HAS_LOCKS = find_spec("fcntl") is not None  # Windows lacks fcntl; labkit only reads runs there.
 _NOT_INHERITED: set[int] = set()
-"""The file descriptors of locks and pipes that are closed in a forked child.
+"""The file descriptors, of locks and pipes, that a forked child must not keep open.
 
-If a child kept them, they would stay open after this process has ended.
+Otherwise the child would hold the lock or pipe after this process has ended.
 """
 
 

@@ -1,7 +1,7 @@
 """A helpful error for a missing dependency, for example after a `git pull` that added one.
 
-Python consults the last finder in `sys.meta_path` only for modules that no other finder has, so successful imports are
-no slower.
+The error is raised by an import finder at the end of `sys.meta_path`. Python reaches that finder only when an import is
+about to fail, so successful imports are no slower.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class PackageMissing(ModuleNotFoundError):
 
 
 class _MissingPackageFinder:
-    """The last import finder. It finds nothing, and raises PackageMissing if labkit made the import."""
+    """An import finder that runs after all others have failed. It raises PackageMissing for labkit's own imports."""
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> None:

@@ -96,7 +96,10 @@ Anomaly = Literal["stale-own-write", "older-than-before", "reply-before-original
 
 
 def expectation_parameter_name(anomaly: Anomaly) -> str:
-    """Return the parameter in which a student predicts the policies that show an anomaly: `expect_long_fork`."""
+    """Return the name of the parameter, such as `expect_long_fork`, for a student's prediction about an anomaly.
+
+    The student sets it to the read policies that they expect to show the anomaly.
+    """
     return f"expect_{anomaly.replace('-', '_')}"
 
 

@@ -76,10 +76,11 @@ def sample_runs_folder() -> Path:
 
 
 def data_folder() -> Path:
-    """Return the folder that holds runs/ and clusters/.
+    """Return the folder that holds runs/ and clusters/. The first of these that applies is used:
 
-    In order of preference: $LABKIT_DATA; data/ in the checkout, in a folder set up by `labkit lab`, or in a folder that
-    already has runs or clusters; `user_data_folder()`.
+    1. $LABKIT_DATA.
+    2. data/ in the working folder, if that is a checkout, was set up by `labkit lab`, or already has runs or clusters.
+    3. `user_data_folder()`.
     """
     if override := _data_override.get() or os.environ.get("LABKIT_DATA"):
         return Path(override).expanduser().resolve()

@@ -16,9 +16,10 @@ IndexArray = npt.NDArray[np.int64]
 
 
 def find_neighbour_indices(count: int, percents: Sequence[float]) -> tuple[IndexArray, FloatArray]:
-    """Locate percentiles (0 to 100) among `count` sorted values; `count` is at least 1.
+    """Find the two sorted values between which each percentile (0 to 100) lies.
 
-    Returns the indices of the lower neighbours followed by those of the upper ones, and the interpolation fractions.
+    `count` is the number of values, at least 1. Return all lower indices followed by all upper indices, and how far
+    each percentile lies between its two values. For the median of 4 values, the result is ([1, 2], [0.5]).
     """
     ranks = np.asarray(percents, dtype=np.float64) / 100 * (count - 1)
     below = np.floor(ranks).astype(np.int64)

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from typing import Any, Self
 
 log = logging.getLogger("labkit")
-"""Logs each step at level INFO, which Python hides by default."""
+"""labkit's logger. Progress messages go to it at level INFO, which Python hides by default."""
 
 DELAY_S = 2.0
 _SECONDS_BAR_FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {n:.0f} of {total:.0f} s"
@@ -89,10 +89,12 @@ def show_step_in_notebook(label: str, about_s: float) -> Iterator[None]:
 class Progress:
     """A context manager that shows the progress of a task once it has lasted two seconds.
 
-    `total` is the amount of work and `unit` is its unit, as in 6 "runs". The total grows if the work exceeds it. A
-    terminal and a notebook get a bar. A file, a pipe and papermill's log get a line at the start, after each quarter,
-    and at the end. A notebook shows the task immediately if its duration is known, from `about_s` or because `unit` is
-    "s".
+    `total` is the amount of work in `unit`s: `Progress("recording", 6, "runs")`. The total grows if the work exceeds
+    it.
+
+    A terminal or a notebook shows a progress bar. A file, a pipe or papermill's log gets a line at the start, after
+    each quarter, and at the end. A notebook skips the two-second delay if the task's duration is known, that is, if
+    `about_s` is given or `unit` is "s".
     """
 
     def __init__(self, label: str, total: float, unit: str, *, about_s: float = 0) -> None:

@@ -1,4 +1,7 @@
-"""Remedies: suggested fixes for an error, each stored as an action (its verb) with arguments, and their templates."""
+"""Remedies, the suggested fixes that end an error message, and the templates for printing them.
+
+A remedy is stored as an action, called its verb, and the arguments of that action.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ DEFAULT_PROVIDER = "embedded"
 
 
 class RemedyTemplate(NamedTuple):
-    """The display template for one kind of remedy. It has one of `command`, `line` and `words`.
+    """The template for printing one kind of remedy. Exactly one of `command`, `line` and `words` is set.
 
     _internal/error_text.py fills in the arguments.
 
@@ -55,7 +58,7 @@ REMEDY_TEMPLATES: Mapping[RemedyVerb, RemedyTemplate] = {
     "list_contexts": RemedyTemplate(line="docker context ls"),
     "use_context": RemedyTemplate(line="docker context use {context}"),
     "set": RemedyTemplate(words="set {variable} to {to}"),
-    "sql": RemedyTemplate(words="{statement} on {node}"),  # `node` defaults to "it", the node in the error message
+    "sql": RemedyTemplate(words="{statement} on {node}"),  # without `node`, this reads "<statement> on it"
     "do": RemedyTemplate(words="{words}"),
 }
 

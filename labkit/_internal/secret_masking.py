@@ -1,4 +1,7 @@
-"""Masking of recognizable passwords in user-supplied text, for terminal output. Such text is never stored in files."""
+"""Masks recognizable passwords in user-supplied text, such as a shell command, before it is printed.
+
+Masking is needed only for the terminal, because labkit never stores such text in files.
+"""
 
 from __future__ import annotations
 

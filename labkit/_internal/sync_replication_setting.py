@@ -1,4 +1,4 @@
-"""The synchronous replication setting (mode, k, level): parsing, formatting, validation and its guarantee."""
+"""The `Replication` class, which holds the values of synchronous_standby_names and synchronous_commit together."""
 
 from __future__ import annotations
 
@@ -21,9 +21,11 @@ ASYNC = "async"
 
 @dataclass(frozen=True, eq=False)
 class Replication(str):
-    """The replicas that a commit waits for: none (`off`), the first `k` connected (`FIRST`), or any `k` (`ANY`).
+    """A synchronous replication setting. It is also a string, such as `ANY 1`, which omits the level.
 
-    `level` is the value of synchronous_commit. The object is also a string, such as `ANY 1`, without the level.
+    Attributes:
+        mode: the replicas that a commit waits for: none (`off`), the first `k` connected (`FIRST`), or any `k` (`ANY`).
+        level: the value of synchronous_commit.
     """
 
     mode: StandbySelectionMode = "off"

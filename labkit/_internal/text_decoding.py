@@ -43,10 +43,11 @@ class TextFile:
 
 @contextlib.contextmanager
 def open_text(file: Path, encoding: str = "") -> Iterator[TextFile]:
-    """Open a file or pipe, plain or compressed with gzip, bzip2 or xz. Raises BadInput, also while it is read.
+    """Open a file or pipe, plain or compressed with gzip, bzip2 or xz. Opening and reading both raise BadInput.
 
-    A byte order mark decides the encoding, then `encoding`, then an XML declaration. Otherwise each line is read as
-    UTF-8 if it can be, and else in a legacy encoding that is guessed once.
+    The encoding comes from the first of these that is present: a byte order mark, the argument `encoding`, an XML
+    declaration. If there is none, each line is read as UTF-8. Lines that are not valid UTF-8 are read in a legacy
+    encoding, which is guessed once for the whole file.
     """
     check_encoding(encoding)
     try:

@@ -28,7 +28,7 @@ _SHUTDOWN_TIMEOUT_S = 30.0
 
 @dataclass(frozen=True)
 class Button:
-    """A demo button. `label` is its label, and `busy_text` is the status shown while its `action` runs."""
+    """A demo button. The demo shows `busy_text` as its status while `action` runs."""
 
     label: str
     action: Callable[[], object]
@@ -37,10 +37,7 @@ class Button:
 
 @dataclass(frozen=True)
 class DemoView:
-    """The content of a demo's widget at one moment.
-
-    `status` is the status text, and `buttons` are the buttons that can be pressed now.
-    """
+    """The content of a demo's widget at one moment. `buttons` lists only the buttons that can be pressed now."""
 
     status: str
     hint: str = ""
@@ -175,10 +172,10 @@ class DemoRunner:
 
 @functools.cache
 def _register_exit_hooks() -> None:
-    # At exit, Python waits for threads and load generator processes before it runs atexit handlers, so an atexit
-    # handler would stop the demo too late. Use the threading module's exit hook, which runs before that wait. The hook
-    # calls the handler that was registered last first. Import the process pool before registering ours, so that the
-    # demo is stopped before the pool's handler waits for its processes.
+    # At exit, Python first waits for threads and load generator processes, and only then runs atexit handlers. That is
+    # too late to stop the demo, so use the threading module's exit hook, which runs before the wait.
+    # That hook runs its handlers in reverse order of registration, and the process pool registers one when it is
+    # imported. Import the pool first, so that our handler stops the demo before the pool waits for its processes.
     importlib.import_module("concurrent.futures.process")
     getattr(threading, "_register_atexit", atexit.register)(
         background_tasks.stop_all_tasks, "Stopped, because Python is exiting."

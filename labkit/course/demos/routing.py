@@ -101,7 +101,8 @@ class ReplicaFailureDemo(Demo):
         seconds = {at_s - self._began_s - 0.5: second for at_s, second in self._readers.stats_by_second(route).items()}
         shown = {at_s: second for at_s, second in seconds.items() if at_s > end - _SHOWN_S + 0.5}
         x = list(shown)
-        # To get stacked columns, each series includes the heights of those listed after it, which are drawn over it.
+        # Stack the columns by overdrawing: the first series has the height of all reads, and each later, shorter series
+        # is drawn on top of it.
         series = [
             Series("failed", x, [second.ok + second.errors for second in shown.values()], "red", "columns"),
             Series("from pg3", x, [second.ok for second in shown.values()], "green", "columns"),

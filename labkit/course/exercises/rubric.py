@@ -12,12 +12,12 @@ Difficulty = Literal["easy", "medium", "hard"]
 class RubricPoint:
     """One graded requirement of an exercise, and whether the student's solution meets it.
 
+    Both feedback texts must be true at the moment they are shown, or a student may mistake one for the correct answer.
+
     Attributes:
-        what: the feedback if the requirement is met, such as "pg2 is the primary".
-        right: whether the requirement is met.
+        success_text: the feedback if the requirement is met, such as "pg2 is the primary".
         hint: help in full sentences, which never reveals the answer.
-        failure_text: the feedback otherwise, such as "pg2 is not the primary". Like `success_text`, it must be true
-            when it is shown, or a student may mistake it for the correct answer.
+        failure_text: the feedback if the requirement is not met, such as "pg2 is not the primary".
     """
 
     success_text: str

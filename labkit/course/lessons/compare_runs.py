@@ -32,10 +32,10 @@ _RECORDING_S = 30
 
 
 def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
-    """Return the baseline and candidate runs that the lesson's parameters name. Pass `globals()`.
+    """Return the baseline runs and the candidate runs that the lesson compares. Pass `globals()`.
 
-    If `quick` is set and no runs are named, record new ones. `quick=None` means True in an interactive notebook.
-    Raises BadInput with all problems, and whatever `sides_of` and `run` raise.
+    The notebook's parameters name the runs. If they name none and `quick` is true, record new runs. `quick=None` counts
+    as true in an interactive notebook. Raises BadInput with all problems, and any error from finding or recording runs.
     """
     known = [*_DEFAULT_RUNS, *_RECORDING_PARAMETERS]
     given = notebook_parameters.read_parameters(namespace, known)

@@ -19,7 +19,10 @@ _SHARED, _LIMITED = "when they share it", "when each has a budget"
 
 
 def _select_load_blocks(run: Run, budget: str, arm: str) -> list[LoadBlock]:
-    """Return the first workload's blocks for this CPU budget and arm. Raises IndexError if there are none."""
+    """Return the measurement periods (blocks) of the first workload with this CPU budget and arm.
+
+    Raises IndexError if there are none.
+    """
     blocks = [block for block in list_result_blocks(run) if (block.budget, block.arm) == (budget, arm)]
     first = blocks[0].workload
     return [block for block in blocks if block.workload == first]

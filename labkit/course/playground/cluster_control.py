@@ -82,7 +82,7 @@ class ClusterControl:
         if any(self._delay_ms.values()):
             self.cut(node)
             self.kill(node)
-        else:  # Kill before partitioning, or the server would acknowledge more orders that no replica gets.
+        else:  # Kill first. Once partitioned, a running server would acknowledge orders that no replica gets.
             self.kill(node)
             self.cut(node)
 
@@ -143,8 +143,8 @@ class UnmanagedClusterControl(ClusterControl):
         def is_from_other_thread(record: logging.LogRecord) -> bool:
             return record.thread != thread
 
-        # Suppress the failover's warning about lost commits. That warning includes unacknowledged commits, so it would
-        # contradict the playground's count of lost orders, which covers only acknowledged ones.
+        # Suppress the failover's warning about lost commits. It also counts commits that were never acknowledged, so
+        # its number would contradict the playground's count of lost orders.
         thread = threading.get_ident()
         log.addFilter(is_from_other_thread)
         try:

@@ -12,7 +12,7 @@ from labkit.course.playground.shop_workload import WRITERS
 _MAX_ORDERS_IN_FLIGHT = 150
 """A replica counts as caught up if it lacks at most this many orders.
 
-Even a healthy replica lacks the orders that are in flight, and this number covers the longest network delay.
+Even a healthy replica lacks the orders whose WAL is still in flight. The limit allows for the longest network delay.
 """
 
 
@@ -21,8 +21,7 @@ class ServerState:
     """The state of one server.
 
     Attributes:
-        cut: whether a network partition separates the server from the others.
-        leads: whether the server is a primary, or would start as one.
+        has_primary_role: whether the server is a primary, or would start as one.
         follows: the name of the server that its primary_conninfo points to.
         needs_rejoin: whether the server must be rewound or repointed before it can follow the primary.
         has: the number of acknowledged orders that the server has.
@@ -63,7 +62,7 @@ class AuditResult:
     Attributes:
         after: the event that triggered the audit: a promotion, a restart of the primary or the end of a split brain.
         switches: the UI settings that were in effect when the previous primary last accepted orders.
-        old_died: whether the previous primary had died, other than by being fenced.
+        old_primary_died: whether the previous primary had died. Being killed by fencing does not count.
         lost: the number of missing orders, or None while the audit is running.
     """
 
@@ -82,11 +81,11 @@ class ClusterState:
 
     Attributes:
         primaries: the current primaries, newest last. While there is none, it holds the last server that was primary.
-        reckoning: the result of the latest check for lost orders (an audit).
-        audit_is_current: whether the user has left the servers alone since that audit began.
-        full: whether the writers are paused because the orders table has reached its size limit.
+        audit: the result of the latest check for lost orders.
+        audit_is_current: false once the user has acted on a server since that check began.
+        is_table_full: whether the writers are paused because the orders table has reached its size limit.
         rejoining: the name of the server that is being rejoined as a replica.
-        vacant_s: how long the HA manager's leader lease has had no holder.
+        leaderless_s: how long the HA manager's leader lease has had no holder.
     """
 
     time_s: float

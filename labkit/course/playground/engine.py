@@ -47,12 +47,13 @@ _RECONFIGURING_ACTIONS = ("start", "thaw", "promote", "promote_unfenced", "rejoi
 
 
 class PlaygroundEngine:
-    """A running playground, as a single-use context manager. `on_startup_step` receives each start-up step.
+    """A running playground, as a single-use context manager.
 
-    `frames` and `act` may be called from any thread. `__enter__` raises ClusterError, LoadError, ProviderUnavailable.
+    `on_startup_step` is called with a description of each start-up step, such as "creating three servers". `frames` and
+    `act` may be called from any thread. `__enter__` raises ClusterError, LoadError, ProviderUnavailable.
 
     Attributes:
-        situation: the cluster state of the newest frame.
+        cluster_state: the state that the newest animation frame shows.
         failure: the exception that stopped the monitoring thread, if any. The last frame reports it.
     """
 
@@ -191,12 +192,12 @@ class PlaygroundEngine:
         def on_replica_promoted(new: Node) -> None:
             nonlocal primary
             primary = new.name
-            # The failover weakens synchronous replication if the new primary has no replica. Restore the user's
-            # setting.
+            # The failover relaxes synchronous_standby_names if the new primary has no replica. Restore the setting that
+            # the user chose.
             self._apply_sync_replication(self._switches)
-            # With synchronous replication, keep the writers paused until the failover ends, because it weakens the
-            # setting again if the other replica fails to follow. The pause costs nothing: no commit could return before
-            # that replica follows.
+            # The failover relaxes that setting again if the other replica fails to follow the new primary. So with
+            # synchronous replication, keep the writers paused until the failover ends. They lose no time, because their
+            # commits would have to wait for that replica anyway.
             self._pause_writers = state.is_synchronous
             self._wake.set()
 
@@ -309,7 +310,8 @@ class PlaygroundEngine:
         self._monitor_thread.join(_SHUTDOWN_TIMEOUT_S)
         deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_S
         self.control.kill_all()
-        # Kill repeatedly: a running action may be about to start a server, which must not outlive its directory.
+        # Keep killing servers until the user's action has ended. The action may start another server, which must not be
+        # running when its data directory is deleted.
         while self._worker and self._worker.is_alive() and time.monotonic() < deadline:
             self._worker.join(0.05)
             self.control.kill_all()

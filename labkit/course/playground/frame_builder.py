@@ -42,8 +42,8 @@ _cached_button = cache(ActionButton)
 def build_frame(state: ClusterState, step: SuggestedStep, *, is_safe: bool = False) -> Frame:
     """Build the animation frame that shows the cluster's `state` and the hint in `step`.
 
-    `is_safe` says that every acknowledged order is known to be on a replica. The frame then shows no orders at risk,
-    even if no replica responds to polls.
+    Pass `is_safe=True` if every acknowledged order is known to be on a replica. The frame then shows no orders at risk,
+    even while all replicas are down.
     """
     losses = [server.lacks for server in state.replicas if server.state == "up"]
     losses = losses or [0 if is_safe else server.lacks for server in state.replicas]
@@ -86,7 +86,10 @@ def _build_server_view(state: ClusterState, server: ServerState, step: Suggested
 
 
 def _describe_missing_orders(server: ServerState) -> RichText:
-    """Describe how many orders a server that is not up lacks. For a running server, the animation writes this label."""
+    """Return the label that says how many orders a dead, frozen or starting server lacks.
+
+    The result is empty for a running server, because the animation's script writes that label itself.
+    """
     if server.state == "up" or not server.lacks:
         return ()
     if server.needs_rejoin and not server.has_primary_role:
@@ -141,5 +144,5 @@ def _build_switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] 
         )
         for switch in SWITCHES
     )
-    # Show the caption as the label of a selector that has no options.
+    # To display the caption beside the selectors, add it as one more selector that has a label but no options.
     return (*switches, OptionSelector("settings", caption, (), ""))

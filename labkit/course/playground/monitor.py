@@ -40,7 +40,8 @@ Old orders are deleted once the table has twice this many rows, provided that ev
 MAX_ORDERS = 400_000
 """The number of rows in the orders table at which the writers pause.
 
-Old orders cannot be deleted while a server is down, and the table then reaches this size in half an hour.
+The table normally stays far smaller. But while a server is down, old orders cannot be deleted, and the table reaches
+this size in half an hour.
 """
 _POLL_TIMEOUT_S = 0.06
 _MAX_LATE_KEYS = 30
@@ -75,8 +76,10 @@ SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_b
 class ProbeResult:
     """The result of polling one server.
 
-    `keys` holds the keys of the orders that were found. If `complete` is true, the whole table was read; otherwise only
-    the keys that the poll asked for. `sees_newest` says whether the last acknowledged order was visible.
+    Attributes:
+        sees_newest: whether the most recently acknowledged order was visible on the server.
+        keys: the keys of the orders that were found.
+        complete: true if the whole table was read, and false if only some keys were looked up.
     """
 
     role: sql.Role
@@ -104,9 +107,12 @@ class NodeProbe:
     def poll(self, newest: int | None, floor: int, first: int, earlier: Sequence[int]) -> ProbeResult | None:
         """Query the server's role, WAL position and order keys. Return None if the server does not respond.
 
-        To detect a stale read, first test whether the order with the key `newest` is visible. Then fetch the keys that
-        are at least `first`, and look up those listed in `earlier`. After a reconnect, fetch all keys that are at least
-        `floor` instead, because the server may have lost orders in the meantime.
+        Args:
+            newest: the key of the last acknowledged order. It is looked up first; if it is missing, the read is stale.
+            floor: after a reconnect, fetch all keys from this one on and ignore `first` and `earlier`, because the
+                server may have lost orders in the meantime.
+            first: fetch all keys from this one on.
+            earlier: lower keys to look up as well.
         """
         if time.monotonic() < self._retry_at:
             return None
@@ -194,7 +200,7 @@ def _audit_orders(primary: Node, acknowledged: Keys, failed: Keys, indeterminate
 
 
 def _build_order_listing(title: str, number: int, keys: Sequence[int], tone: Tone = "bad") -> LostOrDivergedRows:
-    """Build a titled list for the page, which says that there are `number` orders and describes the first few."""
+    """Build a list of orders for the page. `number` is the total, but only the first few `keys` are listed."""
     orders = tuple(shop_workload.describe_order(key) for key in keys[:_MAX_LISTED_ORDERS])
     return LostOrDivergedRows(title, number, orders, tone)
 
@@ -236,7 +242,7 @@ class _PolledServer:
     polled_at_s: float = 0.0
     """The start time of the last completed poll."""
     last_streaming_s: float = 0.0
-    """When the server last streamed WAL, or had a known reason not to (a fault or a running action)."""
+    """When the server last streamed WAL. Time in which a fault or a user's action prevents streaming also counts."""
 
 
 class ClusterMonitor:
@@ -328,7 +334,7 @@ class ClusterMonitor:
         for name, polled in self._servers.items():
             state, pid = self._control.postmaster_status(polled.node)
             if state == "frozen" and name in cut and action and action.verb.startswith("promote"):
-                continue  # a failover temporarily freezes partitioned servers; do not show that
+                continue  # The failover froze this partitioned server for a moment. Keep showing its previous state.
             is_new = state == "up" and pid != polled.polled_pid
             polled.server = replace(
                 polled.server, state="starting" if is_new else state, pid=pid, is_partitioned=name in cut
@@ -368,7 +374,10 @@ class ClusterMonitor:
         )
 
     def _update_primaries(self, rejoining: str) -> None:
-        """Update the list of primaries. Remove a former primary if it is rejoining as a replica, or down and fenced."""
+        """Update the list of primaries.
+
+        A former primary leaves the list when it starts to rejoin as a replica, or when it is down and fenced.
+        """
         for name, polled in self._servers.items():
             if name == rejoining:
                 polled.server = replace(polled.server, has_primary_role=False)
@@ -424,9 +433,10 @@ class ClusterMonitor:
     # --- the audit --------------------------------------------------------------------------------------------------
 
     def _audit_if_due(self, time_s: float, switches: Mapping[str, str], action: RunningAction | None) -> None:
-        """Check the primary for lost orders after a promotion, a restart or a split brain, or if one seems missing.
+        """Start an audit, which checks the primary for lost orders, if one is due.
 
-        The check starts only when there is exactly one primary.
+        An audit is due after a promotion, a restart or a split brain, and when the primary seems to lack an order. It
+        starts only when there is exactly one primary.
         """
         polled = self._servers[self._latest_primary]
         server, tracker = polled.server, self._tracker
@@ -456,8 +466,8 @@ class ClusterMonitor:
             done, self._audit = self._audit, None
             with contextlib.suppress(ClusterError):  # the primary failed during the audit; retry later
                 self._record_audit(server.name, done.result())
-        # Audit again if the primary lacks an order that is not yet counted as lost. The writers may log the old
-        # primary's last acknowledgements only after the first audit has begun.
+        # The writers may log the old primary's last acknowledgements after the first audit has begun, so that audit can
+        # miss lost orders. Audit again if the primary lacks an order that is not yet counted as lost.
         is_due = self._audit_due or tracker.count_missing(server.name, polled.polled_orders) > 0
         if self._audit is None and self._audit_result and is_due:
             keys = (tracker.to_keys(bits) for bits in (tracker.surviving, tracker.failed, tracker.indeterminate))

@@ -26,7 +26,7 @@ class OrderTracker:
         self.lost = 0
         """The bitset of acknowledged orders that were found missing on the primary."""
         self.orders_on = dict.fromkeys(servers, 0)
-        """For each server, the bitset of orders that it had at its last poll or has acknowledged since."""
+        """For each server, the bitset of its orders: those found by the last poll, plus those it acknowledged since."""
         self.newest: int | None = None
         """The key of the most recently acknowledged order."""
 
@@ -89,7 +89,10 @@ class OrderTracker:
         return self.floor + top, self.highest_keys(self.surviving & ~self.orders_on[server] & (1 << top) - 1, limit)
 
     def apply_audit(self, primary: str, lost: Keys, present: Keys) -> None:
-        """Record the result of checking the primary: the keys of the `lost` orders, and of those `present` there."""
+        """Record an audit of the primary.
+
+        `present` holds the keys that are in its table, and `lost` the keys of acknowledged orders that are not.
+        """
         present_bits = self.to_bitset(present)
         self.orders_on[primary] |= present_bits
         self.lost = (self.lost | self.to_bitset(lost)) & ~present_bits

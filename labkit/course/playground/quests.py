@@ -25,7 +25,7 @@ class QuestHistory:
     is_safe: bool = False
     """Whether every acknowledged order is on a replica.
 
-    This holds once replication is synchronous and a replica has caught up with the orders from before that.
+    This becomes true when replication is synchronous and a replica has also received the earlier, asynchronous orders.
     """
     stale_at_s: float | None = None
 
@@ -252,7 +252,10 @@ QUEST_SPECS = {
 
 
 class QuestBoard:
-    """The selected quests and their progress. The split-brain quest is omitted under an HA manager."""
+    """Tracks which of the selected quests (guided tasks) are complete.
+
+    If an HA manager runs the cluster (`managed`), the quest to cause a split brain is left out.
+    """
 
     def __init__(self, names: Sequence[str], *, managed: bool) -> None:
         self._names = [name for name in names if not (managed and name == "split")]

@@ -18,7 +18,8 @@ MANAGERS = ("patroni",)
 class SwitchSpec:
     """A multiple-choice setting in the playground's UI.
 
-    `values` maps each option to its text, which completes the sentence in `label`: "Readers query" "the replicas".
+    `values` maps each option to its text. The UI shows `label` and that text as one sentence: the label "Readers query"
+    is followed by "the replicas", for example.
     """
 
     name: str

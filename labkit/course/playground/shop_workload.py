@@ -101,8 +101,8 @@ class OrderWriters:
             part=folder,
             ledger=ledger,
             ledger_transactions=_LEDGER_ORDERS,
-            # In a split brain, one primary may block all commits. This policy sends new orders to the other one, so
-            # that not every writer ends up waiting.
+            # In a split brain, commits may hang on one of the two primaries. This policy then sends new orders to the
+            # other primary, so that some writers keep working.
             policy="least-in-flight",
             route=self._route,
         )

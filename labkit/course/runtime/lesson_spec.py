@@ -16,10 +16,9 @@ from labkit.results.schema import Scalar
 
 @dataclass(frozen=True)
 class MeasuredAnswer:
-    """The answer to a lesson's question, as measured in a run.
+    """The answer to a lesson's question, as measured in a run, and its explanation for the student.
 
     `value` is a number in the question's unit, one of the question's choices, or None if the run is inconclusive.
-    `explanation` is the explanation that the student reads.
     """
 
     value: float | str | None
@@ -71,7 +70,7 @@ class Lesson:
         return catalogue.get_experiment(self.experiment).parameters
 
     def short_values(self) -> dict[str, Scalar]:
-        """Return the parameter values of the short version."""
+        """Return the parameter values that make the lesson's run short, which apply with `quick=True`."""
         if self.quick is not None:
             return dict(self.quick)
         # The preset's values are strings, so parse them.
@@ -80,7 +79,7 @@ class Lesson:
         return {name: parsed[name] for name in preset}
 
     def full_values(self) -> dict[str, Scalar]:
-        """Return the parameter values of the lesson's full version."""
+        """Return the parameter values of the lesson's full-length run, which apply with `quick=False`."""
         return {**catalogue.get_default_parameters(self.experiment), **self.defaults}
 
     def interactive_values(self) -> dict[str, Scalar]:
@@ -90,8 +89,8 @@ class Lesson:
     def cell_values(self) -> dict[str, Scalar | None]:
         """Return the values that the notebook's parameter cell has before the student edits it.
 
-        The value is None for a parameter that has one default in an interactive notebook and another in the lesson's
-        full version. The right default is then chosen when the notebook runs.
+        Some parameters have different defaults in an interactive notebook and in a full-length run. Their value is
+        None, which means that the default is chosen when the notebook runs.
         """
         full, interactive = self.full_values(), self.interactive_values()
         values = {name: value if interactive[name] == value else None for name, value in full.items()}

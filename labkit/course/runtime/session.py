@@ -30,7 +30,7 @@ from labkit.experiments.server_parameters import ServerParameters
 from labkit.results.store import Run, RunStore, read_run
 
 _RECORDED_RUN_NOTICE = "This lesson reads a recorded run, which has its own parameters."
-# The tags of warnings about noise on the machine, as opposed to warnings about the experiment.
+# The tags of those warnings in a run's summary that blame the machine, such as other programs using the CPU.
 _NOISE_TAGS = ("shared CPU", "noisy", "CPU quota")
 _NOT_MEASURED = MeasuredAnswer(None, "The run did not measure this quantity with these parameters.")
 _GUESSES: dict[str, dict[int, str]] = {}
@@ -154,7 +154,7 @@ class LessonSession:
         return progress.is_interactive_notebook() and not getattr(self.p, "run_id", "")
 
     def show(self, *objects: object) -> None:
-        """Display objects from within an `if` or a loop, where a cell displays nothing by itself."""
+        """Display objects in the cell's output. Use it inside an `if` or a loop, where Jupyter would not show them."""
         from IPython.display import display
 
         display(*objects)
@@ -255,7 +255,10 @@ class LessonSession:
             return MeasuredAnswer(None, f"{error.reason[:1].upper()}{error.reason[1:]}.")
 
     def _choose_sample_run(self, run: Run) -> Run | None:
-        """Return the sample run to show if `run` is inconclusive. None in a batch job, or if `run` is that sample."""
+        """Return the sample run to show if `run` is inconclusive.
+
+        Return None if the notebook is not interactive, or if `run` is itself that sample run.
+        """
         sample = self._sample_run if progress.is_interactive_notebook() else None
         return sample if sample is not None and sample.id != run.id else None
 
@@ -287,9 +290,9 @@ class LessonSession:
 def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParameters:
     """Validate the notebook's parameters, and print the values that differ from those in its parameter cell.
 
-    A line of that cell that the user has not edited counts as a default, not as an explicit choice. For example, `rate`
-    and `vus` exclude each other, but a user may set `rate` and leave the line for `vus` as it is. Raises BadInput with
-    all problems.
+    An unedited line of the parameter cell counts as a default, not as the user's choice. For example, `rate` and `vus`
+    exclude each other, yet a user may set `rate` without deleting the line for `vus`. Raises BadInput with all
+    problems.
     """
     parameter_class = lesson.parameters
     if (checked := parameter_class.get_notebook_override()) is not None:
@@ -346,7 +349,10 @@ class _SampleRunChart:
 
 @dataclass(frozen=True)
 class RunDisplay:
-    """A run's summary and chart. `mime_bundle` lets reports and `collect` identify the run in a notebook's output."""
+    """A run's summary and chart, as displayed in a lesson.
+
+    `mime_bundle` is saved with the cell's output, so that reports and `labkit.collect` can identify the run.
+    """
 
     run: Run
     chart: Chart | None
@@ -366,7 +372,7 @@ class RunDisplay:
         display_outputs(self.outputs())
 
     def _repr_mimebundle_(self, **_: Any) -> dict[str, Any]:
-        """Return the styled HTML that the site shows."""
+        """Return the summary and chart as styled HTML, for the static website."""
         answer = self.run.answer
         html = tag(
             "div.lk.lk-answer",

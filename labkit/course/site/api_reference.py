@@ -41,7 +41,8 @@ def render_pages() -> dict[str, str]:
 
 def _render_reference_entry(name: str, value: Any) -> tuple[str, str]:
     """Return the section that a public name belongs in, and the Markdown that documents it."""
-    if isinstance(value, ModuleType) and callable(value):  # Sphinx would not find its signature
+    # Write a callable module's entry by hand, because Sphinx's autodoc would not find its signature.
+    if isinstance(value, ModuleType) and callable(value):
         arguments = inspect.signature(value)
         plain = [parameter.replace(annotation=parameter.empty) for parameter in arguments.parameters.values()]
         head = f".. py:function:: labkit.{name}{inspect.Signature(plain)}"

@@ -58,9 +58,10 @@ def build_site(
 ) -> tuple[Path, list[str]]:
     """Build the static site in the folder `output`, with a report for each collected run. Replace any site there.
 
-    The gallery highlights the runs of the machine named `own`. Return the path of the index page, and warnings about
-    missing content and from Sphinx. Raises BadInput if `output` contains anything but a site, and LabkitError if Sphinx
-    is not installed.
+    The gallery highlights the runs of the machine named `own`. Return the path of the index page and a list of
+    warnings, which cover missing content and Sphinx's own messages.
+
+    Raises BadInput if `output` contains anything but a site, and LabkitError if Sphinx is not installed.
     """
     try:
         from sphinx.application import Sphinx

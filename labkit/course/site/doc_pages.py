@@ -35,8 +35,8 @@ def copy_pages(source: Path) -> list[str]:
             pages.append(name)
             links = _LINK.findall(original.read_text(encoding="utf-8"))
             linked = [target for link in links if "://" not in link and (target := _resolve_link(original, link))]
-            # The order of `pages` matters, so visit the links of a page outside docs/ next (depth-first). The README
-            # links to the first lesson, which lists the other lessons in course order.
+            # Keep `pages` in reading order. The README links to the first lesson, which lists the other lessons in
+            # course order. So follow links from outside docs/ at once, and queue links from docs/ at the end.
             pending = [*pending, *linked] if original.parent.name == "docs" else [*linked, *pending]
         if original.suffix == ".ipynb":
             continue

@@ -93,7 +93,7 @@ def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunC
 
 
 def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
-    """Write a run's report, and return the card fields that only a run with a report has."""
+    """Write a run's report. Return the `RunCard` fields that come from it, such as the heading and the chart."""
     from labkit.analysis.report import report
 
     run, name = entry.run, report_path(entry)

@@ -45,8 +45,8 @@ def collect_runs(names: Sequence[str]) -> list[CollectedRun | UnreadableRun]:
     """Return labkit's sample runs, followed by the runs that `names` refers to.
 
     Each name is a run name that `open_run` accepts, or a folder of runs. Each subfolder of such a folder counts as one
-    machine (`class/ann`, `class/ben`). A run in a folder that cannot be read is returned as an UnreadableRun. Raises
-    BadInput listing every name that is neither a readable run nor a folder with runs.
+    machine (`class/ann`, `class/ben`). If a run inside a folder cannot be read, it is returned as an UnreadableRun.
+    Raises BadInput listing every name that is neither a readable run nor a folder with runs.
     """
     entries = _find_runs(paths.sample_runs_folder())
     problems: list[str] = []
@@ -130,9 +130,8 @@ def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
 def _infer_machine_name(root: Path, runs_folder: Path) -> str:
     """Derive a machine name from the path of `runs_folder`. `root` is the folder that the user specified.
 
-    Use the first folder below `root` whose name is not generic, like `data` and `runs` are. For example, with the root
-    `class`, the path `class/ann/data/runs` gives `ann`. If there is no such folder, use the nearest one at or above
-    `root`.
+    Use the name of the first folder below `root`, skipping generic names such as `data` and `runs`. With the root
+    `class`, the path `class/ann/data/runs` gives `ann`. If all of those names are generic, search upwards from `root`.
     """
     for known_folder, machine in ((paths.sample_runs_folder(), SAMPLES_MACHINE), (paths.runs_folder(), LOCAL_MACHINE)):
         if runs_folder.is_relative_to(known_folder.resolve()):

@@ -42,7 +42,7 @@ def _read_outage_bounds_ms(run: Run) -> tuple[float, float]:
 
 
 def _read_sync_latency_ratio_bounds(run: Run) -> tuple[float, float]:
-    """Return the confidence limits of how many times slower a commit gets when it starts to wait for a replica."""
+    """Return the lower and upper confidence limit for the ratio of synchronous to asynchronous commit latency."""
     ratio_bounds = quorum_commit.compute_slowdown_confidence_limits(run)
     if ratio_bounds is None:
         raise build_missing_data_error(run, "what waiting for a replica costs", "with three rounds or more measures it")

@@ -38,7 +38,6 @@ class ParameterField:
         parameter: the parameter's name. If it is empty, the student types `name=value` for any parameter.
         choices: if given, the student selects any number of these options instead of typing.
         file: if given, the typed text is saved in a file of this name, and the parameter is set to the file's path.
-        first: the field's initial text.
     """
 
     parameter: str
@@ -54,13 +53,13 @@ class RecordedRunExercise:
 
     Attributes:
         worksheet: builds the table of results that the student sees.
-        blanks: the input fields for parameters that the student sets before starting a run from the lesson.
+        parameter_fields: the input fields that the student fills in before starting a run from the lesson.
         preset_overrides: `name=value` pairs that override the experiment's quick preset in such a run.
         answer: the names of the fields in which the student types the answer.
         parameters: `name=value` pairs that the run must have.
         caution: a caveat that is shown once the exercise is solved.
         lesson: the file name of the lesson's notebook. The default is the experiment's notebook.
-        repeats_lesson_question: the lesson has already answered this question, so it lists the exercise last.
+        repeats_lesson_question: whether the lesson already answers this question. Such an exercise is listed last.
     """
 
     name: str
@@ -81,13 +80,13 @@ class RecordedRunExercise:
     def grade_own_runs(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[RubricPoint]]:
         """Grade the exercise against one of the student's runs, and return that run and the result of each requirement.
 
-        If the student types an answer, it is graded against the newest suitable run. Otherwise the run itself is the
-        solution, and the run that meets the most requirements is used: the newest one may have been recorded by the
-        lesson and not for this exercise. Raises RunError if no run is suitable.
+        A typed answer is graded against the newest suitable run. In an exercise without a typed answer, the run itself
+        is the solution. The run that meets the most requirements is then used, because the newest run may belong to the
+        lesson and not to this exercise. Raises RunError if no run is suitable.
         """
         graded: list[tuple[Run, list[RubricPoint]]] = []
         errors: list[RunError] = []
-        # `store.latest` raises RunError if no run exists.
+        # If there are no runs, call `store.latest` only to have it raise its RunError.
         for name in store.ids(self.experiment)[::-1] or [store.latest(self.experiment).id]:
             try:
                 run = store.open(name)
@@ -142,8 +141,8 @@ def build_prediction_check(
     """Build the grading function for a prediction that the student stored in the run parameter named `parameter`.
 
     `measured(run)` returns the lower and upper bound of the measured value. The prediction may be off by a factor of
-    `PREDICTION_FACTOR`, after the baseline `above` is subtracted from both values. For example, with `above=1` and a
-    measured ratio of 1.4, predictions from 1.2 to 1.8 are accepted. `hint` is offered after a wrong prediction.
+    `PREDICTION_FACTOR`. Only the part that exceeds `above` is compared: with `above=1` and a measured ratio of 1.4,
+    predictions from 1.2 to 1.8 are accepted. `hint` is offered after a wrong prediction.
     """
 
     def grade_answer(run: Run, _: Sequence[str]) -> list[RubricPoint]:

@@ -29,9 +29,10 @@ _BUDGETS = ("shared", "limited", "both", "neither")
 
 
 def _classify_throughput_change(run: Run) -> set[str]:
-    """Return the correct answers to whether replicas serve `more` or `fewer` requests/s of the first workload.
+    """Return the accepted answers to: do replicas serve `more` or `fewer` requests/s than the primary alone?
 
-    `unknown` is correct if the difference is not significant, or if other programs used the CPU.
+    Only the first workload counts. `unknown` is accepted if the difference is not significant, or if other programs
+    used the CPU during the run.
     """
     comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
     if comparisons.empty:
@@ -92,9 +93,9 @@ def _format_interval(low: float, high: float) -> str:
 
 
 def _build_throughput_change_worksheet(run: Run) -> Worksheet:
-    """Tabulate the throughput with and without replicas, from the same estimates as the run's summary chart.
+    """Tabulate the throughput with and without replicas.
 
-    Plain means would not match the change that the summary reports.
+    Use the estimates from the run's summary chart. With plain means, the table would contradict that chart.
     """
     rows = [
         [

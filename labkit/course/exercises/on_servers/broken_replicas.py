@@ -67,7 +67,7 @@ def _drop_slot(cluster: Cluster) -> None:
     replica.wait_ready()
 
 
-# A temporary slot is dropped with its connection, so it retains no WAL while the replica is down.
+# Do not count temporary slots. They are dropped with their connection, so they retain no WAL while a replica is down.
 _COUNT_ACTIVE_SLOTS = "SELECT count(*) FROM pg_replication_slots WHERE active AND NOT temporary"
 
 

@@ -32,7 +32,10 @@ _HANGING_SERVER_HINT = (
 CONNECT_LIMIT_S = 4.0
 """The time limit for a new connection. Up to version 16, libpq's connect_timeout is at least 2 s per server."""
 CONNECTION_ATTEMPTS = 20
-"""Connections opened to test load balancing. The chance that all reach the same of two replicas is 2 in a million."""
+"""The number of connections that are opened to test load balancing.
+
+With random balancing over two replicas, the chance that they all reach the same replica is 2 in a million.
+"""
 
 
 def _fail_over(cluster: Cluster) -> None:

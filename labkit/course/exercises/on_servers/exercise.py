@@ -43,10 +43,12 @@ _FAST_RETRY = {"wal_retrieve_retry_interval": "1s"}
 class LiveClusterExercise:
     """An exercise on a dedicated cluster of one primary and two replicas.
 
-    `prepare` sets up the problem on the healthy cluster. `check` queries the servers without undoing the solution; its
-    second argument is the student's answer, with one value per name in `answer`. Both raise ClusterError, and `check`
-    raises BadInput for an invalid answer. `caution`, shown once the exercise is solved, names the solution's drawbacks
-    in production. `first_sql` is a statement with which to start exploring.
+    Attributes:
+        prepare: sets up the problem on the healthy cluster. Raises ClusterError.
+        check: grades the solution by querying the servers, without undoing it. The second argument is the student's
+            answer, with one value per name in `answer`. Raises ClusterError, and BadInput for an invalid answer.
+        first_sql: a statement with which the student can start exploring.
+        caution: the solution's drawbacks in production, shown once the exercise is solved.
     """
 
     name: str
@@ -211,9 +213,10 @@ def count_rows(node: Node) -> int:
 
 
 def is_streaming_from(node: Node, primary: Node) -> bool:
-    """Return whether a replica streams current WAL from `primary`. Wait briefly if primary_conninfo points there.
+    """Return whether a replica streams current WAL from `primary`.
 
-    The status in pg_stat_wal_receiver is not enough: it also reads `streaming` while the primary rejects the replica.
+    If its primary_conninfo points to `primary`, wait briefly for streaming to start. Checking the status in
+    pg_stat_wal_receiver would not be enough: it reads `streaming` even while the primary is rejecting the replica.
     """
     with node.session() as connection:
         conninfo = conninfo_to_dict(sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"])

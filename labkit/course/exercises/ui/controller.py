@@ -57,7 +57,10 @@ class _ExerciseState:
 
 
 class ExerciseCardController:
-    """The state and actions of one lesson's exercises. `show` receives each new view, in the thread of `click`."""
+    """Holds the state of one lesson's exercises, and handles the student's clicks.
+
+    The callback `show` receives each updated view. It is called in the thread that called `click`.
+    """
 
     def __init__(self, notebook: str, run: Run | None, show: Callable[[CardView], None]) -> None:
         self._states = {
@@ -74,8 +77,8 @@ class ExerciseCardController:
     def click(self, click: ButtonClick) -> None:
         """Handle a click, and return when its action has finished.
 
-        While an action is running, clicks other than Hint and Stop are ignored. The exception is the action that opens
-        an exercise's tab: a click then waits until the tab is open.
+        While another action is running, all clicks except Hint and Stop are ignored. If that action is only opening an
+        exercise's tab, the click waits for it instead.
         """
         state = self._states[self._name]
         if click.verb == "hint":

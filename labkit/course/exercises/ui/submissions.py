@@ -1,7 +1,8 @@
 """The log of graded submissions: checks.jsonl in the data folder, with one line per submission.
 
-A teacher can regrade the last submission, and the lines with `solved` are the student's progress. Each line is appended
-in a single write, so concurrent processes lose nothing and corruption affects only the damaged lines.
+The log lets a teacher regrade the last submission, and its `solved` flags record the student's progress. Each line is
+appended in a single write, so concurrent processes do not overwrite each other. A damaged line does not affect the
+others.
 """
 
 from __future__ import annotations

@@ -19,9 +19,12 @@ class ExerciseTab:
 
 @dataclass(frozen=True)
 class InputField:
-    """An input field. `kind` is `line`, `wide`, `text` (multi-line), `one` (single choice) or `several`.
+    """An input field.
 
-    `first` is the field's initial text.
+    Attributes:
+        kind: `line` (one line of text), `wide` (a full-width line), `text` (several lines), `one` (pick one of
+            `choices`) or `several` (pick any number of them).
+        first: the field's initial text.
     """
 
     name: str

@@ -40,7 +40,7 @@ class IdleTimer:
         self.was_opened, self._idle_s = True, 0.0
 
     def has_expired(self) -> bool:
-        """Return whether no page has been open for too long. Call this at least once a second."""
+        """Return whether the idle timeout has passed without an open page. Call this at least once a second."""
         before, self._checked_at = self._checked_at, time.monotonic()
         self._idle_s += min(self._checked_at - before, _MAX_CLOCK_STEP_S)
         return self._idle_s >= (IDLE_TIMEOUT_S if self.was_opened else FIRST_PAGE_TIMEOUT_S)
@@ -120,7 +120,7 @@ class FrameFeed:
 
 
 def downsample_frames(frames: Sequence[Frame]) -> list[Frame]:
-    """Keep only every nth frame of a long history, such as the one that is sent to a reloaded page.
+    """Shorten a long history of animation frames, as is sent to a reloaded page, by keeping every nth frame.
 
     Always keep the last frame, frames with an event, and frames in which the status text changes.
     """

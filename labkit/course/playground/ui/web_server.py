@@ -1,6 +1,7 @@
-"""The HTTP server for the playground's page. It listens on loopback until no page is open or a signal stops it.
+"""The HTTP server for the playground's page. It listens on loopback only.
 
-The server admits only requests that have the token and a loopback Host header.
+The server stops on a signal, or once no page is open any more. It admits only requests that have the access token and a
+loopback Host header.
 """
 
 from __future__ import annotations
@@ -51,9 +52,9 @@ _SECURITY_HEADERS = [
 
 
 class TokenAuth:
-    """The secrets that admit a browser to the playground: an access token, and a one-time ticket that reveals it.
+    """Authenticates browsers with an access token. A browser can also obtain the token with a one-time ticket.
 
-    They travel in the URL and not in a cookie, because a browser sends cookies to every port of a host.
+    Both travel in the URL. A cookie would leak, because a browser sends a host's cookies to all of its ports.
     """
 
     def __init__(self, port: int) -> None:
@@ -66,9 +67,10 @@ class TokenAuth:
         return f"http://{HOST}:{self.port}/?token={self.token}"
 
     def issue_ticket(self) -> str:
-        """Return a one-time URL that is safe on a browser's command line, which all local users can read.
+        """Return a one-time URL that redirects to `address`, for use on the command line that starts a browser.
 
-        The URL redirects to `address` once. On Linux it works only for a process of the same user.
+        All local users can read a command line, so it must not contain the token. On Linux, the one-time URL works only
+        for a process of the same user.
         """
         self._ticket, self._ticket_expires_at = secrets.token_urlsafe(24), time.monotonic() + _TICKET_LIFETIME_S
         return f"http://{HOST}:{self.port}/?ticket={self._ticket}"
@@ -109,7 +111,8 @@ class TokenAuth:
             return True
         assert request.client is not None
         user, inode = query_sock_diag((request.client.host, request.client.port), (HOST, self.port))
-        return bool(inode) and user == os.geteuid()  # the kernel reports a closed socket as owned by root
+        # Reject a closed socket, which has no inode. The kernel reports it as owned by root, whoever opened it.
+        return bool(inode) and user == os.geteuid()
 
 
 def _matches_secret(given: str, secret: str) -> bool:
@@ -121,9 +124,10 @@ def _build_forbidden_response(message: str) -> Response:
 
 
 class TimeoutH11Protocol(H11Protocol):
-    """An HTTP protocol that drops clients that send no request or stop reading. An open page reconnects.
+    """uvicorn's HTTP/1.1 protocol, with timeouts for clients that send no request or stop reading the response.
 
-    By default uvicorn waits for a client forever, and buffers whatever the client does not read.
+    By default uvicorn waits for a client forever, and buffers whatever the client does not read. Dropping the
+    connection of an open page does no harm, because the page reconnects.
     """
 
     _request_timer: asyncio.TimerHandle
