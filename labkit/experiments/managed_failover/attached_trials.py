@@ -102,7 +102,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
 
 
 def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
-    """Prompt the user to cause the fault by hand, keep writing for `watched_s` seconds, and record the trial."""
+    """Prompt the user to cause the fault by hand, keep writing for `effective_watch_s`, and record the trial."""
     p, old = observer.p, observer.old
     observer.keep_writing(p.before_s)
     observer.record_fault(old, SignalTiming(time.monotonic_ns()))
@@ -120,7 +120,7 @@ def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) 
 def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
     """Run a trial with the user's fault and repair commands, and record it.
 
-    Raises ClusterError if the cluster was not repaired, so that no further trial can run.
+    Raises ClusterError if the cluster was not repaired, because the next trial needs a healthy cluster.
     """
     trial = UserCommandTrial(observer, cluster)
     trial.execute()

@@ -73,8 +73,8 @@ def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
     warnings, trial_count = [], format_quantity(result.trials, "trial")
     if count := int((~tabulate_managed_trials(run)["failed_over"]).sum()):
         warnings.append(Caveat(phrase=f"In {count} of {trial_count} no other server became primary", tag="no failover"))
-    # Look at the outages that ended after the repair command had started. Each entry is True if the whole outage came
-    # after that start, and False if the outage was already in progress.
+    # One entry per outage that ended after the repair command started. True: the outage also began after the command
+    # started. False: writes had already stopped by then.
     began_after_repair = [
         (block.last_before_ns or 0) > block.healed_ns
         for block in run.blocks_of(ManagedFailoverBlock)

@@ -45,9 +45,9 @@ _SEGMENT_COLOURS = dict(zip(PHASES, (VERMILLION, ORANGE, SKY), strict=True)) | {
 def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> Sheet:
     """Plot the outage of every manager and preset, with one panel per fault and the shortest outage first.
 
-    Pass `tabulate_managed_trials(run)` as `trials`, and `findings.summarize_by_manager_and_fault(run)` as `cells`. With
-    `fatal=True`, show the faults that took the old primary down. With `fatal=False`, show the faults that left it
-    running but still stopped writes.
+    Pass `findings.tabulate_managed_trials(run)` as `trials`, and `findings.summarize_by_manager_and_fault(run)` as
+    `cells`. With `fatal=True`, show the faults that took the old primary down. With `fatal=False`, show the faults that
+    left it running but still stopped writes.
 
     Bars are median outages, split into the phases that the manager logged. Dots are single trials, and brackets show
     the range that the manager's documentation predicts. Trials in which the manager restarted the old primary get their

@@ -79,10 +79,12 @@ def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
         timed: the outage is known, and no other program disturbed it.
         endless: writes never resumed (timed trials only).
         divided: two nodes acknowledged rows at the same time (split brain).
-        claimed_by_two: two nodes reported themselves as primary at the same time.
-        false_failovers: another node became primary although the old one could serve.
-        returned: the old primary rejoined automatically.
-        claims, watched_over, awaited: the three previous events, respectively, could have been observed.
+        claims: it is known which nodes reported themselves as primary.
+        claimed_by_two: two nodes reported themselves as primary at the same time (out of `claims`).
+        watched_over: it is known whether a needless failover occurred.
+        false_failovers: another node became primary although the old one could serve (out of `watched_over`).
+        awaited: it is known whether the old primary rejoined automatically.
+        returned: the old primary rejoined automatically (out of `awaited`).
         failovers: another node became primary, and the audit of the rows was conclusive.
         failovers_losing: such a failover lost rows. failovers_bound is the upper confidence bound of their share.
 
@@ -96,9 +98,11 @@ def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
         shorter, longer: the numbers of trials whose net outage was outside that range.
 
     Median times since the fault, NaN if unknown. Trials with a plain promotion (no restart) are used, if there are any:
-        silent_ms, written_ms: writes stopped, and the first row was acknowledged again.
+        silent_ms: writes stopped.
         detected_ms, elected_ms, promoted_ms: the manager logged the end of that phase.
-        writable_ms, back_ms: a primary accepted writes, and the old primary was back as a replica.
+        writable_ms: a primary accepted writes.
+        written_ms: the first row after the outage was acknowledged.
+        back_ms: the old primary was back as a replica.
 
     Rows acknowledged during split brain:
         by_two: their number.
@@ -172,7 +176,8 @@ def summarize_by_manager_preset(run: Run) -> pd.DataFrame:
             it is chosen among the fatal faults that every manager and preset was tested with.
         timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms, net_high_ms: the outage in that worst case,
             as in `summarize_by_manager_and_fault`. If the managers share no fatal fault, all are "", 0 or NaN.
-        watched_over: trials in which the old primary could still serve, of faults that all managers were tested with.
+        watched_over: the number of trials in which the old primary could still serve. Only faults that every manager
+            was tested with are counted.
         false_failovers: how many of those trials had a failover, which was therefore needless.
         judged, losing: asynchronous trials with a conclusive audit, and how many of them lost rows.
         judged_waiting, losing_waiting: the same for synchronous trials.
@@ -425,8 +430,8 @@ def _compute_proportion_lower_bound(hits: int, total: int) -> float:
 def _name_best_arms(tied: Sequence[Any], tested: Sequence[Any], candidates: pd.DataFrame) -> str:
     """Name the recommended arms, such as `A or B` or `any but C`. If all tested arms tie, return `inconclusive`.
 
-    `tied` holds the arms that are not significantly worse than the best one. `any but` is used only if all `candidates`
-    were tested, so that it never recommends an untested arm.
+    `tied` holds the arms that are not significantly worse than the best one. The form `any but C` is used only if all
+    `candidates` were tested, because it would otherwise recommend untested arms too.
     """
     if len(tied) == len(tested):
         return INCONCLUSIVE

@@ -192,11 +192,15 @@ class ManagedFailover(ServerParameters):
 
     @property
     def effective_watch_s(self) -> float:
-        """`watch_s` or its default: how long a non-fatal fault lasts, or how long the user's cluster is observed."""
+        """`watch_s`, or its default if it is 0.
+
+        This is the duration of a fault that leaves PostgreSQL running, unless the fault specifies its own. With
+        `manager=external`, it is how long labkit keeps writing after it has prompted the user to cause the fault.
+        """
         return self.watch_s or (_EXTERNAL_WATCH_S if EXTERNAL_MANAGER in self.manager else _DEFAULT_WATCH_S)
 
     def sample_delay_and_seed(self, number: int, cell: TrialCombination) -> tuple[float, int]:
-        """Return the random seconds of writing before the fault of trial `number`, and that trial's random seed."""
+        """Return (seconds to write before injecting the fault, random seed) for trial `number`."""
         rng = random.Random(f"{self.seed}:{number}")
         # Randomize the delay, or the fault would always occur at the same point of the manager's health check cycle.
         spread_s = max(self.before_s / 2, MANAGER_DECLARATIONS[cell.manager].presets[cell.preset].check_interval_s)

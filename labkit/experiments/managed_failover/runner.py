@@ -286,7 +286,8 @@ def run_trial_workers(workers: Sequence[TrialWorker], work: Callable[[TrialWorke
                 future.result()
         except BaseException:
             queue.close()
-            with interrupts.defer_sigterm():  # Unblock the workers that still wait for a cluster or a writer.
+            # Other workers may be waiting for their writers or their cluster. Stop both, so that these waits end.
+            with interrupts.defer_sigterm():
                 for worker in workers:
                     worker.ended = True
                     worker.generators.kill()

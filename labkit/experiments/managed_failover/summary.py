@@ -84,7 +84,7 @@ def _find_shared_preset(run: Run) -> str:
 def _apply_display_names(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
     """Shorten the `arm` column for display, from `Patroni fastest` to `Patroni`, if all managers ran that preset.
 
-    Readers could mistake the preset name `fastest` for a verdict.
+    Readers could take `Patroni fastest` to mean that Patroni was the fastest manager.
     """
     names = rows["arm"].str.removesuffix(f" {_find_shared_preset(run)}")
     return rows.assign(arm=names.mask(rows["manager"] == BUILTIN_MANAGER, "the built-in failover"))
@@ -99,9 +99,10 @@ def _exclude_builtin_failover(rows: pd.DataFrame) -> pd.DataFrame:
 def _select_rows_of_main_fault(results: pd.DataFrame) -> list[pd.DataFrame]:
     """Choose the fault that the summary reports, and return its result rows as one DataFrame per replication mode.
 
-    The choice is the fault and mode for which the most managers have a measured outage, and that mode comes first in
-    the list. On a tie, prefer fatal faults, `node-killed`, and synchronous replication. Within each DataFrame the rows
-    are sorted by outage, with the built-in failover last.
+    Pick the (fault, mode) pair that has a measured outage for the most managers. On a tie, prefer fatal faults,
+    `node-killed`, and synchronous replication.
+
+    The picked mode comes first in the list. Each DataFrame is sorted by outage, with the built-in failover last.
     """
     is_builtin = results["manager"] == BUILTIN_MANAGER
 
@@ -147,10 +148,10 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
 
 
 def _group_by_display_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.DataFrame]]:
-    """Group the result rows under the names that the summary's heading shows, and return (name, rows) pairs.
+    """Group the result rows for the summary's heading, and return (display name, rows) pairs.
 
-    If all managers ran one common timing preset, drop the rows of other presets. Each manager and preset then forms a
-    group. If that gives too many names, merge the presets of each manager.
+    There is one group per manager and preset, or one per manager if the heading would otherwise list too many names.
+    If one preset was tested with all managers, only the rows of that preset are used.
     """
     shared = rows[rows["preset"] == _find_shared_preset(run)]
     if shared["manager"].nunique() == rows["manager"].nunique():
@@ -168,7 +169,8 @@ def _format_duration_range(times: pd.Series[float]) -> str:
 def _describe_split_brain_or_loss(results: pd.DataFrame, shown: pd.DataFrame) -> str:
     """Return one sentence on split brain or data loss.
 
-    Report on the rows that the summary displays (`shown`). If they had neither problem, report on all `results`.
+    `shown` holds the results for the fault that the summary reports, and these are checked first. If they show neither
+    problem, check the other faults and modes in `results`.
     """
     if split_brains := int(shown["divided"].sum()):
         return f"Two primaries took writes in {split_brains} of {format_quantity(int(shown['trials'].sum()), 'trial')}."
@@ -300,8 +302,8 @@ def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -
     notes = []
     if disturbed := int(results["disturbed"].sum()):
         notes.append(f"Times exclude the {format_quantity(disturbed, 'trial')} that other programs disturbed.")
-    # Mention that writers were slow to find the new primary. If that happened in the displayed rows (`shown`), the
-    # summary already has a warning about it.
+    # Add a note if writers were slow to find the new primary. Skip the note if they were slow after the fault that the
+    # summary reports (`shown`), because a warning already covers that case.
     if results["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS:
         delay = formatting.format_duration(float(results["client_ms"].max()))
         notes.append(f"Writers found the new primary up to {delay} later (a median). The times here exclude that.")

@@ -65,7 +65,7 @@ def tabulate_lost_rows(run: Run) -> pd.DataFrame:
 
 
 def tabulate_primary_restarts(run: Run) -> pd.DataFrame:
-    """Tabulate outage and lost rows separately for restarts and promotions, where a manager restarted the primary."""
+    """Compare the outage and lost rows of trials in which the manager restarted the primary or promoted a replica."""
     rows = {
         (row.arm, row.fault, row.outcome): {
             "trials": f"{row.trials}",

@@ -96,7 +96,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
             self.views["old"] = (node.name, *readback.read_rows(connection, self._table))
 
     def read_old_primary_if_split_brain(self) -> None:
-        """Read the old primary's rows if it is one of two primaries, because pg_rewind may soon remove them."""
+        """In a split brain, read the old primary's rows for the audit, before pg_rewind can remove them."""
         primaries = self.claims.current_primaries()
         if self.old.name in primaries and len(primaries) > 1:
             self.read_rows_from_second_primary(self.old)
@@ -201,9 +201,9 @@ class ManagedTrial(TrialObserver):
         return False
 
     def _undo_fault(self, node: Node) -> tuple[str, int | None]:
-        """Undo the fault, and return ("", the time in ns), or (the error message, None) if that failed.
+        """Undo the fault, and return (error message or "", the time in ns at which it was undone or None).
 
-        Return ("", None) for `postgres-killed`, because restarting PostgreSQL is the manager's job.
+        `postgres-killed` is not undone, because restarting PostgreSQL is the manager's job.
         """
         fault = self.cell.fault
         if fault.name == "postgres-killed":
@@ -240,7 +240,7 @@ class ManagedTrial(TrialObserver):
     # --- after the write load -----------------------------------------------------------------------------------------
 
     def _rejoin_manually(self, old: Node) -> None:
-        """Rejoin the old primary as the manager's operator would."""
+        """Rejoin the old primary as a replica, as an administrator would if the HA manager had not done so."""
         try:
             self.cluster.rejoin(old.name, _SETUP_TIMEOUT_S)
             self.cluster.wait_healthy(_SETUP_TIMEOUT_S / 2)
@@ -273,7 +273,7 @@ class ManagedTrial(TrialObserver):
 
 
 def is_down_without_supervisor(cluster: ManagedCluster, node: Node) -> bool:
-    """Return whether a node is down, and so is the HA manager's process that could restart it."""
+    """Return whether a node is down and no process of the HA manager is running that could restart it."""
     agent = cluster.agents.get(node.name)
     supervisors = cluster.stores if agent is None else [agent]
     return not any(supervisor.running() for supervisor in supervisors) and not node.control.running()

@@ -127,7 +127,7 @@ def _build_rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Ke
 def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, failed: Any) -> tuple[str, str, str]:
     """Return the summary's first sentence, second sentence and one-line version, for a search that found a rate.
 
-    `failed` is a trial at the lowest higher rate that failed, or None.
+    `failed` is a failed trial at the lowest failing rate above `rate`, or None if no higher rate failed.
     """
     rate_text, pass_count = formatting.format_number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
     short = f"{rate_text}/s with a p99 within {_format_p99_limit(run)}"

@@ -24,7 +24,7 @@ REFERENCE_REPORT_ERROR = "terminating connection because of crash of another ser
 
 
 def list_tried_setups(run: Run) -> list[PromotionAttemptBlock]:
-    """Return the run's pg_promote() attempts. Omit the set-ups that this machine or user was not allowed to create."""
+    """Return the run's pg_promote() attempts, except those skipped for lack of permission to damage standby.signal."""
     return [block for block in run.blocks_of(PromotionAttemptBlock) if block.tried]
 
 

@@ -36,9 +36,10 @@ _DAMAGE_COMMANDS: dict[TamperingCause, tuple[str, str]] = {
         "rm -f ../mounted.signal",
     ),
     "immutable": ("chattr +i standby.signal", "chattr -i standby.signal"),
-    # Give the directory to root too, because a directory's owner may delete any file in it. PostgreSQL would not start
-    # in such a directory, but a running server continues. The chmod must come first, so that the server keeps access
-    # through its group. Otherwise it exits with "PANIC: could not open file pg_wal/…: Permission denied".
+    # With the sticky bit, only the owner of the file or of the directory may delete the file, so give both to root.
+    # PostgreSQL would not start in a data directory that root owns, but a running server continues.
+    # Run chmod before chown, so that the server keeps access through its group. Otherwise the server exits with
+    # "PANIC: could not open file pg_wal/…: Permission denied".
     "sticky": ("chmod 1770 .; chown 0 standby.signal .", "chown {owner} .; chmod 700 .; rm -f standby.signal"),
     "unwritable": ("chmod 500 .", "chmod 700 ."),
     "foreign": ("chown 0 standby.signal", ""),

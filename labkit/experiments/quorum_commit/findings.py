@@ -163,9 +163,9 @@ def cancelled_commit_outcome(run: Run) -> pd.DataFrame:
 
 
 def data_loss_by_level() -> pd.DataFrame:
-    """Return which failures can lose commits at each synchronous_commit level, if the best replica is promoted.
+    """Return which failures can lose commits at each synchronous_commit level.
 
-    The best replica is the one that has received the most WAL.
+    The table assumes that a failover promotes the replica that has received the most WAL.
     """
     return TextTable(pd.DataFrame.from_dict(_DATA_LOSS_BY_LEVEL, orient="index", columns=list(_FAILURES)))
 

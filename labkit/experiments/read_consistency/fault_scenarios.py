@@ -29,8 +29,8 @@ _STANDBY_DELAY_SETTING = "max_standby_streaming_delay"
 class FaultScenario:
     """Injects one kind of fault into a cluster while the sessions are running, and repairs the cluster afterwards.
 
-    `now_ns()` returns the time on the run's clock. After a failover, `follow(node)` is called to redirect the sessions
-    to the new primary.
+    `now_ns()` returns the time on the run's clock. After a failover, `on_new_primary(node)` is called to redirect the
+    sessions to the new primary.
     """
 
     kind: ReadScenario

@@ -34,7 +34,7 @@ _RULED_OUT_BY_POLICY: Mapping[ReadPolicy, Set[Anomaly]] = {
     "token-wait": _SESSION_ANOMALIES,
     "wait-for-lsn": _SESSION_ANOMALIES,
     "token-any": frozenset(),
-    "remote-apply": frozenset(),  # Its guarantees depend on the mode: see `list_ruled_out_anomalies`.
+    "remote-apply": frozenset(),  # Depends on how many replicas are synchronous: see `list_ruled_out_anomalies`.
 }
 _RULED_OUT_BY_REMOTE_APPLY: Set[Anomaly] = {"stale-own-write", "unseen-write"}
 
@@ -59,5 +59,5 @@ def list_ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
 
 
 def is_allowed_after_fallback(policy: ReadPolicy, anomaly: Anomaly) -> bool:
-    """Return whether a read that falls back to the primary voids the policy's guarantee against this anomaly."""
+    """Return whether the policy prevents this anomaly only as long as no read falls back to the primary."""
     return _RULED_OUT_BY_POLICY[policy] is _SESSION_ANOMALIES and anomaly in _SESSION_ANOMALIES - {"stale-own-write"}

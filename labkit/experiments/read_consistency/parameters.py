@@ -155,8 +155,8 @@ class ReadConsistency(ScriptParameters):
     def session_connections_per_node(self) -> int:
         """The maximum number of connections per node.
 
-        Each session has one for its test rows, and a second one if it runs the user's scripts. The observers, which are
-        extra readers that look for long forks, add their own.
+        Each session opens one connection for its test rows, and a second one if it runs the user's scripts. The count
+        also includes the observers, which are extra readers that look for long forks.
         """
         return self.sessions * (2 if self.script_mix else 1) + OBSERVER_CONNECTIONS
 

@@ -44,14 +44,15 @@ def list_completed_blocks(run: Run) -> list[ConsistencyBlock]:
 
 
 def list_unavailable_nodes(run: Run, block: ConsistencyBlock) -> list[str]:
-    """Return the nodes that were up when the run began but not throughout this block. Injected faults do not count."""
+    """Return the run's nodes that were down during part or all of this block, other than by an injected fault."""
     return [node.name for node in run.record.nodes if node.name in block.gone or node.name not in block.nodes]
 
 
 def describe_failures(block: ConsistencyBlock) -> str:
     """Describe the operations that failed or timed out in a block, in one sentence.
 
-    Return "" if there were hardly any, or if an injected fault explains them.
+    Return "" if the failures are within `MAX_ERROR_SHARE`, or if the block had an injected fault. A wrong response, or
+    a block without any commit, is reported however few operations failed.
     """
     if block.disturbances:
         return ""
@@ -191,7 +192,8 @@ def staleness_per_policy(run: Run) -> pd.DataFrame:
     """
     rows = []
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
-        # Only reads that are over bound_ms behind count as an `unseen-write`, but its histograms cover all stale reads.
+        # The histograms of the `unseen-write` anomaly cover all stale reads, although only the reads that are more than
+        # bound_ms behind count as that anomaly.
         summary = pool_anomaly_counts(group, "unseen-write")
         reads = sum(span.operations for block in group for span in block.served if span.what == "reads")
         worst = np.nan if summary.worst_ms is None else summary.worst_ms

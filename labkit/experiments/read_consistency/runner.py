@@ -170,7 +170,7 @@ def _set_sync_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPoli
 def _drop_registers_on_exit(p: ReadConsistency, cluster: Cluster) -> Iterator[None]:
     """On exit, drop the table `labkit_registers`, and restore the synchronous replication setting.
 
-    On attached servers, whose setting is never changed, the table is dropped even if the run fails or is interrupted.
+    On attached servers there is no setting to restore, and the table is dropped even after an error or an interrupt.
     """
     if PROVIDER_DECLARATIONS[p.provider].owns_servers:
         with preserve_sync_replication(cluster):

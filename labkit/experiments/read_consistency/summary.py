@@ -229,7 +229,7 @@ def _build_long_fork_follow_up(forks: Sequence[Any], observers: int) -> FollowUp
 
 
 def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
-    """Answer "What if a replica lags or fails?" with the worst rate of missed writes and the longest stall."""
+    """Answer "What if a replica lags or fails?" with the highest read-your-writes violation rate and longest stall."""
     question = "What if a replica lags or fails?"
     own_write_rows = _rank_rows_by_anomaly_rate(all_anomalies[all_anomalies["scenario"] != "steady"], _STALE_OWN_WRITE)
     if not own_write_rows:

@@ -134,15 +134,16 @@ def tabulate_guarantee_violations(run: Run) -> pd.DataFrame:
 class AnomalyPrediction:
     """The user's prediction for one anomaly (an `expect_…` parameter), next to what the run found.
 
-    Of all `policies` in the run, the user named those in `expected`, and the anomaly
-    occurred under those in `found`. It is not a mistake to name a policy that permits the anomaly, even if the anomaly
-    did not occur in this run.
+    Predicting the anomaly for a policy that permits it is never a mistake, even if it did not occur in this run.
     """
 
     anomaly_label: str
     policies: Sequence[str]
+    """All policies of the run."""
     expected: frozenset[str]
+    """Policies for which the user predicted the anomaly."""
     found: frozenset[str]
+    """Policies under which the anomaly occurred."""
     unknown: frozenset[str]
     """Policies that ran too few operations to tell whether the anomaly occurs."""
     ruled_out: frozenset[str]
@@ -160,7 +161,7 @@ class AnomalyPrediction:
 
     @property
     def wrongly_predicted(self) -> frozenset[str]:
-        """The policies that the user named by mistake: they guarantee to prevent the anomaly, and they did."""
+        """The policies for which the user predicted the anomaly, although they rule it out and it did not occur."""
         return (self.expected & self.ruled_out) - self.found
 
 
@@ -305,7 +306,8 @@ def _format_rate(row: Any, occurrences: int, total: int) -> str:
     limits = formatting.format_value_interval(100 * row.low, 100 * row.high)
     if limits.startswith("below"):
         return f"{occurrences:,} in {total:,} ({limits} %)"
-    is_narrow = row.high - row.low <= row.high / 10  # A narrow CI is shown with three digits, so the rate is too.
+    # The limits of a narrow CI have three significant digits. Give the rate the same precision.
+    is_narrow = row.high - row.low <= row.high / 10
     return f"{formatting.format_number(100 * row.share, 3 if is_narrow else 2)} % ({limits} %)"
 
 

@@ -117,8 +117,8 @@ def _run_explain(
 ) -> None:
     """Run EXPLAIN on the primary and on the slowest replica, if the load ran the user's scripts on a replica.
 
-    On attached servers, run at most `rate` statements per second, and none if `interventions_s` is 0. `pages` holds the
-    nodes' buffer counters from before and after the load.
+    On attached servers, run at most `rate` statements per second, and skip EXPLAIN if `interventions_s` is 0.
+    `pages` holds the nodes' buffer counters from before and after the load.
     """
     run, owns_servers = reads.run, PROVIDER_DECLARATIONS[p.provider].owns_servers
     primary, *_ = (cluster.node(node.name) for node in run.record.nodes if node.role == "primary")
@@ -149,9 +149,10 @@ def _yield_rounds_until_early_stop(
 ) -> Iterator[Sequence[ScheduledBlock[TargetProvider]]]:
     """Yield the blocks of one round at a time, until the change in throughput is precise enough or time runs out.
 
-    The caller must run each round before it requests the next. After each round, print only the width of the confidence
-    interval, not its limits. Later rounds could overturn an early verdict, and a user who saw every interval could stop
-    at a favourable one.
+    The caller must run each round before it requests the next.
+
+    After each round, print the width of the confidence interval but not its limits. A user who saw the limits could
+    stop the run at a favourable result that later rounds would have overturned.
     """
     run, began_s = reads.run, _get_elapsed_s(reads.run)
     rates: dict[str, _PairedRates] = {name: ([], []) for name in reads.workloads}
@@ -196,7 +197,7 @@ def _find_reason_to_stop(
 def _add_round_rates(run: Run, number: int, rates: dict[str, _PairedRates]) -> Comparison | None:
     """Append the throughputs of round `number` to `rates`, for the two arms that the summary will compare.
 
-    Return that comparison, or None if there is none.
+    Return that pair of arms, or None if the run has no two arms to compare.
     """
     pairs = list_comparisons(run.experiment, run.blocks)
     pair = min(pairs, key=lambda pair: NODES not in [difference.thing for difference in pair.differs], default=None)

@@ -63,7 +63,7 @@ def build_speed_difference_follow_up(run: Run, *, replicas_lost: bool) -> Follow
 
 
 def has_slower_replica(run: Run) -> bool:
-    """Return whether anything was found that slows a replica down, even if overall throughput did not suffer."""
+    """Return whether any diagnosed cause makes a replica slower, even if overall throughput did not drop."""
     return any(cause.is_replica_slower for cause in _find_all_causes(run))
 
 
@@ -111,8 +111,8 @@ def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
             causes.remove("replay conflicts")
             cancelled = f"{format_quantity(replica.cancelled, 'execution')} of {name} on {replica.node}"
             yield SlowdownCause("replay conflicts", True, f"Replay conflicts cancelled {cancelled}.")
-        # `ratio` compares the fastest executions. A replica that is short of CPU can match the primary in those and
-        # still be slower on average (`is_held_up`), so report that separately.
+        # `ratio` compares only each server's fastest executions. A replica that is short of CPU may be just as fast as
+        # the primary in its best case, but slower on average. Report that as a separate cause.
         if explained.is_short_of_cpu and not (differs and explained.ratio > 1):
             causes.remove("less CPU")
             sentence = f"{replica.node} gets less CPU: on average {name} takes longer there."

@@ -22,7 +22,7 @@ from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
 _LARGE_CHANGE = 0.15
-"""A result is inconclusive if its confidence interval includes both zero and a relative change larger than this."""
+"""The relative change that counts as large. A CI that includes both zero and a large change is inconclusive."""
 _NO_CHANGE_PHRASE = "did not change significantly"
 _MIN_BUSY_PERCENT = 5.0
 _WHEN_REPLICAS_HELP = FollowUp(
@@ -35,7 +35,7 @@ _WHEN_REPLICAS_HELP = FollowUp(
 def summarize_run(run: Run) -> Answer:
     """Summarize the run's main comparison, which is normally the replicas against the primary alone."""
     summary = _build_summary(run)
-    # If many requests failed, the summary has no follow-up questions. Replay conflicts may explain the failures.
+    # The summary has no follow-up questions if many requests failed. Add one if replay conflicts may be the reason.
     if not summary.next and slowdown_causes.find_replay_conflicts(run):
         follow_up = slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=True)
         return summary.changed(next=(follow_up.as_json(),))
@@ -58,7 +58,8 @@ def _build_summary(run: Run) -> Answer:
     arm, against = arm_label(pair.arm), format_arm_with_article(pair.against)
     verb = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
     predicate = "serve reads faster" if frames.is_open(run) else "serve more reads"
-    # The bottleneck explains why throughput did not rise. It does not explain a latency at a fixed request rate.
+    # Title the bottleneck question "Why no gain?" only if throughput did not rise. At a fixed request rate the summary
+    # compares latency, which the bottleneck does not explain.
     limit_explains_result = gain.outcome in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [
@@ -95,7 +96,7 @@ def _build_summary(run: Run) -> Answer:
     )
     if run.record.interleaved and (pair.against, pair.arm) == (PRIMARY_ONLY, REPLICAS) and not frames.is_open(run):
         summary = _rewrite_heading_for_interleaved_run(run, summary, main_rows)
-    if skip_reason := _describe_skipped_quota(run):  # The heading has no CPU quota result, so say why.
+    if skip_reason := _describe_skipped_quota(run):
         summary = summary.model_copy(update={"adds": f"{summary.adds} {skip_reason}".strip()})
     return summary
 
@@ -103,9 +104,10 @@ def _build_summary(run: Run) -> Answer:
 def _rewrite_heading_for_interleaved_run(run: Run, summary: Answer, throughput: list[KeyFigure]) -> Answer:
     """Replace the summary's heading with up to three results, for a run whose arms alternated in short time slices.
 
-    The results are the drop in the primary's CPU use, the change in throughput, and the change in throughput with a CPU
-    quota per node. CPU use normally comes first, because it is the most certain. A large change in throughput matters
-    more, and then comes first instead.
+    The results, in order:
+    1. The drop in the primary's CPU use. It comes first because it is the most certain result.
+    2. The change in throughput. If this change is large, it matters most and is moved to the front.
+    3. The change in throughput with a CPU quota per node.
     """
     results = [_describe_primary_cpu(run), _describe_throughput(run, throughput)]
     if any(map(_is_large_change, throughput)):
@@ -137,9 +139,9 @@ def build_summary_chart(run: Run) -> Chart | None:
 def _add_speed_difference_follow_up(
     run: Run, pair: Comparison, rows: list[KeyFigure], follow_ups: list[FollowUp]
 ) -> tuple[FollowUp, ...]:
-    """Return `follow_ups` plus one on why the replicas were slower or faster, or else on when replicas help.
+    """Return `follow_ups` plus one more question: why the replicas were slower or faster, or else when replicas help.
 
-    If the difference is significant, its explanation comes first, because a terminal shows only the first question.
+    If the speed difference is significant, put the new question first, because the terminal shows only the first one.
     """
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
     is_primary_only = {block.arm: set(block.nodes) <= primaries for block in list_result_blocks(run)}
@@ -264,7 +266,7 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
 
 
 def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
-    """Return the throughput comparison under a CPU quota, from its interleaved blocks; None if there is none."""
+    """Return the summary row that compares replicas and primary under a CPU quota; None if that was not measured."""
     result = _find_cpu_quota_comparison(run)
     rates = result and interleaved_time_slices.get_paired_throughputs(run, result.workload, REPLICAS, PRIMARY_ONLY)
     if not result or not rates:
@@ -310,9 +312,9 @@ def _describe_skipped_quota(run: Run) -> str:
 
 
 def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
-    """Return the extra comparison that `quota_cpus` requests, or None.
+    """Return the comparison of replicas and primary under a CPU quota (the parameter `quota_cpus`), or None.
 
-    It is recognized by its workload label, which none of the run's regular blocks has.
+    This comparison is stored under a workload label of its own, which distinguishes it from the main comparison.
     """
     workloads = {block.workload for block in list_result_blocks(run)}
     return next(

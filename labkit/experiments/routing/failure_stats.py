@@ -31,7 +31,7 @@ _FAILURE_LABELS: Mapping[str, str] = {
 
 
 def is_write_trial(kind: str) -> bool:
-    """Return whether `kind`, a value of the `trouble` column, labels the writes during a failure and not the reads."""
+    """Return whether a kind of failure labels results for writes, such as `failover-writes`, rather than for reads."""
     return kind.endswith(WRITES_SUFFIX)
 
 

@@ -21,7 +21,10 @@ _CATCHUP_TIMEOUT_S = 60.0
 
 @contextlib.contextmanager
 def apply_replica_condition(name: ReplicaCondition, cluster: Cluster, node: Node, max_lag_bytes: int) -> Iterator[None]:
-    """Keep a replica `slowed` or `behind` during the with-block; `alike` changes nothing. Raises ClusterError."""
+    """Apply the condition `name` to a replica during the with-block. Raises ClusterError.
+
+    `slowed` throttles the replica's CPU, `behind` makes it lag, and `alike` leaves it unchanged.
+    """
     if name == "slowed":
         with throttle_replica(node):
             yield

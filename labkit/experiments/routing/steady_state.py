@@ -42,8 +42,8 @@ def format_workload_label(load: str, state: ReplicaCondition) -> str:
 def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: RouteTargets, p: Routing) -> None:
     """Measure each workload on every route for at most `rounds` rounds, stopping early once `precision` is reached.
 
-    The conditions `slowed` and `behind` are applied to the last replica. Raises ClusterError, LoadError,
-    LoadInterrupted.
+    Under the condition `slowed` the last replica is throttled, and under `behind` it lags. Raises ClusterError,
+    LoadError, LoadInterrupted.
     """
     targets = {route: active.build_read_target(route, p.connections) for route in routes}
     pending = {(state, load): targets for state in p.conditions for load in reads.workloads.values()}

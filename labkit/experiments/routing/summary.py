@@ -40,7 +40,7 @@ def summarize_run(run: Run) -> Answer:
     load = f" ({workloads[0].rpartition(', ')[0]})" if len(workloads) > 1 else ""
     subject = compared[0].label if len(compared) == 1 else "balancers" if balancers else "other routes"
     throughput_text = _describe_throughput(compared)
-    # Append the routes' names, unless `throughput_text` has them already because their results differ.
+    # If the routes' results differ, `throughput_text` already names the routes. Otherwise append their names.
     route_names = format_names_or_count([row.label for row in compared], "route")
     route_suffix = "" if " with " in throughput_text else f" with {route_names}"
     return Answer(
@@ -132,9 +132,10 @@ def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
 
 
 def _describe_failure_count(run: Run) -> str:
-    """Return the start of a sentence on disruption times, such as `In one failure` or `Across 3 failures`.
+    """Return a phrase such as `In one failure` or `Across 3 failures`, to precede "reads failed or hung for 2 s".
 
-    The wording must match those times, which add up the mean of each kind of failure.
+    That duration is a sum over the kinds of failure, of each kind's mean over its trials. So the phrase includes
+    "on average" if any kind had several trials.
     """
     summary = summarize_failure_trials(run)
     reads = summary[~summary["trouble"].map(is_write_trial)]

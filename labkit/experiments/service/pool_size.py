@@ -29,17 +29,20 @@ from labkit.results.store import Run
 MIN_GAIN = 0.10
 """The relative gain in throughput that justifies a larger pool."""
 NORMAL_LOAD_SHARE = 0.5
-"""Waits for a connection are predicted at this share of peak throughput, which stands for a typical production load."""
+"""A typical production load, as a share of peak throughput. The wait for a connection is predicted at this load."""
 
 
 @dataclass(frozen=True)
 class SufficientPoolSize:
-    """An estimate of how many connections per node are enough: no other size gives over 10 % more requests/s."""
+    """An estimate of how many connections per node are enough.
+
+    A pool size is sufficient if no other size gives over 10 % more requests/s.
+    """
 
     smallest_confirmed: int | None
-    """The smallest size that is sufficient with 95 % confidence. None if no size below the largest is."""
+    """The smallest size that is sufficient with 95 % confidence. None if no size except the largest qualifies."""
     smallest_possible: int
-    """The smallest size that may be sufficient. All smaller sizes are significantly too small."""
+    """The smallest size that may be sufficient. Each smaller size was shown to be too small."""
     measured_sizes: tuple[int, ...]
 
 

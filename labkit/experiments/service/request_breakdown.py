@@ -23,7 +23,10 @@ from labkit.analysis.summaries import formatting
 from labkit.results.store import Run
 
 PARTS_SUM_TOLERANCE = 0.02
-"""How far the latency parts may add up to more or less than the mean latency. They come from a sample of requests."""
+"""The allowed relative difference between the sum of the latency parts and the mean latency.
+
+The two can differ because the parts are timed for only a sample of the requests.
+"""
 PART_LABELS: dict[http_service.LatencyPart, str] = {
     "way_in": "until the service begins",
     "handler": "HTTP framework",

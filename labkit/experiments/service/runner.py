@@ -37,7 +37,7 @@ from labkit.results.store import Run
 
 _PROGRESS_LABEL = "reading through the service and directly, interleaved"
 _STEP_WARMUP_S = 0.5
-"""The maximum warm-up when pool sizes or policies are compared. It can be short, as all of them get the same."""
+"""The maximum warm-up in the pool size and policy sweeps. A short one is fair, as it is the same for every arm."""
 
 
 def through_a_service(parameters: ThroughAService, executor: Executor | None = None) -> Run:

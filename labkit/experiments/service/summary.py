@@ -42,8 +42,8 @@ def summarize_run(run: Run) -> Answer:
         )
     ]
     has_intervals = bool(rates) and all(row.low is not None for row in rates)
-    # The second sentence normally names the largest part of the latency. If replicas changed only some workloads, that
-    # sentence is needed to describe the other workloads instead.
+    # The summary's second sentence (`adds`) normally says where requests spend most of their time. If replicas changed
+    # the throughput of only some workloads, it describes the remaining workloads instead.
     breakdown = (
         _describe_largest_latency_part(run) if has_intervals and gain.outcome not in ("some gain", "some loss") else ""
     )
@@ -123,8 +123,8 @@ def _warn_of_inconsistent_breakdown(run: Run) -> list[Caveat]:
 def _build_bottleneck_follow_up(run: Run) -> FollowUp:
     """Report whether the single service process was the bottleneck, by checking if several processes serve more.
 
-    Higher throughput with direct reads would not prove a bottleneck, because PostgreSQL then also gets the CPU that the
-    service used.
+    A comparison with direct database reads cannot answer this. They may be faster simply because PostgreSQL gets the
+    CPU time that the service would have used.
     """
     multi_process = paired_changes.build_arm_comparison_rows(run, multiprocess_arm_name(PRIMARY), PRIMARY, _RATE)
     gain = paired_changes.assess_gain(multi_process, "requests")

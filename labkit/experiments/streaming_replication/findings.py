@@ -82,9 +82,10 @@ def differences(run: Run) -> pd.DataFrame:
 def invisible_duration_ms(visibility: CommitVisibilityDelays) -> npt.NDArray[np.float64]:
     """Return, for each row, the time from its commit's acknowledgement to the start of the last read that missed it.
 
-    The time is 0 if no read after the acknowledgement missed the row. `visibility.stale_ms` is not used, because it
-    ends at the first response that contained the row. Reads take time, so it is positive even if the row was visible at
-    once.
+    The time is 0 if every read after the acknowledgement found the row.
+
+    `visibility.stale_ms` would overstate the delay. It runs until the first response that contained the row, so it is
+    positive even for a row that was visible immediately.
     """
     return np.asarray(visibility.missed_ms, dtype=np.float64).clip(0)
 
@@ -171,7 +172,7 @@ def tabulate_recovery_conflict(run: Run) -> pd.DataFrame:
 
 
 def _format_found_at_once(row: Any) -> str:
-    """Format how many rows were immediately visible on a replica. A percentage would round 1,999 of 2,000 to 100 %."""
+    """Format the rows that were visible immediately as `1,999 of 2,000`. A percentage would round this to 100 %."""
     return f"{round(row.visible_share * row.commits):,} of {row.commits:,}"
 
 
