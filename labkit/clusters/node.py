@@ -419,7 +419,7 @@ class Node:
 def is_node_replay_paused(node: Node) -> bool:
     """Return whether `node` is a reachable replica whose WAL replay is paused."""
     with contextlib.suppress(ClusterError), node.session() as connection:
-        return sql.is_replay_paused(connection)
+        return sql.read_role(connection) == "replica" and sql.is_replay_paused(connection)
     return False
 
 

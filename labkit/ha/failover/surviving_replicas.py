@@ -41,9 +41,12 @@ def wait_for_pending_promotion(node: Node, sessions: Sessions) -> None:
     """
     connect_to_responsive_nodes([node], sessions)
     if node.name in sessions and offline_state.has_begun_promotion(node):
-        # The promotion may never finish, because replay is blocked or the server crashes. Later steps handle both.
-        with contextlib.suppress(WaitTimeout, psycopg.OperationalError):
-            wait_until(lambda: sql.read_role(sessions[node.name]) == "primary", _PROMOTION_WAIT_S, "the promotion")
+        with contextlib.suppress(WaitTimeout):  # replay may be blocked, which the promote step reports
+            try:
+                wait_until(lambda: sql.read_role(sessions[node.name]) == "primary", _PROMOTION_WAIT_S, "the promotion")
+            except psycopg.OperationalError:
+                # The promotion crashed. The caller recognizes a crash only after the postmaster has exited.
+                wait_until(lambda: not node.control.running(), _PROMOTION_WAIT_S, "the server to exit")
 
 
 def stop_wal_receivers(
