@@ -25,8 +25,8 @@ PLACES: dict[str, tuple[Any, str, bool]] = {
     "survey, one receiver stopped": (fault_injection, "stop_wal_receiver", True),
     "decide": (candidates, "choose_candidate", False),
     "preflight": (promotion, "_standby_signal_problems", True),
-    "fence, not marked": (EmbeddedServer, "put", False),
-    "fence, marked": (EmbeddedServer, "put", True),
+    "fence, not marked": (EmbeddedServer, "write_file", False),
+    "fence, marked": (EmbeddedServer, "write_file", True),
     "promote, not asked": (sql, "begin_promotion", False),
     "promote, asked": (sql, "begin_promotion", True),  # the promotion is irreversible: usable once
     "repair": (sql, "reload", False),

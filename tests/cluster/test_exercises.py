@@ -182,7 +182,7 @@ def test_exercise_on_making_a_replica_promotable_requires_standby_signal(servers
     EmbeddedProvider().rebuild(NAME, broken.name)
     broken.control.run_as_root("rm standby.signal")
     assert run_checks("make-it-promotable") == [True, False]
-    broken.control.put("standby.signal", "")
+    broken.control.write_file("standby.signal", "")
     assert run_checks("make-it-promotable") == [True, True]
 
 

@@ -86,7 +86,7 @@ def test_listener_on_the_port_of_a_dead_server_receives_no_password(
                 asyncio.run(connect(conninfo_to_dsn(dead.own_conninfo("app"))))
             host, port = dead.upstream
             with pytest.raises(ClusterError, match="pg_basebackup failed"):
-                replica.control.program(
+                replica.control.run_program(
                     "pg_basebackup",
                     "-D",
                     "copy",

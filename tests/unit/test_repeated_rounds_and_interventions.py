@@ -215,7 +215,7 @@ def test_zero_time_budget_disables_bottleneck_probes(lab: FakeLab) -> None:
 
 
 def test_inapplicable_bottleneck_probes_are_skipped(lab: FakeLab) -> None:
-    lab.generators.own = False
+    lab.generators.is_local = False
     blocks = intervention_blocks(lab, plan_of(when=ClosedLoop(1), nodes=(Node(allows=20),)))
     assert {b.intervention for b in blocks} == {"nothing"}, "16 connections, and ten to spare, are more than 20"
 

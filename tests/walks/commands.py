@@ -21,7 +21,7 @@ from labkit.ha import up_down
 from labkit.ha.failover import progress_journal
 
 SIDE_EFFECTS: tuple[tuple[Any, str], ...] = (
-    *((EmbeddedServer, name) for name in ("start", "stop", "kill", "put", "clear", "program")),
+    *((EmbeddedServer, name) for name in ("start", "stop", "kill", "write_file", "clear", "run_program")),
     *((sql, name) for name in ("configure", "create_slot", "drop_slot", "begin_promotion")),
     *((progress_journal, name) for name in ("write_failover_progress", "remove_failover_progress")),
 )
