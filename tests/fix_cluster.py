@@ -150,7 +150,7 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
             subprocess.run([*processes.COPY_COMMAND, node.data, copy], check=True)
             kept[key] = copy
             return
-        server_account_files.make_folder(node.folder, user)
+        server_account_files.create_private_node_folder(node.folder, user)
         subprocess.run([*processes.COPY_COMMAND, kept[key], node.data], check=True)
         single_user = [
             binaries.program_path("postgres"),

@@ -73,7 +73,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
                     _print_key_ranges(name, getattr(result, name))
         # Count the transactions that never got a result. If the run is unreadable, that error was printed above.
         with contextlib.suppress(RunUnreadable):
-            in_flight = audit.count_in_flight(run)
+            in_flight = audit.count_transactions_without_outcome(run)
         if in_flight:
             click.echo(
                 f"{counted(in_flight, 'transaction has', 'transactions have')} no outcome: labkit was killed "

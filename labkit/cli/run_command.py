@@ -187,7 +187,7 @@ def _validate_arguments(
             from labkit.experiments.threshold_checks import find_problems_with_parameters
 
             problems += find_problems_with_parameters(expectations.thresholds, parameters)
-    problems += [*expectations.problems, *run_labels.find_ignored_labels(values, label, note)]
+    problems += [*expectations.problems, *run_labels.validate_label_applies_to_new_run(values, label, note)]
     if problems:
         raise BadInput(problems, subject="command")
     return experiment, parameters

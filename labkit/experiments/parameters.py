@@ -110,7 +110,7 @@ class Parameters(BaseModel):
             return checked
         cells = notebook_parameters.read_parameters(namespace, [row["name"] for row in cls.table()])
         values = cells.values
-        sensitive_parameters.reject_if_set(values, "a notebook's parameters")
+        sensitive_parameters.reject_caller_only_parameters(values, "a notebook's parameters")
         if values.get("fail_if") not in (None, "never") and "fail_if" in cells.injected - cells.in_cell:
             raise BadInput("fail_if: this notebook predates the parameter and would never fail; use a current notebook")
         parameters = cls.model_validate(values, context=cells.injected)
@@ -306,7 +306,7 @@ def read_yaml(path: Path) -> dict[str, Any]:
         return {}
     if not isinstance(content, dict):
         raise BadInput(f"{path} must contain `name: value` lines, not a {type(content).__name__}")
-    sensitive_parameters.reject_if_set(content, f"a file ({path})")
+    sensitive_parameters.reject_caller_only_parameters(content, f"a file ({path})")
     return {str(name): value for name, value in content.items()}
 
 

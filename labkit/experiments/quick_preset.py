@@ -21,7 +21,7 @@ def load_preset(parameter_class: type[Parameters]) -> dict[str, Any]:
     return read_yaml(Path(inspect.getfile(parameter_class)).with_name("quick.yaml"))
 
 
-def is_enabled(quick: object) -> bool:
+def parse_quick_switch(quick: object) -> bool:
     """Parse the value of `quick`, which may be a string such as `true`. Raises BadInput."""
     return _QuickSwitch.build({"quick": quick}).quick
 
@@ -36,7 +36,7 @@ def apply_preset(
     """
     given = {name: value for name, value in values.items() if name != "quick"}
     try:
-        enabled = is_enabled(values.get("quick"))
+        enabled = parse_quick_switch(values.get("quick"))
     except BadInput as error:
         try:
             parameter_class.build(given)

@@ -87,7 +87,7 @@ def write_report(run: Run, path: str | Path | None) -> Path:
     return catalogue.report(run)
 
 
-def tabulate_figures(run: Run) -> pd.DataFrame:
+def tabulate_main_results(run: Run) -> pd.DataFrame:
     """Return the run's main results, one row per workload, arm and step of a sweep. Warn if there are none."""
     frame = (
         _compute_figures_or_block_medians(run, tabulate_sweep_steps)

@@ -52,7 +52,7 @@ def run(
     thresholds, problems = parser.parse_thresholds([expect] if isinstance(expect, str) else expect)
     problems += threshold_checks.find_problems_with_parameters(thresholds, validated) if thresholds else []
     problems += run_labels.validate_label_and_note(label, note)
-    problems += run_labels.find_ignored_labels(validated.as_dict(), label, note)
+    problems += run_labels.validate_label_applies_to_new_run(validated.as_dict(), label, note)
     if problems:
         raise BadInput(problems)
     with run_labels.label_new_runs(label, note):

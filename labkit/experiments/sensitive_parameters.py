@@ -16,7 +16,7 @@ NOT_RECORDED = "(not recorded)"
 """The placeholder that run.json stores instead of a shell command, which may contain secrets."""
 
 
-def reject_if_set(values: Mapping[str, object], source: str) -> None:
+def reject_caller_only_parameters(values: Mapping[str, object], source: str) -> None:
     """Raise BadInput if `values` set a caller-only parameter. `source` names their origin in the message."""
     if problems := [
         f"{name}: not taken from {source}, which somebody else may have written; pass it as -p {name}=… to "

@@ -119,7 +119,7 @@ class AnalysisMixin:
         return analysis_hook.load_analysis_api().plot(self, metrics, {"ax": ax, "axes": axes, **selection})
 
     def _figures(self) -> pd.DataFrame:
-        return analysis_hook.load_analysis_api().tabulate_figures(self)
+        return analysis_hook.load_analysis_api().tabulate_main_results(self)
 
     def __repr__(self: Any) -> str:
         return f"<Run {self.id}{f' {self.label!r}' * bool(self.label)}: {self.state}>"

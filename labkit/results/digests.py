@@ -8,7 +8,7 @@ from pathlib import Path
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import RunDamaged
-from labkit.results.schema import LinesDigest
+from labkit.results.schema import AppendOnlyFileDigest
 
 ALGORITHM = "sha256"  # With CPU support this is hashlib's fastest hash, and `sha256sum` can verify it.
 MISMATCH = f"does not match its recorded {ALGORITHM} checksum"
@@ -28,14 +28,14 @@ def hash_text(text: str) -> str:
     return _hash_bytes(text.encode())
 
 
-def hash_lines(file: Path) -> LinesDigest:
+def hash_lines(file: Path) -> AppendOnlyFileDigest:
     """Return the length and digest of a file's complete lines. A missing file counts as empty. Raises RunDamaged."""
     content = _read_bytes(file)
     complete = content[: content.rfind(b"\n") + 1]
-    return LinesDigest(bytes=len(complete), digest=_hash_bytes(complete))
+    return AppendOnlyFileDigest(bytes=len(complete), digest=_hash_bytes(complete))
 
 
-def verify_lines(file: Path, recorded: LinesDigest, *, ended: bool) -> None:
+def verify_lines(file: Path, recorded: AppendOnlyFileDigest, *, ended: bool) -> None:
     """Raise RunDamaged if the recorded lines have changed, or if the run has `ended` and lines were added."""
     content = _read_bytes(file)
     if recorded.bytes and not file.exists():

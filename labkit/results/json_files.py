@@ -17,7 +17,7 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import RunDamaged, RunError, RunUnreadable
 from labkit.results import digests, sanitize
 from labkit.results.event_types import get_event_class
-from labkit.results.schema import SCHEMA_VERSION, Event, LinesDigest, RunRecord, Summary, get_run_record_class
+from labkit.results.schema import SCHEMA_VERSION, AppendOnlyFileDigest, Event, RunRecord, Summary, get_run_record_class
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -204,7 +204,7 @@ class EventLog:
             return pd.DataFrame({"t_ns": pd.Series(dtype="int64"), "kind": pd.Series(dtype="str")})
         return pd.DataFrame([event.as_json() for event in recorded])
 
-    def compute_current_digest(self) -> LinesDigest | None:
+    def compute_current_digest(self) -> AppendOnlyFileDigest | None:
         """Return the length and digest of events.jsonl, to store in run.json.
 
         If the file is damaged, return the recorded values instead, so that the damage stays detectable.

@@ -23,7 +23,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.system.server_account_files import make_folder
+from labkit.clusters.system.server_account_files import create_private_node_folder
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
 from labkit.experiments.read_consistency import findings
@@ -192,7 +192,7 @@ def test_replica_rebuilt_during_writes_has_every_row(nineteen: Cluster) -> None:
 def test_base_backup_with_a_tablespace_is_refused_before_data_is_deleted(nineteen: Cluster) -> None:
     primary, (replica,) = nineteen.primary(), nineteen.replicas()
     server = get_embedded_server(primary)
-    make_folder(folder := server.state.folder / "space", server.account)
+    create_private_node_folder(folder := server.state.folder / "space", server.account)
     with primary.session() as connection:
         connection.execute("SET synchronous_commit = local")
         connection.execute(f"CREATE TABLESPACE space LOCATION '{folder}'")

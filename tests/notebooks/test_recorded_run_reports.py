@@ -145,7 +145,7 @@ def test_comparison_report_and_lesson_page_show_both_runs(runs: tuple[Run, Run],
     assert [plot["data-name"] for plot in found.find(class_="in-line").select(".plot")] == ["A", "B"]
     assert not EXTERNAL_RESOURCE.findall(text)
     shown = [lessons.LessonRunLink("a/1", "1.html"), lessons.LessonRunLink("a/2", "2.html")]
-    lessons.write_page(written.with_suffix(".ipynb"), tmp_path / "lesson.md", shown)
+    lessons.write_lesson_page(written.with_suffix(".ipynb"), tmp_path / "lesson.md", shown)
     lesson = (tmp_path / "lesson.md").read_text(encoding="utf-8")
     below = 'From run <a href="1.html#made">a/1</a> and run <a href="2.html#made">a/2</a>'
     assert lesson.count(below) == lesson.count("<figure>") >= 2

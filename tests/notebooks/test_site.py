@@ -261,7 +261,7 @@ def test_hovering_over_a_bar_shows_its_value(recorded_run: Run, browser: Browser
     sheets = [plots.headline(rounds, rounds[:0]), plots.beside(frames.ecdf(recorded_run), plots.ECDF)]
     drawn = [new_output("display_data", data, metadata=more) for data, more in (s._repr_mimebundle_() for s in sheets)]
     nbformat.write(new_notebook(cells=[new_code_cell("figures", outputs=drawn)]), tmp_path / "drawn.ipynb")
-    page = report.export_notebook(tmp_path / "drawn.ipynb", tmp_path / "drawn.html")
+    page = report.export_notebook_as_html(tmp_path / "drawn.ipynb", tmp_path / "drawn.html")
     for width in WIDTHS:
         browser.open(page, width)
         browser.evaluate(UNFOLD)

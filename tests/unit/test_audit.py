@@ -107,5 +107,5 @@ def test_truncated_client_write_log_marks_in_flight_writes_as_unknown(tmp_path: 
     assert writes["outcome"].tolist() == ["ok", "unknown", "fail"]
     assert writes["done_ns"].tolist() == [5, -1, 6]
     assert writes["sqlstate"].tolist() == ["", client_write_log.SQLSTATE_LABKIT_KILLED, "25006"]
-    assert audit.count_in_flight(run) == 1
+    assert audit.count_transactions_without_outcome(run) == 1
     assert audit.audit_run(run).verdict == "unknown"

@@ -42,7 +42,7 @@ def page(tmp_path: Path) -> str:
         new_markdown_cell("How to make a report", metadata={"tags": ["by-hand"]}),
     ]
     nbformat.write(new_notebook(cells=cells), tmp_path / "x.ipynb")
-    return report.export_notebook(
+    return report.export_notebook_as_html(
         tmp_path / "x.ipynb", tmp_path / "out" / "x.html", FrontMatter(footer="run & footer")
     ).read_text()
 
@@ -151,7 +151,7 @@ def render_with_answer(folder: Path, text: str, **more: object) -> BeautifulSoup
     """Render a notebook with one Markdown cell below an answer."""
     nbformat.write(new_notebook(cells=[new_markdown_cell(text)]), folder / "x.ipynb")
     answer = Answer.model_validate({"question": "Why?", "says": "Because.", "short": "because"} | more)
-    written = report.export_notebook(
+    written = report.export_notebook_as_html(
         folder / "x.ipynb", folder / "x.html", FrontMatter(answer, facts=["x"], command="labkit <run>")
     )
     return BeautifulSoup(written.read_text(encoding="utf-8"), "html.parser")

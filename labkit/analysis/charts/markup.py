@@ -93,9 +93,9 @@ class Chart(ABC):
     def outputs(self) -> list[CellOutput]:
         """Convert the chart to notebook cell outputs: images, plain tables and text."""
         # Import on demand, because the module loads matplotlib, which is slow.
-        from labkit.analysis.charts.notebook_conversion import convert_chart
+        from labkit.analysis.charts.notebook_conversion import chart_to_cell_outputs
 
-        return list(convert_chart(self))
+        return list(chart_to_cell_outputs(self))
 
     def _ipython_display_(self) -> None:
         display_outputs(self.outputs())

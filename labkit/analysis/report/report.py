@@ -29,7 +29,7 @@ from labkit.results.store import Run
 _MAIN_METRICS = ("throughput", "latency")
 
 
-def export_notebook(executed: Path, html: Path, front: FrontMatter | None = None) -> Path:
+def export_notebook_as_html(executed: Path, html: Path, front: FrontMatter | None = None) -> Path:
     """Write an executed notebook as one self-contained HTML file, with the content of `front` at the top."""
     html.parent.mkdir(parents=True, exist_ok=True)
     files.write_atomically(html, page.render_page(read_notebook(executed), front or FrontMatter()), durable=False)
@@ -74,7 +74,7 @@ def write_run_report(
         replay=_load_replay(run),
         thresholds=judged,
     )
-    return export_notebook(executed, html, front)
+    return export_notebook_as_html(executed, html, front)
 
 
 def _load_replay(run: Run) -> Replay | None:
@@ -101,7 +101,7 @@ def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged:
         footer=f"A {ids[0]}; B {ids[1]}".replace(",", ", "),
         thresholds=judged,
     )
-    return export_notebook(executed.path, html, front)
+    return export_notebook_as_html(executed.path, html, front)
 
 
 def _format_short_run_ids(runs: Sequence[Run]) -> str:

@@ -79,7 +79,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
     offered = (
         _find_offered_load_rows(a, b)
         if "requests_per_s" in metrics and n >= MIN_SAMPLES_FOR_INTERVAL and not errors
-        else offered_rates.OfferedLoadRows()
+        else offered_rates.ClientLimitedChanges()
     )
     if is_same_run:
         result = _Conclusion("A and B are the same run.", "Name two different runs.", "the same run")
@@ -155,12 +155,12 @@ def _has_fixed_rate(run: Run) -> bool:
     return frames.is_open(run) or any(isinstance(block, ImportedBlock) and block.paced for block in run.blocks)
 
 
-def _find_offered_load_rows(a: RunGroup, b: RunGroup) -> offered_rates.OfferedLoadRows:
+def _find_offered_load_rows(a: RunGroup, b: RunGroup) -> offered_rates.ClientLimitedChanges:
     """For imported runs, find the throughput changes that the clients caused; see `offered_rates`."""
     if not (blocks := [block for run in (*a, *b) for block in run.blocks if isinstance(block, ImportedBlock)]):
-        return offered_rates.OfferedLoadRows()
+        return offered_rates.ClientLimitedChanges()
     rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _build_metric_rows(a, b, metric)]
-    return offered_rates.find_offered_load_rows(rows, blocks)
+    return offered_rates.find_client_limited_changes(rows, blocks)
 
 
 def _collect_user_notes(a: RunGroup, b: RunGroup) -> list[str]:

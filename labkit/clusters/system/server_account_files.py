@@ -9,7 +9,7 @@ from labkit.clusters.system import background_agents, processes
 from labkit.clusters.system.server_account import ServerAccount
 
 
-def make_folder(folder: Path, account: ServerAccount) -> None:
+def create_private_node_folder(folder: Path, account: ServerAccount) -> None:
     """Create a node's folder, owned by `account` and private to it."""
     # Mode 0711 lets the servers' account pass through the parent folder, while only the owner can list it.
     if not folder.parent.exists():

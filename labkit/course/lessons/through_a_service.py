@@ -43,7 +43,7 @@ def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
 
 
 def _answer_slowdown_explained_by_lock(run: Run) -> MeasuredAnswer:
-    if (pick_ns := mutex_cost.estimate_max_locked_pick_ns(run)) is None:
+    if (pick_ns := mutex_cost.estimate_max_mutex_cost_ns(run)) is None:
         return MeasuredAnswer(None, "Replica selection under a lock was not timed.")
     needed_ns = mutex_cost.read_reference_report_rates().implied_overhead_ns
     pick = formatting.format_number(pick_ns / 1e3, 2, math.ceil)

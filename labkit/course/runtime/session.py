@@ -299,7 +299,7 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
         return checked
     given = notebook_parameters.read_parameters(namespace, ["quick", *(row["name"] for row in parameter_class.table())])
     values = {name: value for name, value in given.values.items() if name not in given.stale}
-    sensitive_parameters.reject_if_set(values, "a notebook's parameters")
+    sensitive_parameters.reject_caller_only_parameters(values, "a notebook's parameters")
     recorded = bool(values.get("run_id") or values.get("resume"))
     interactive = progress.is_interactive_notebook() and not given.injected and not recorded
     cell: Mapping[str, Any] = lesson.cell_values()
@@ -329,7 +329,7 @@ def _describe_short_or_full_version(
     """Describe whether the short or full lesson will run, with each value that differs from the parameter cell."""
     values = parameters.as_dict()
     lines = [name for name in values if name in given.in_cell - given.injected and given.values[name] != values[name]]
-    version = "short" if quick_preset.is_enabled(is_short) else "full"
+    version = "short" if quick_preset.parse_quick_switch(is_short) else "full"
     listed = ", ".join(f"{name} = {values[name]!r}" for name in lines)
     return f"This is the {version} version{f', with {listed}' * bool(listed)}."
 

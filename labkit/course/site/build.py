@@ -90,7 +90,7 @@ def build_site(
         doc_pages.link_reports(source, sample_reports)
         problems += _write_lessons(source, course, outputs)
         _write_index(source, pages)
-        gallery.write_page(source / "runs.md", cards, own)
+        gallery.write_gallery_page(source / "runs.md", cards, own)
         warnings = io.StringIO()
         charts = Path(folder) / "charts.css"
         charts.write_text(read_style_sheet(), encoding="utf-8")
@@ -162,9 +162,9 @@ def _write_lessons(
         if isinstance(executed, Path):
             reports = ((run.id, gallery.report_path(CollectedRun(run, SAMPLES_MACHINE))) for run in runs.values())
             shown = [lessons.LessonRunLink(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]
-            lessons.write_page(executed, page, shown)
+            lessons.write_lesson_page(executed, page, shown)
         else:
-            lessons.write_page(notebook, page, [])
+            lessons.write_lesson_page(notebook, page, [])
             problems += [f"{notebook.name} is shown without results: {executed}"] if executed else []
     return problems
 

@@ -135,7 +135,7 @@ def _extract_headline_metrics(rows: list[dict[str, Any]]) -> list[dict[str, Any]
     ]
 
 
-def write_page(page: Path, cards: list[RunCard], own: str) -> None:
+def write_gallery_page(page: Path, cards: list[RunCard], own: str) -> None:
     """Write the gallery as MyST Markdown. When the page opens, it highlights the runs of the machine named `own`."""
     cards = sorted(cards, key=lambda card: card.when, reverse=True)
     environment = jinja2.Environment(

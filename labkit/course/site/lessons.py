@@ -71,7 +71,7 @@ def _find_most_similar_run_pair(samples: Sequence[Run]) -> tuple[Run, ...]:
     return min(pairs, key=lambda pair: len(compare.parameters(pair[:1], pair[1:])), default=())
 
 
-def write_page(notebook: Path, page: Path, shown: Sequence[LessonRunLink]) -> None:
+def write_lesson_page(notebook: Path, page: Path, shown: Sequence[LessonRunLink]) -> None:
     """Convert `notebook` to the MyST Markdown file `page`. The page links to the reports of the runs in `shown`."""
     document = nbformat.read(notebook, as_version=4)  # type: ignore[no-untyped-call]
     document.cells = [

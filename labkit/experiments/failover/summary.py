@@ -81,7 +81,7 @@ def _build_summary_warnings(run: Run) -> list[Caveat]:
         steps_duration = formatting.format_duration(findings.load_step_times(run)["took_ms"].sum())
         phrase = f"The outage includes your time between notebook cells: the steps themselves took {steps_duration}"
         warnings.append(Caveat(phrase=phrase, tag=caveats.MANUAL_RUN_TAG))
-    if in_flight := audit.count_in_flight(run):
+    if in_flight := audit.count_transactions_without_outcome(run):
         subject = format_quantity(in_flight, "transaction has", "transactions have")
         warnings.append(Caveat(phrase=f"{subject} no outcome: the load generator was killed", tag="writers killed"))
     return warnings

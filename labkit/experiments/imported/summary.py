@@ -45,7 +45,7 @@ def _build_summary(run: Run) -> Answer:
     changes = list(_build_change_rows(run)) if others else []
     rows = [row for _, row in changes] if others else list(_build_single_variant_rows(run))
     sides = group_by(changes, lambda pair: pair[0]).values()
-    offered = [offered_rates.find_offered_load_rows([row for _, row in side], all_blocks) for side in sides]
+    offered = [offered_rates.find_client_limited_changes([row for _, row in side], all_blocks) for side in sides]
     offered_rate_rows = [row for side in offered for row in side.client_limited]
     different_load_rows = [row for side in offered for row in side.different_rates]
     says, adds, short = (

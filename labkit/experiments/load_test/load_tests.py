@@ -33,7 +33,7 @@ from labkit.loadgen.workloads import create_workload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
 from labkit.results import layout, run_labels
-from labkit.results.schema.events import InsertTarget, UserOperation
+from labkit.results.schema.events import InsertWorkloadTarget, UserOperation
 from labkit.results.store import Run
 
 _LOG_LINES = 1000
@@ -258,7 +258,7 @@ def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: Datas
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         print_notice(f"writing on {primary.name} to the table {inserts.table}, which is not dropped afterwards")
     system_identifier = write_load.ensure_insert_table(primary, inserts)
-    run.note(InsertTarget(table=inserts.table, load=inserts.load, system_identifier=system_identifier))
+    run.note(InsertWorkloadTarget(table=inserts.table, load=inserts.load, system_identifier=system_identifier))
     return inserts
 
 

@@ -18,7 +18,7 @@ from labkit.ha.failover import readback
 from labkit.results import client_write_log
 from labkit.results.checkers.audit import Keys, audit_writes
 from labkit.results.run_selection import RunReference, open_run
-from labkit.results.schema.events import InsertTarget
+from labkit.results.schema.events import InsertWorkloadTarget
 
 _REPLAY_TIMEOUT_S, _TORN_RECORD_WAIT_S = 10.0, 1.0
 _REPLAY_WAITS_FOR_WAL_SQL = """
@@ -75,7 +75,7 @@ def audit(run: RunReference, on: Node | Cluster) -> RowAudit:
     """
     run = open_run(run)
     node = on.primary() if isinstance(on, Cluster) else on
-    insert_target = next(iter(run.events_of(InsertTarget)), None)
+    insert_target = next(iter(run.events_of(InsertWorkloadTarget)), None)
     problems = (
         [] if isinstance(node, Node) else [f"on: {on!r:.60} is not a node; use one such as `cluster.node('pg2')`"]
     )

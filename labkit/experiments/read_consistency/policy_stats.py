@@ -100,7 +100,7 @@ def compute_anomaly_rates(run: Run) -> pd.DataFrame:
         spoiled = _has_failures(run, group)
         counted = [] if spoiled else group
         for anomaly in ANOMALIES:
-            summary = pool_anomaly_counts(counted, anomaly)
+            summary = sum_anomaly_counts(counted, anomaly)
             rounds = _collect_anomaly_counts_per_block(counted, anomaly)
             low, high = intervals.clustered_proportion_interval([r.count for r in rounds], [r.chances for r in rounds])
             operations_needed = max(0, intervals.count_trials_needed(ABSENT_BELOW_RATE) - summary.chances)
@@ -162,7 +162,7 @@ def compute_anomaly_rate_ratio(
     return tuple(map(float, intervals.paired_ratio(before, after)))
 
 
-def pool_anomaly_counts(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> AnomalySummary:
+def sum_anomaly_counts(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> AnomalySummary:
     """Sum an anomaly's counts over several blocks, and keep the example from the first block that has one."""
     per_block = _collect_anomaly_counts_per_block(group, anomaly)
     worst = [summary.worst_ms for summary in per_block if summary.worst_ms is not None]
@@ -194,7 +194,7 @@ def staleness_per_policy(run: Run) -> pd.DataFrame:
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
         # The histograms of the `unseen-write` anomaly cover all stale reads, although only the reads that are more than
         # bound_ms behind count as that anomaly.
-        summary = pool_anomaly_counts(group, "unseen-write")
+        summary = sum_anomaly_counts(group, "unseen-write")
         reads = sum(span.operations for block in group for span in block.served if span.what == "reads")
         worst = np.nan if summary.worst_ms is None else summary.worst_ms
         row = {"scenario": scenario, "policy": policy, "ms_worst": worst}

@@ -30,8 +30,8 @@ from labkit.experiments.read_consistency.policy_stats import (
     filter_first_scenario,
     list_completed_blocks,
     longest_stalls_per_block,
-    pool_anomaly_counts,
     stale_first_read_rates,
+    sum_anomaly_counts,
 )
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
@@ -296,7 +296,7 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     if remote_apply and any(len(set(block.levels)) > 1 for block in scenario_blocks):
         return [f"{_REMOTE_APPLY} cannot be compared with the other policies: they mix commit levels, and it does not."]
     pairs = [(round_robin[r], remote_apply[r]) for r in remote_apply if r in round_robin]
-    if not any(pool_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):
+    if not any(sum_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):
         return []
     _, low, high = compute_anomaly_rate_ratio(pairs, _LONG_FORK)
     if np.isnan(low):

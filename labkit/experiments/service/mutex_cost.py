@@ -83,7 +83,7 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index").fillna(""))
 
 
-def estimate_max_locked_pick_ns(run: Run) -> float | None:
+def estimate_max_mutex_cost_ns(run: Run) -> float | None:
     """Return the upper confidence limit of the time to pick a replica under a mutex, or None if it was not timed."""
     locked = [cost.pick_ns for cost in run.events_of(NodeSelectionTiming) if cost.policy == LOCKED_POLICY]
     return max((formatting.finite_or_none(float(intervals.median(ns)[2])) or max(ns) for ns in locked), default=None)
@@ -94,7 +94,7 @@ def build_mutex_cost_notes(run: Run) -> list[str]:
 
     The drop is the one in the 2023 report that labkit reproduces.
     """
-    if (slowest_ns := estimate_max_locked_pick_ns(run)) is None:
+    if (slowest_ns := estimate_max_mutex_cost_ns(run)) is None:
         return []
     original = read_reference_report_rates()
     explained = slowest_ns / original.implied_overhead_ns

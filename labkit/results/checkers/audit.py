@@ -154,7 +154,7 @@ def _select_trials(run: Run, block: int | None) -> list[TrialBlock | ManagedFail
     return [b for b in run.blocks if isinstance(b, TrialBlock | ManagedFailoverBlock) and block in (None, b.block)]
 
 
-def count_in_flight(run: Run) -> int:
+def count_transactions_without_outcome(run: Run) -> int:
     """Count the transactions that have no outcome because labkit was killed while they were in flight."""
     writes = client_write_log.read_writes(run)
     return int((writes["sqlstate"] == SQLSTATE_LABKIT_KILLED).sum())

@@ -103,7 +103,7 @@ class UserOperation(Event):
     at_ns: int  # when the operation began, since the run's epoch; `t_ns` is when it ended
 
 
-class InsertTarget(Event):
+class InsertWorkloadTarget(Event):
     """The table and cluster that the `insert` workload writes to."""
 
     kind: str = "inserting"

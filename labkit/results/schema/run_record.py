@@ -206,7 +206,7 @@ class Comparison(StoredModel):
         return "; ".join(map(str, self.differs))
 
 
-class LinesDigest(StoredModel):
+class AppendOnlyFileDigest(StoredModel):
     """The length and digest of the complete lines of an append-only file, at the time of recording."""
 
     bytes: int
@@ -230,7 +230,7 @@ class RunRecord(StoredModel, Generic[B]):
     # `Block.conditions_key` -> planned number of blocks. None if the run decides as it goes, or recorded no plan.
     planned: dict[str, int] | None = None
     digests: dict[str, str] | None = None  # Parquet file -> its digest; None: the run predates digests
-    events: LinesDigest | None = None  # the digest of events.jsonl; None: the run predates digests
+    events: AppendOnlyFileDigest | None = None  # the digest of events.jsonl; None: the run predates digests
     scripts: dict[str, str] = {}  # script name -> digest of its text, which is saved among the logs
     seal: str | None = None  # the digest of the rest of run.json; None: the run predates digests
     versions: dict[str, str] = {}  # package or library -> version

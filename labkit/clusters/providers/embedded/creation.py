@@ -27,7 +27,7 @@ from labkit.clusters.system import conf_files, processes
 from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.system.server_account import ServerAccount
-from labkit.clusters.system.server_account_files import make_folder, write_secret
+from labkit.clusters.system.server_account_files import create_private_node_folder, write_secret
 from labkit.errors import ClusterError
 
 DEADLINE_S = 1800.0
@@ -52,7 +52,7 @@ def run_initdb(
 
     With `sync`, wait until the files are flushed to disk.
     """
-    make_folder(node.folder, account)
+    create_private_node_folder(node.folder, account)
     password_file = node.folder / "initdb.password"
     try:
         write_secret(password_file, password, account)
@@ -89,7 +89,7 @@ def run_pg_basebackup(
     """Run pg_basebackup for all `nodes` in parallel, each through its own replication slot. Raises ClusterError."""
     running = []
     for node in nodes:
-        make_folder(node.folder, account)
+        create_private_node_folder(node.folder, account)
         write_passfile(node, account, user, password)
         # pg_basebackup --write-recovery-conf stores this connection string as primary_conninfo.
         source = make_conninfo(
@@ -197,7 +197,7 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
 def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account: ServerAccount) -> None:
     """Copy the data directory of a stopped server into all `nodes` in parallel. Raises ClusterError."""
     for node in nodes:
-        make_folder(node.folder, account)
+        create_private_node_folder(node.folder, account)
     commands = [(node, [*processes.COPY_COMMAND, str(stopped.data), str(node.data)]) for node in nodes]
     wait_for_programs([(node.name, start_program(command, account, node.folder)) for node, command in commands])
 

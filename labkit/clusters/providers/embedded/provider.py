@@ -223,7 +223,7 @@ class EmbeddedProvider:
             login = user, state.read_passwords(paths.clusters_folder(), recorded.name)[user]
             if "pg_basebackup" in postgres.missing_programs:
                 for node in nodes:
-                    server_account_files.make_folder(node.folder, account)
+                    server_account_files.create_private_node_folder(node.folder, account)
                     creation.write_passfile(node, account, *login)
                     with primary.session() as connection:
                         replica = cluster.node(node.name)

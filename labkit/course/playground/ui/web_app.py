@@ -39,7 +39,7 @@ _PAGE = Markup("""<!DOCTYPE html>
 """)
 
 
-def make_app(session: PlaygroundSession, lessons: LessonPages) -> Starlette:
+def build_playground_app(session: PlaygroundSession, lessons: LessonPages) -> Starlette:
     """Build the Starlette application. It checks no token, so wrap it with `TokenAuth.protect`."""
 
     async def serve_index_page(_: Request) -> Response:

@@ -30,7 +30,7 @@ from labkit.clusters.system.local_ports import HOST
 from labkit.course.playground.settings import PlaygroundOptions
 from labkit.course.playground.ui.lesson_pages import LessonPages
 from labkit.course.playground.ui.session import POLL_INTERVAL_S, PlaygroundSession, handle_exit_signals
-from labkit.course.playground.ui.web_app import make_app
+from labkit.course.playground.ui.web_app import build_playground_app
 from labkit.errors import BadInput
 from labkit.ha import managers
 
@@ -194,7 +194,10 @@ def serve_playground(options: PlaygroundOptions, *, browser: bool, say: Callable
         _listen_on_loopback(options.port or 0) as listener,
     ):
         auth = TokenAuth(listener.getsockname()[1])
-        with contextlib.closing(lessons), _serve_in_thread(auth.protect(make_app(session, lessons)), listener):
+        with (
+            contextlib.closing(lessons),
+            _serve_in_thread(auth.protect(build_playground_app(session, lessons)), listener),
+        ):
             say(f"The playground is at {auth.address}")
             say("Press Ctrl-C to stop it. It also stops a minute after you close its page.")
             if browser and _has_display():

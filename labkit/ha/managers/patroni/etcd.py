@@ -98,7 +98,7 @@ class Etcd:
         members = ",".join(f"etcd{n}={scheme}://{HOST}:{port}" for n, port in enumerate(self.peers, 1))
         for agent, port, peer, address in zip(self.agents, self.ports, self.peers, self.addresses, strict=True):
             if not agent.folder.exists():
-                server_account_files.make_folder(agent.folder, user)
+                server_account_files.create_private_node_folder(agent.folder, user)
             options = {
                 "name": agent.name,
                 "data-dir": str(agent.folder / "data"),
@@ -139,7 +139,7 @@ class Etcd:
 
     def _create_certificate(self, user: ServerAccount) -> None:
         folder = self.agents[0].folder
-        server_account_files.make_folder(folder, user)
+        server_account_files.create_private_node_folder(folder, user)
         hosts = sorted({HOST, *(address.partition(":")[0] for address in self.addresses)})
         request = _OPENSSL_CONFIG.format(addresses=", ".join(f"IP:{host}" for host in hosts))
         server_account_files.write_secret(folder / "request.conf", request, user)

@@ -112,7 +112,7 @@ def create_workdir(balancer: BalancerSpec, mode: str, cluster: Cluster, logs: Pa
     with files.hold_lock(folder.with_name(f".{folder.name}.lock"), build_already_running_error):
         # Remove what an earlier labkit process left behind if it was killed.
         server_account_files.kill_processes_and_delete_folder(folder)
-        server_account_files.make_folder(folder, user)
+        server_account_files.create_private_node_folder(folder, user)
         log.parent.mkdir(parents=True, exist_ok=True)
         try:
             yield BalancerWorkdir(balancer, folder, user, log)
