@@ -145,9 +145,10 @@ def test_pool_size_answer_is_graded_against_the_measured_sweep(monkeypatch: pyte
     assert judged("size-the-pool", "1", *run) == [False, True]
     assert judged("size-the-pool", "16", *run) == [True, False]
     assert judged("size-the-pool", "4", *run) == [True, True]
-    refused = invoke("check", "size-the-pool", "many", *run)
-    assert refused.exit_code == 2
-    assert "not a number" in refused.output
+    for answer in ("many", "²"):
+        refused = invoke("check", "size-the-pool", answer, *run)
+        assert refused.exit_code == 2
+        assert "not a number" in refused.output
     monkeypatch.setattr(
         pool_size,
         "find_sufficient_size",

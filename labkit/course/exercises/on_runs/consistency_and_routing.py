@@ -67,7 +67,7 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
 
 
 def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
-    if not answer[0].isdigit() or int(answer[0]) < 1:
+    if not answer[0].isdecimal() or int(answer[0]) < 1:
         raise BadInput(f"{answer[0]!r} is not a number of connections")
     chosen, per_s = int(answer[0]), pool_size.tabulate_throughput_by_round_and_size(run)
     if len(per_s.columns) < 2:

@@ -198,7 +198,7 @@ def parse_node_and_rows(cluster: Cluster, answer: Sequence[str]) -> tuple[str, i
     name, rows = answer
     if problems := [
         *([] if name in {node.name for node in cluster.nodes} else [f"{name!r} is not a node of the cluster"]),
-        *([] if rows.isdigit() else [f"{rows!r} is not a number of rows"]),
+        *([] if rows.isdecimal() else [f"{rows!r} is not a number of rows"]),
     ]:
         raise BadInput(problems)
     return name, int(rows)
