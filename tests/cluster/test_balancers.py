@@ -167,6 +167,14 @@ def test_idle_connections_from_another_os_user_do_not_block_health_checks(
         silent.communicate("\n")
 
 
+def test_health_check_with_a_lag_that_is_not_a_number_fails(fronts: Mapping[str, RunningBalancer]) -> None:
+    assert fronts
+    for role in ("primary", "replica"):
+        with socket.create_connection(("127.0.0.1", health_port()), 5) as client:
+            client.sendall(f"GET /{role}?lag=abc HTTP/1.0\r\n\r\n".encode())
+            assert b" 503 " in client.recv(100)
+
+
 def test_slow_clients_do_not_block_health_checks_and_are_dropped(fronts: Mapping[str, RunningBalancer]) -> None:
     port = health_port()
     with ExitStack() as held:

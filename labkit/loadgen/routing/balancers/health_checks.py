@@ -50,7 +50,7 @@ def _passes_health_check(poller: NodePoller, node: str, path: str) -> bool:
     if time.monotonic() - status.at_s > RESPONSE_TIMEOUT_S or url.path != role_path:
         return False
     max_lag = urllib.parse.parse_qs(url.query).get("lag")
-    return max_lag is None or poller.primary_lsn - status.lsn <= int(max_lag[0])
+    return max_lag is None or (max_lag[0].isdecimal() and poller.primary_lsn - status.lsn <= int(max_lag[0]))
 
 
 class _HealthServer(http.server.ThreadingHTTPServer):
