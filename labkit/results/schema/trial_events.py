@@ -238,7 +238,8 @@ class ReplicasRepointed(StepCompleted):
     def describe(self) -> str:
         if not self.followers:
             return "the new primary has no replicas"
-        return f"{', '.join(self.followers)} streams from the new primary"
+        verb = "streams" if len(self.followers) == 1 else "stream"
+        return f"{', '.join(self.followers)} {verb} from the new primary"
 
     def label(self) -> str:
         return "other replicas stream from the new primary" if self.followers else ""
