@@ -81,7 +81,7 @@ def record_synthetic_run(folder: Path, requests: int) -> dict[str, Any]:
             {"t_ns": np.array(t_ns), "node": list(node), "metric": list(metric), "value": np.array(t_ns) / 2e9}
         )
     run.update(blocks=blocks)
-    run.mark("complete")
+    run.set_status("complete")
     size = sum(part.stat().st_size for part in layout.list_parts(run.path, "ops"))
     return {
         "run": str(run.path),

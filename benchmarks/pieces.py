@@ -55,7 +55,9 @@ def _simulate_segments(rng: np.random.Generator, noise: Noise) -> tuple[Vector, 
     step = np.repeat(np.arange(STEPS), rng.poisson(REQUESTS_PER_S * SECONDS / STEPS / slowness))
     end_ns = (step + rng.random(len(step))) * SECONDS / STEPS * SECOND_NS
     latency_ns = 5e6 * slowness[step] * rng.lognormal(0, 0.5, len(step))
-    segments = run_writer.split_into_segments({"": {0: RequestRecording(build_request_rows(end_ns, latency_ns))}})
+    segments = run_writer.split_recordings_into_segments(
+        {"": {0: RequestRecording(build_request_rows(end_ns, latency_ns))}}
+    )
     metrics = [
         [
             len(segment.rows) * SECOND_NS / (segment.to_ns - segment.from_ns),

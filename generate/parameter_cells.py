@@ -19,7 +19,9 @@ def render_parameter_cell(lesson: Lesson) -> str:
     versions = f"True: the short version, about {lesson.quick_s} s; False: the full one"
     lines = [f"quick = None  # {versions}; None: short in JupyterLab, full in papermill"]
     lines += [
-        _format_assignment(lesson, name, value) for name, value in lesson.cell_values().items() if name != "quick"
+        _format_assignment(lesson, name, value)
+        for name, value in lesson.parameter_cell_values().items()
+        if name != "quick"
     ]
     first = 1 + len(lesson.main_parameters)
     return "\n".join([*lines[:first], "", "# This lesson needs no change below this line.", *lines[first:]])
@@ -29,8 +31,8 @@ def _format_assignment(lesson: Lesson, name: str, value: object) -> str:
     comment = lesson.main_parameters.get(name) or _describe_parameter(lesson.parameters, name)
     if value is None:
         first, second = ("JupyterLab", "papermill") if name in lesson.interactive_defaults else ("short", "full")
-        interactive_value = lesson.interactive_values()[name]
-        full_value = lesson.full_values()[name]
+        interactive_value = lesson.interactive_parameters()[name]
+        full_value = lesson.full_run_parameters()[name]
         comment = f"[{first}: {_format_literal(interactive_value)}, {second}: {_format_literal(full_value)}] {comment}"
     return f"{name} = {_format_literal(value)}  # {comment}"
 

@@ -108,7 +108,7 @@ def consistency_run(tmp_path: Path) -> Callable[..., Run]:
         nodes = [a_server("pg1", "primary"), a_server("pg2"), a_server("pg3")]
         run = RunStore(tmp_path / "runs").create("read-consistency", parameters, host=a_host(), nodes=nodes)
         run.update(blocks=[block.changed(block=number) for number, block in enumerate(blocks)])
-        run.mark("complete")
+        run.set_status("complete")
         return run
 
     return make

@@ -30,6 +30,6 @@ def a_failover(root: Path) -> Run:
     readback.record_rows(run, 0, "promoted", "pg2", np.sort(keys), rng.integers(700, 900, ROWS))
     ghosts = np.array([1, 2], np.int64)
     record_unreplicated_rows(run, 0, UnreplicatedRows(ghosts, ghosts, ghosts, ["2026-11-24 15:57:55 UTC"] * 2))
-    run.note_block(a_trial(mode="ANY 1", read_ns=10**12, fault_ns=10**6))
-    run.mark("complete")
+    run.record_blocks(a_trial(mode="ANY 1", read_ns=10**12, fault_ns=10**6))
+    run.set_status("complete")
     return run

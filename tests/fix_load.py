@@ -100,7 +100,7 @@ def a_spec(workload: Any, to: Iterable[Target], when: Arrivals, folder: Path, **
 
 def load_on(url: str, workload: Any, folder: Path, users: int = 5, **changes: Any) -> LoadSpec:
     """Return a half-second HTTP load with one connection per user, whose tables go into `folder`."""
-    changes = {"timeout_s": 20, "beside": folder / "timings" / "part.parquet"} | changes
+    changes = {"timeout_s": 20, "extra_table_file": folder / "timings" / "part.parquet"} | changes
     return a_spec(workload, ServiceEndpoint(url, users).targets, ClosedLoop(users), folder, **changes)
 
 

@@ -97,7 +97,7 @@ def managed_run(tmp_path: Path) -> Callable[..., Run]:
         run = RunStore(tmp_path / "runs").create("managed-failover", {}, host=a_host(), nodes=nodes, faults=FAULTS)
         numbered = [block.changed(block=number) for number, block in enumerate(blocks)]
         run.update(blocks=numbered, managers=list(managers) or [watched()], left_out=list(out))
-        run.mark("complete")
+        run.set_status("complete")
         return run
 
     return make

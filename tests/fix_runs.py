@@ -100,7 +100,7 @@ def build(root: Path, recipe: Recipe) -> Run:
     with run.writer("samples", "sampler") as samples:
         samples.write(_samples(recipe, now))
     run.update(blocks=blocks)
-    run.mark(recipe.status, "the load was interrupted" if recipe.status == "failed" else None)
+    run.set_status(recipe.status, "the load was interrupted" if recipe.status == "failed" else None)
     return run
 
 

@@ -81,8 +81,10 @@ def build(root: Path, recipe: Served) -> Run:
     samples.write(run)
     run.update(blocks=blocks)
     for policy, pick_ns in ((ROUND_ROBIN, 40.0), ("round-robin-locked", 120.0)):
-        run.note(NodeSelectionTiming(policy=policy, nodes=2, threads=1, pick_ns=(pick_ns + np.arange(9.0)).tolist()))
-    run.mark("complete")
+        run.record_event(
+            NodeSelectionTiming(policy=policy, nodes=2, threads=1, pick_ns=(pick_ns + np.arange(9.0)).tolist())
+        )
+    run.set_status("complete")
     return run
 
 

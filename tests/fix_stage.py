@@ -19,9 +19,9 @@ from labkit.course.playground.settings import PlaygroundSettings
 def until(stage: PlaygroundEngine, holds: Callable[[Frame], object], deadline_s: float = 60.0) -> Frame:
     """Return the first new frame that satisfies `holds`."""
     give_up = time.monotonic() + deadline_s
-    since, frames = stage.frames(sys.maxsize)
+    since, frames = stage.get_frames_since(sys.maxsize)
     while time.monotonic() < give_up and stage.failure is None:
-        since, frames = stage.frames(since, 1.0)
+        since, frames = stage.get_frames_since(since, 1.0)
         if frames and holds(frames[-1]):
             return frames[-1]
     raise AssertionError(f"no frame met the condition: {stage.failure or stage.cluster_state}")
@@ -33,7 +33,7 @@ def idle(stage: PlaygroundEngine) -> Frame:
 
 def click(stage: PlaygroundEngine, verb: str, target: str) -> Frame:
     """Perform an action, which must succeed, and return the first frame after it."""
-    assert stage.act(verb, target) == ""
+    assert stage.start_action(verb, target) == ""
     frame = idle(stage)
     assert frame.doing is None, (verb, target, frame.doing)
     return frame
@@ -58,7 +58,7 @@ def make_whole(stage: PlaygroundEngine) -> None:
         if (now := stage.cluster_state).is_healthy:
             break
         if step := narration.suggest_repair_step(now).click:
-            stage.act(*step)
+            stage.start_action(*step)
             idle(stage)
     frame = until(
         stage, lambda _: (now := stage.cluster_state).is_healthy and not (now.audit and now.audit.lost is None)
@@ -86,7 +86,7 @@ def walk(stage: PlaygroundEngine, seed: int, steps: int, say: Callable[[str], ob
             price = settled_price(stage, target)
             click(stage, verb, target)
             assert audited(stage) == price
-        elif not stage.act(verb, target):
+        elif not stage.start_action(verb, target):
             assert (doing := idle(stage).doing) is None, doing
     make_whole(stage)
 

@@ -160,7 +160,7 @@ def test_max_throughput_search_finds_a_known_capacity(lab_data: Path, monkeypatc
     assert run.record.found_per_s < 400
     assert every["holds"].nunique() == 2
     assert not every[every["offered_per_s"] > 450]["holds"].any()
-    assert search_findings.headline(run)["p99_ms"].iloc[0] <= 60 * 1.05
+    assert search_findings.tabulate_main_metrics(run)["p99_ms"].iloc[0] <= 60 * 1.05
 
 
 class Slow(Sleeps):
@@ -190,6 +190,6 @@ def test_k6_keeps_every_user_busy(service: Service, tmp_path: Path) -> None:
                 BlockSchedulePosition(workload=workload.name, arm="k6", round=0), workload, through, ClosedLoop(10), 0.7
             )
         )
-    run.mark("complete")
+    run.set_status("complete")
     assert headline(run)["requests_per_s"].iloc[0] > 50
     assert littles_law(run)["in_flight"].iloc[0] == pytest.approx(10, rel=0.25)

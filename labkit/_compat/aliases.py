@@ -39,7 +39,7 @@ class _Loader(Loader):
         )
 
     def exec_module(self, module: types.ModuleType) -> None:
-        module.__doc__ = f"The names of {', '.join(_current_modules(module.__name__))}, as an earlier release had them."
+        module.__doc__ = f"Aliases from an earlier release for names in {', '.join(_current_modules(module.__name__))}."
         vars(module).update(
             __getattr__=functools.partial(resolve_legacy_name, module.__name__),
             __dir__=lambda: [] if frozen_time.is_time_frozen() else _list_names(module.__name__),

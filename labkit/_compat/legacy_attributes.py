@@ -11,7 +11,7 @@ def _event(run: Any) -> Callable[..., None]:
         """Append an event to the run's events.jsonl, with the current time."""
         from labkit.results.schema import Event
 
-        run.note(Event(kind=kind, **details))
+        run.record_event(Event(kind=kind, **details))
 
     return event
 
@@ -36,7 +36,7 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "ClusterError.message": ("ClusterError.reason", lambda error: error.reason),
     "ConcurrencySweep.user_levels": ("ConcurrencySweep.levels", lambda parameters: list(parameters.levels)),
     "Run.abandoned": ("Run.state == 'cut off'", lambda run: run.state == "cut off"),
-    "Run.event": ("Run.note(…)", _event),
+    "Run.event": ("Run.record_event(…)", _event),
     "Run.meta": ("Run.record", lambda run: run.record.as_json()),
     "Run.part": ("Run.tables.new(…)", lambda run: lambda table, name: run.tables.new(table, name)),
     "StepSummary.verb": ("StepSummary.step.name", lambda summary: summary.step.name),

@@ -266,7 +266,7 @@ def export_run(run: Run, name: str, path: Path | None = None) -> Path:
         raise BadInput(f"format: {run.id} is a run of {run.experiment}, which has no arms with latencies to export")
     write(run, text := io.StringIO())
     if path is None:
-        files.write_atomically(path := run.derived / f"{name}{suffix}", text.getvalue(), durable=False)
+        files.write_atomically(path := run.derived_folder / f"{name}{suffix}", text.getvalue(), durable=False)
         return path
     try:
         # Write directly instead of renaming a temporary file, because the path may be /dev/stdout.

@@ -49,7 +49,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     selected = {b.block: b for b in trials if block is None or b.block == block}
     if block is not None and not selected:
         raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_range([b.block for b in trials])}")
-    damaged = run.damaged()
+    damaged = run.find_damaged_files()
     if not client_write_log.has_writes(run):
         if damaged:
             raise damaged[0]

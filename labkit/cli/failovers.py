@@ -67,8 +67,8 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
 
     with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=report_step_duration)) as steps:
         old_primary = steps.old
-        if steps.serves_again():
-            steps.give_up()
+        if steps.is_old_primary_serving_again():
+            steps.abort()
             unresponsive = [name for name, role in cluster.roles().items() if role is None]
             followers = "the replicas that respond" if unresponsive else "its replicas"
             messages = [f"{old_primary.name} responds as primary again: the failover is aborted, {followers} follow it"]

@@ -45,7 +45,7 @@ def rebuild_replicas_command(node: str | None, name: str, provider_name: str) ->
     with reserve_existing_cluster(name, provider_name) as cluster:
         _check_has_no_manager(cluster, cluster.remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE"))
         reject_exercise_cluster(cluster)
-        primary = cluster.source_for(node) if node else cluster.primary()
+        primary = cluster.find_rebuild_source(node) if node else cluster.primary()
         for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
             target = cluster.node(replica_name)
             # Check first, so that a node that cannot be rebuilt keeps running.

@@ -132,7 +132,7 @@ def _run_experiment(parameters: Parameters) -> Run:
         raise RunError(f"the experiment failed unexpectedly:\n{traceback.format_exc().rstrip()}") from error
     if not parameters.as_dict().get("run_id"):
         # Store the summary, so that `labkit runs` need not read every request.
-        recorded.keep_summary(catalogue.build_summary(recorded))
+        recorded.save_summary(catalogue.build_summary(recorded))
     return recorded
 
 

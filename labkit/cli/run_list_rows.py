@@ -62,7 +62,9 @@ def build_json_row(path: Path) -> dict[str, Any]:
         if run.status in _MEASURED_STATUSES:
             stored = _read_stored_summary(run)
             row["headline"] = (
-                stored.headline if stored is not None else to_json_records(experiment.findings.headline(run))
+                stored.headline
+                if stored is not None
+                else to_json_records(experiment.findings.tabulate_main_metrics(run))
             )
             row["answer"] = answer.model_dump(mode="json") if (answer := _load_or_compute_answer(run)) else None
             row["problems"] = list(answer.problems) if answer else ["nothing was measured"]

@@ -40,7 +40,7 @@ def print_run_result(
         footer["report"] = format_shortest_path(page) if page else ""
         footer = {name: text for name, text in footer.items() if text}
         if full:
-            print_full_summary(answer, [findings.table(run)], footer, verdicts)
+            print_full_summary(answer, [findings.tabulate_results(run)], footer, verdicts)
         else:
             short_name = make_short_run_name_finder()(run.path)
             print_summary(answer, {"more": f"labkit report {short_name} --full"} | footer, verdicts)

@@ -53,6 +53,7 @@ class ReplicaLag:
     sync_state: str | None
 
 
+@deprecation.accept_legacy_members(source_for="find_rebuild_source")
 class Cluster(deprecation.LegacyAttributeSupport):
     """A primary and its replicas, from `labkit.up()`. Roles are queried from the servers on every call.
 
@@ -114,7 +115,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         others = [node for node in self.nodes if node.name != name]
         return Cluster(self.name, self.provider, others, binaries=self.binaries, version=self.version)
 
-    def source_for(self, name: str) -> Node:
+    def find_rebuild_source(self, name: str) -> Node:
         """Return the primary whose base backup would rebuild the node `name`.
 
         Raises ClusterError if no other node is a primary.

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit._internal import deprecation
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import connection_reuse, promotion, replay_blockers, sql
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
@@ -44,6 +45,7 @@ _RECONNECT_S = 10.0
 _LABKIT_CONNECTION_OPTIONS = ("application_name", "connect_timeout")
 
 
+@deprecation.accept_legacy_members(following="build_replication_settings")
 class Node:
     """One server of a cluster, such as `cluster.primary()` or `cluster.node("pg2")`.
 
@@ -372,9 +374,9 @@ class Node:
         """
         if source is not None:
             sql.create_slot(source, self.name)
-        sql.configure(connection, self.following(to))
+        sql.configure(connection, self.build_replication_settings(to))
 
-    def following(self, to: Node) -> dict[str, str]:
+    def build_replication_settings(self, to: Node) -> dict[str, str]:
         """Return the settings that make this node stream from `to`: primary_conninfo and primary_slot_name."""
         return {"primary_conninfo": self.source(to), "primary_slot_name": self.name}
 

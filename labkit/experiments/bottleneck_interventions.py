@@ -137,22 +137,22 @@ def _plan_applicable_interventions(
 ) -> dict[Intervention, ScheduledBlock[ServingNodes]]:
     """Plan one block per possible intervention, such as doubled connections. The first is the unchanged control."""
     interventions: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
-    doubled = dataclasses.replace(planned.serving, connections=2 * planned.serving.connections)
+    doubled = dataclasses.replace(planned.target_provider, connections=2 * planned.target_provider.connections)
     if all(count <= query_connection_limit(node, provider) for node, count in doubled.connections_by_node):
-        interventions["connections doubled"] = dataclasses.replace(planned, serving=doubled)
+        interventions["connections doubled"] = dataclasses.replace(planned, target_provider=doubled)
     users = _count_users(planned.arrivals)
     if users >= 2 * reads.generators.shards:
         interventions["users halved"] = dataclasses.replace(planned, arrivals=planned.arrivals.split(2)[0])
     if larger_pool is not None and _can_be_sharded(planned, larger_pool.shards):
         interventions["one load generator more"] = planned
     planned.prepare_servers()
-    if any(get_cpu_limit(node) for node in planned.serving.nodes):
+    if any(get_cpu_limit(node) for node in planned.target_provider.nodes):
         interventions["CPU limit doubled"] = planned
     return interventions
 
 
 def _can_be_sharded(planned: ScheduledBlock[ServingNodes], generators: int) -> bool:
-    users, serving = _count_users(planned.arrivals), planned.serving
+    users, serving = _count_users(planned.arrivals), planned.target_provider
     return (users == 0 or users >= generators) and serving.connections >= len(serving.nodes) * generators
 
 
@@ -178,7 +178,7 @@ def _double_cpu_limits_temporarily(planned: ScheduledBlock[ServingNodes]) -> Ite
             node.limit_cpu(min(2 * cpus, float(psutil.cpu_count() or 1)))
 
     planned.prepare_servers()
-    limits = {node: cpus for node in planned.serving.nodes if (cpus := get_cpu_limit(node))}
+    limits = {node: cpus for node in planned.target_provider.nodes if (cpus := get_cpu_limit(node))}
     try:
         yield dataclasses.replace(planned, prepare_servers=apply_doubled_limits)
     finally:

@@ -209,7 +209,7 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
         if no_results := completeness.make_no_results_error(run):
             raise no_results
         executed = pages.execute_notebook(notebook, {"run_id": run}, run.notebook)
-        return notebook_results.LinkedPath(
+        return notebook_results.HtmlPagePath(
             pages.save_summary_and_report(
                 executed, run, build_summary(run), build_answer_chart(run), build_rerun_command(run), judged
             )
@@ -220,7 +220,7 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
             for problem in problems:
                 if problem != error.reason:
                     error.add_note(f"Not valid: {problem}.")
-            run.keep_summary(summaries.build_damaged_run_summary(run, error.reason))
+            run.save_summary(summaries.build_damaged_run_summary(run, error.reason))
             run.page.unlink(missing_ok=True)  # an earlier HTML report would show results that are no longer valid
         raise
 
@@ -244,7 +244,7 @@ def render_report_to(run: Run, html: Path) -> Path:
             )
         except OSError as error:
             raise BadInput(f"path: {html} cannot be written ({error.strerror}); specify another file") from error
-    return notebook_results.LinkedPath(page)
+    return notebook_results.HtmlPagePath(page)
 
 
 deprecation.support_legacy_names(__name__)

@@ -127,7 +127,7 @@ def record_server_comparison(
         server_stats.append(
             ServerLoadStats(node=node.name, hit=hit * is_known, read=read * is_known, crowd_ms=cpu_test_ms)
         )
-    run.note(ServersCompared(primary=server_stats[0], replica=server_stats[1], sessions=sessions))
+    run.record_event(ServersCompared(primary=server_stats[0], replica=server_stats[1], sessions=sessions))
 
 
 def _choose_cpu_test_session_count(run: Run, primary: Node, replica: Node) -> int:
@@ -161,10 +161,12 @@ def record_explain_results(
         timeout_s = server_limits.choose_statement_timeout_ms([primary, replica], timeout_s) / 1000
         statements = list(_select_statements_to_explain(load, primary, timeout_s))
     except (BadInput, ClusterError) as error:
-        run.note(ExplainSkipped(why=error.reason))
+        run.record_event(ExplainSkipped(why=error.reason))
         return
     if not statements:
-        run.note(ExplainSkipped(why="no script is read-only, or its statements follow one that changes a setting"))
+        run.record_event(
+            ExplainSkipped(why="no script is read-only, or its statements follow one that changes a setting")
+        )
     selected = statements[:MAX_STATEMENTS]
     for name, statement, share in selected:
         seconds, overtime_s = EXPLAIN_BUDGET_S / len(selected), EXPLAIN_EXTRA_BUDGET_S / len(selected)
@@ -172,13 +174,13 @@ def record_explain_results(
             explained = explains.explain_on_primary_and_replica(
                 primary, replica, statement, name, seconds, timeout_s, share * per_s, overtime_s
             )
-            run.note(explained)
+            run.record_event(explained)
         except (BadInput, ClusterError) as error:
             is_conflict = isinstance(error, explains.ReplayConflict)
-            run.note(ExplainSkipped(statement=name, why=error.reason, is_conflict=is_conflict))
+            run.record_event(ExplainSkipped(statement=name, why=error.reason, is_conflict=is_conflict))
     if skipped := len(statements[MAX_STATEMENTS:]):
         remaining = format_quantity(skipped, "more statement")
-        run.note(ExplainSkipped(statement=remaining, why=f"only the first {MAX_STATEMENTS} are tried"))
+        run.record_event(ExplainSkipped(statement=remaining, why=f"only the first {MAX_STATEMENTS} are tried"))
 
 
 def _select_statements_to_explain(

@@ -50,7 +50,10 @@ def run_arms_in_alternating_time_slices(
     first, run = arms[0], reads.run
     first.prepare_servers()
     limits = {
-        get_cpu_limit(node) for arm in arms if isinstance(arm.serving, ServingNodes) for node in arm.serving.nodes
+        get_cpu_limit(node)
+        for arm in arms
+        if isinstance(arm.target_provider, ServingNodes)
+        for node in arm.target_provider.nodes
     }
     node_cpus = min(filter(None, limits), default=None)
     length_s = len(arms) * (reads.warmup_s + p.interleaved_duration_s)
@@ -70,12 +73,12 @@ def run_arms_in_alternating_time_slices(
 
 
 def _build_load_spec(reads: ReadLoad, arm: ScheduledBlock[TargetProvider]) -> LoadSpec:
-    run, targets = reads.run, arm.serving.targets
+    run, targets = reads.run, arm.target_provider.targets
     load = build_block_spec(
         run, len(run.blocks), arm.load, targets, arm.arrivals, arm.duration_s, reads.timeout_s, reads.seed
     )
     load = dataclasses.replace(load, warmup_s=reads.warmup_s, checked_share=arm.checked_share)
-    return arm.serving.apply_routing(load) if isinstance(arm.serving, RoutingStrategy) else load
+    return arm.target_provider.apply_routing(load) if isinstance(arm.target_provider, RoutingStrategy) else load
 
 
 def _explain_why_not_interleavable(
@@ -89,7 +92,7 @@ def _explain_why_not_interleavable(
         return "interleaved turns need one local process of labkit's load generator"
     if arms[0].load.writes:
         return "the replicas would replay one arm's writes during the other arm's turns"
-    arm_nodes = [arm.serving for arm in arms if isinstance(arm.serving, ServingNodes)]
+    arm_nodes = [arm.target_provider for arm in arms if isinstance(arm.target_provider, ServingNodes)]
     needed = sum((Counter(dict(serving.connections_by_node)) for serving in arm_nodes), Counter())
     for node, connections in needed.items() if len(arm_nodes) > 1 else ():
         if connections > (limit := query_connection_limit(node, p.provider)):

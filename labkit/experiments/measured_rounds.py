@@ -84,7 +84,7 @@ def measure_rounds_incrementally(
         )
         rounds[disturbed[0]] = kept
         for block in _get_blocks_by_number(reads, (block for _, block in discarded)):
-            reads.run.note_block(block.changed(replaced=True))
+            reads.run.record_blocks(block.changed(replaced=True))
 
 
 def run_block(reads: ReadLoad, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:

@@ -75,7 +75,7 @@ def record_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None
             if block.block == only and (span := block.measured_ns):
                 usage = counters.usage_between(*span)
                 is_disturbed = find_disturbed_blocks([(block, usage)]) if usage else {}
-                run.note_block(block.changed(host_cpu=usage, disturbed=is_disturbed.get(only)))
+                run.record_blocks(block.changed(host_cpu=usage, disturbed=is_disturbed.get(only)))
         return
     blocks = [
         block.changed(host_cpu=counters.usage_between(*block.measured_ns) or block.host_cpu)

@@ -25,7 +25,7 @@ _TEXT_COLUMNS = ("label", "measure", "unit", "of", "against")
 _NUMBER_COLUMNS = ("value", "low", "high", "before", "change", "change_low", "change_high")
 
 
-class LinkedPath(type(Path())):  # type: ignore[misc]  # Path cannot be subclassed before Python 3.12
+class HtmlPagePath(type(Path())):  # type: ignore[misc]  # Path cannot be subclassed before Python 3.12
     """The path of an HTML page, which a notebook displays as a link."""
 
     def _repr_html_(self) -> str | None:

@@ -127,7 +127,7 @@ def start_measurement(
             if live is not None:
                 live.close()
     run.update(comparisons=list_comparisons(run.experiment, run.blocks))
-    run.mark("measured")
+    run.set_status("measured")
 
 
 deprecation.support_legacy_names(__name__)

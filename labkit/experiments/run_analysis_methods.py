@@ -115,7 +115,9 @@ def _build_passed_column(run: Run, rows: pd.DataFrame) -> pd.Series[bool] | bool
 
 
 def _build_experiment_headline(run: Run) -> pd.DataFrame:
-    return _compute_figures_or_block_medians(run, lambda run: catalogue.get_run_kind(run).findings.headline(run))
+    return _compute_figures_or_block_medians(
+        run, lambda run: catalogue.get_run_kind(run).findings.tabulate_main_metrics(run)
+    )
 
 
 def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
@@ -158,7 +160,7 @@ def tabulate_requests(run: Run) -> pd.DataFrame:
 
 def tabulate_per_second(run: Run) -> pd.DataFrame:
     """Return the measured requests aggregated by second. Warn if there are none."""
-    frame = request_table.per_second(run)
+    frame = request_table.tabulate_per_second(run)
     _warn_if_empty(run, frame)
     return frame
 

@@ -1,6 +1,6 @@
 """The lifecycle that all experiments share: create the run directory, provide the servers, and clean up afterwards.
 
-run_on_cluster                           a new run on a cluster that may already exist and may be kept
+open_run_and_cluster                     a new run on a cluster that may already exist and may be kept
 run_on_cluster_without_sigterm_handler   the same, for a run that the caller continues step by step
 run_on_fresh_clusters                    a new or resumed run that recreates its cluster for every trial
 run_on_existing_cluster                  a new run on servers that labkit neither starts nor stops
@@ -67,9 +67,9 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
     """
     background_tasks.stop_all_tasks()
     run = resumed or _create_run(p)
-    with run.driven():
+    with run.hold_lock():
         if run.status != "started":
-            run.mark("started")
+            run.set_status("started")
         try:
             yield run
         except BaseException as error:
@@ -78,7 +78,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
                 _discard_run(run)
                 raise
             interrupted = isinstance(error, KeyboardInterrupt)
-            run.mark(
+            run.set_status(
                 "failed", interrupts.describe_interrupt(error) if interrupted else f"{type(error).__name__}: {error}"
             )
             kept_note = f"What was measured is kept in {run.path} (status: failed)."
@@ -90,7 +90,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
             if isinstance(error, LabkitError):
                 error.add_note(kept_note)
             raise
-        run.mark("complete")
+        run.set_status("complete")
 
 
 def _discard_run(run: Run) -> None:
@@ -104,7 +104,7 @@ def _discard_run(run: Run) -> None:
 
 
 @contextlib.contextmanager
-def run_on_cluster(p: ClusterParameters) -> Iterator[tuple[Run, Cluster]]:
+def open_run_and_cluster(p: ClusterParameters) -> Iterator[tuple[Run, Cluster]]:
     """Yield a new run and its cluster. On exit, stop the cluster if this run started it, unless `keep_cluster` is set.
 
     The run is marked complete, or failed with the reason, and the server logs are saved in it. On SIGTERM, the run
@@ -118,7 +118,7 @@ def run_on_cluster(p: ClusterParameters) -> Iterator[tuple[Run, Cluster]]:
 def run_on_cluster_without_sigterm_handler(
     p: ClusterParameters, *, by_hand: bool = False, beside: Callable[[], object] = lambda: None
 ) -> Iterator[tuple[Run, Cluster]]:
-    """Yield a run and its cluster like `run_on_cluster`, but leave SIGTERM to the caller.
+    """Yield a run and its cluster like `open_run_and_cluster`, but leave SIGTERM to the caller.
 
     Set `by_hand` if the user will work on the servers during the run. `beside` is called just before the servers start.
     Use it to launch other processes, such as load generators, whose startup can overlap with that of the servers.
@@ -268,11 +268,11 @@ def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> No
 def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> None:
     """Save the logs of the servers, HA agents and DCS in the run. `of` is a prefix for their file names."""
     for node in cluster.nodes:
-        run.keep_log(f"{of}{node.name}", node.control.log_tail(lines))
+        run.save_log(f"{of}{node.name}", node.control.log_tail(lines))
     if isinstance(cluster, ManagedCluster):
         agents = {f"{name}-{agent.name}": agent for name, agent in cluster.agents.items()}
         for name, agent in (agents | {store.name: store for store in cluster.stores}).items():
-            run.keep_log(f"{of}{name}", agent.log_tail(lines))
+            run.save_log(f"{of}{name}", agent.log_tail(lines))
 
 
 @contextlib.contextmanager

@@ -249,7 +249,7 @@ class Sampler:
         except BaseException as error:
             self._error = error
             with contextlib.suppress(OSError):  # Ignore a full disk here: the load fails too and reports the error.
-                self._run.note(SamplerFailed(reason=f"{type(error).__name__}: {error}"))
+                self._run.record_event(SamplerFailed(reason=f"{type(error).__name__}: {error}"))
         finally:
             for taken in (self._started, *self._sample_requests):
                 taken.set()
@@ -357,7 +357,7 @@ class Sampler:
 
     def _record_event(self, event: Event) -> None:
         if not self._cpu_only:  # In CPU-only mode servers may be killed on purpose, so probe failures are expected.
-            self._run.note(event)
+            self._run.record_event(event)
 
     def _write_buffered_samples(self) -> None:
         self._flushed_at = time.monotonic()

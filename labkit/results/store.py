@@ -54,10 +54,20 @@ B = TypeVar("B", bound=Block)
 E = TypeVar("E", bound=Event)
 
 
+@deprecation.accept_legacy_members(
+    driven="hold_lock",
+    mark="set_status",
+    note="record_event",
+    note_block="record_blocks",
+    derived="derived_folder",
+    damaged="find_damaged_files",
+    keep_log="save_log",
+    keep_summary="save_summary",
+)
 class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     """One run of any experiment. Start with `answer`, `passed`, `table()`, `requests()`, `per_second()`, `report()`.
 
-    `record` is the content of run.json. The methods `update`, `note_block` and `mark` change it and save the file.
+    `record` is the content of run.json. `update`, `record_blocks` and `set_status` change it and save the file.
     `tables` reads the raw tables.
     """
 
@@ -109,7 +119,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         return list(self.record.blocks)
 
     @property
-    def derived(self) -> Path:
+    def derived_folder(self) -> Path:
         """The folder for files that can be regenerated, such as the report. It is created on first use."""
         sanitize.check_directory_entry(folder := self.path / layout.DERIVED)
         folder.mkdir(exist_ok=True)
@@ -135,7 +145,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         self._write_record()
         _log_setup_progress(self.record, facts)
 
-    def note_block(self, *blocks: Block) -> None:
+    def record_blocks(self, *blocks: Block) -> None:
         """Add blocks to run.json. Each replaces an existing block with the same number.
 
         Raises TypeError if one is not a block of this experiment, or has a field that its type does not declare.
@@ -158,7 +168,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         self._update_digests()
         self._write_record()
 
-    def mark(self, status: Status, problem: str | None = None) -> None:
+    def set_status(self, status: Status, problem: str | None = None) -> None:
         """Set the run's status; `problem` says why a run failed."""
         if status not in STATUSES:
             raise ValueError(f"{status!r} is not a valid status: {STATUSES}")
@@ -181,7 +191,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
             self._file.write()
 
     @contextlib.contextmanager
-    def driven(self) -> Iterator[None]:
+    def hold_lock(self) -> Iterator[None]:
         """Lock the run for this process, until the with-block or the process ends. Raises RunError if it is locked."""
         remedy = make_text_remedy("wait until it ends, or stop it")
         busy = RunError(f"{self.id} is running in another process", remedy=remedy)
@@ -199,7 +209,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
             return self.status
         return "running" if files.is_locked(self.path / layout.LOCK_FILE) else "cut off"
 
-    def note(self, event: Event) -> None:
+    def record_event(self, event: Event) -> None:
         """Append an event to events.jsonl, stamped with the run's clock."""
         self._log.append(event, self.now_ns())
         log.info("%s: %s", self.experiment, _LazyEventText(event))
@@ -219,7 +229,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         """Whether the last event was only partly written. Readers skip such an event."""
         return json_files.has_truncated_last_line(self.path / layout.EVENTS)
 
-    def damaged(self) -> list[RunDamaged]:
+    def find_damaged_files(self) -> list[RunDamaged]:
         """Return an error for each file that differs from what was recorded; none if the run has no digests."""
         return [*self.tables.damaged(), *self._log.find_damage()]
 
@@ -278,22 +288,22 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
                 self._write_record()
             for file in unfinished:
                 file.unlink()
-        if damaged := self.damaged():
+        if damaged := self.find_damaged_files():
             raise damaged[0]
         if any(not self.has("writes", number) for number in finished):
             raise RunUnreadable(f"{self.id} lacks the ledger of a finished trial; it cannot be resumed")
 
     # --- logs and derived files -----------------------------------------------------------------------------------
 
-    def keep_log(self, server: str, text: str) -> None:
+    def save_log(self, server: str, text: str) -> None:
         """Save a server's log in the run directory."""
         (file := layout.log_path(self.path, server)).parent.mkdir(exist_ok=True)
         file.write_text(text, encoding="utf-8")
 
-    def keep_summary(self, summary: Summary) -> None:
+    def save_summary(self, summary: Summary) -> None:
         """Save the machine-readable summary as summary.json, next to the report."""
         text = json.dumps(summary.as_json(), indent=1, ensure_ascii=False)
-        files.write_atomically(self.derived / layout.SUMMARY, text, durable=False)
+        files.write_atomically(self.derived_folder / layout.SUMMARY, text, durable=False)
 
     def summary(self) -> Summary | None:
         """Return the saved summary; None if no report has been made yet. Raises RunUnreadable."""
@@ -302,16 +312,16 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     @property
     def notebook(self) -> Path:
         """The path of the executed notebook, which may not exist yet."""
-        return self.derived / layout.NOTEBOOK
+        return self.derived_folder / layout.NOTEBOOK
 
     @property
     def page(self) -> Path:
         """The path of the HTML report, which may not exist yet."""
-        return self.derived / layout.PAGE
+        return self.derived_folder / layout.PAGE
 
     def comparison(self, others: Sequence[Run]) -> tuple[Path, Path]:
         """Return the paths of the notebook and HTML page that compare this run with others. They may not exist yet."""
-        path = layout.comparison_path(self.derived, [other.path.name for other in others])
+        path = layout.comparison_path(self.derived_folder, [other.path.name for other in others])
         return path.with_suffix(layout.NOTEBOOK_SUFFIX), path.with_suffix(layout.PAGE_SUFFIX)
 
 
@@ -416,7 +426,7 @@ def save_script(run: Run, name: str, text: str) -> None:
     Raises RunError if the run already has a different script of that name.
     """
     run.update(scripts={**run.record.scripts, name: digests.hash_text(text)})
-    run.keep_log(name, text)
+    run.save_log(name, text)
 
 
 def read_script(run: Run, name: str) -> str:

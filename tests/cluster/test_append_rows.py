@@ -182,7 +182,7 @@ def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
         connection.execute(_AT_COMMIT)
         primary.configure({"synchronous_commit": "local", "synchronous_standby_names": "absent"})
         found = []
-        for writers in (1, ClientSpec(1), ClientSpec(1, through=primary.conninfo("app"))):
+        for writers in (1, ClientSpec(1), ClientSpec(1, balancer_conninfo=primary.conninfo("app"))):
             run = RunStore(tmp_path).create("managed-failover", {})
             with write_load.start_writers(cluster, run, generators, workload, writers=writers, think_s=0.01):
                 wait_until(lambda: connection.execute(end).fetchall(), 60, "a commit that waits")

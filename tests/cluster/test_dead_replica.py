@@ -99,7 +99,7 @@ def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
             wait_for_outage(reads.run, pg3)
             steady.hold_blocks.unlink()
 
-        is_due = not killed and any(pg3.name in (each.name, *each.behind) for each in planned.serving.targets)
+        is_due = not killed and any(pg3.name in (each.name, *each.behind) for each in planned.target_provider.targets)
         if is_due:
             steady.hold_blocks.touch()
         block = drive(replace(reads, on_start=kill) if is_due else reads, planned)

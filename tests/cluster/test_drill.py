@@ -88,11 +88,11 @@ def test_manual_drill_enforces_step_order_and_summarizes_every_step(drill: Failo
     assert "has acknowledged" in str(take_step(drill, "repoint"))
     assert "ok" in str(take_step(drill, "stop_writing"))
     assert "audit passed" in str(take_step(drill, "read_back"))
-    assert findings.table(drill.run).shape[1] == 2, "promoted and other; the dead primary is not read yet"
+    assert findings.tabulate_results(drill.run).shape[1] == 2, "promoted and other; the dead primary is not read yet"
     assert "pg_rewind" in str(take_step(drill, "rejoin"))
     assert drill.close().status == "complete"
     assert running() == []
-    assert findings.table(drill.run).shape[1] == 3
+    assert findings.tabulate_results(drill.run).shape[1] == 3
     assert drill.run.blocks[0].host_cpu is not None or not procfs.HAS_PROCFS
     assert "by hand" in [doubt.tag for doubt in drill.run.answer.doubts]
 

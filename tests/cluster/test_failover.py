@@ -146,7 +146,7 @@ def check_failover_under_load(
             old,
             primary_lsn=watch.primary_lsn,
             replication=watch.replication,
-            log=lambda kind, **details: run.note(build_event(kind, **details)),
+            log=lambda kind, **details: run.record_event(build_event(kind, **details)),
         )
         for step in (failover.survey, failover.decide, failover.preflight, failover.fence):
             step()
@@ -173,7 +173,7 @@ def check_failover_under_load(
     assert set(other_keys.tolist()) <= set(keys.tolist())
 
     own = unreplicated_rows.read_old_primary_rows(old, deadline_s=30)
-    unreplicated = unreplicated_rows.find_unreplicated_rows(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
+    unreplicated = unreplicated_rows.find_unreplicated_rows(old, own, keys, failover.decision.chosen.highest_lsn)  # type: ignore[union-attr]
     assert (unreplicated.commit_lsns > 0).all(), "every row that only the dead primary has is in a commit of its WAL"
     how = rejoining.rejoin(cluster, old, new, Replication("ANY", 1, "on"), deadline_s=60)
     assert how == "pg_rewind"
@@ -219,9 +219,9 @@ def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     assert len(found.lost) > 0
     assert len(found.lost) % 3 == 0, "a transaction is lost as a whole"
     own = unreplicated_rows.read_old_primary_rows(old, deadline_s=30)
-    unreplicated = unreplicated_rows.find_unreplicated_rows(old, own, keys, failover.decision.chosen.has)  # type: ignore[union-attr]
+    unreplicated = unreplicated_rows.find_unreplicated_rows(old, own, keys, failover.decision.chosen.highest_lsn)  # type: ignore[union-attr]
     assert set(found.lost.tolist()) <= set(unreplicated.keys.tolist())
-    assert (unreplicated.commit_lsns > failover.decision.chosen.has).all()  # type: ignore[union-attr]
+    assert (unreplicated.commit_lsns > failover.decision.chosen.highest_lsn).all()  # type: ignore[union-attr]
     unreplicated_rows.record_unreplicated_rows(run, 0, unreplicated)
     table = audit.tabulate_lost_rows(run, found)
     assert len(table) == len(found.lost)

@@ -203,7 +203,7 @@ def test_cancelled_commit_wait_is_detected_even_if_warnings_are_suppressed(
     )
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     with GeneratorPool() as generators, primary.session() as connection:
-        clients = ClientSpec(1, through=uri(primary))
+        clients = ClientSpec(1, balancer_conninfo=uri(primary))
         with write_load.start_writers(cluster, run, generators, workload, writers=clients, think_s=600):
             wait_until(lambda: connection.execute(cancel).fetchall(), 60, "a commit that waits")
     assert list(run.table("writes")["outcome"]) == ["ok-with-warning"]

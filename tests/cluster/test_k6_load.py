@@ -54,7 +54,7 @@ def test_load_measured_by_k6_appears_in_the_standard_result_tables(
             )
             assert block.sqlstates == {}
             assert block.generator_cpu_percent > 0
-    run.mark("complete")
+    run.set_status("complete")
     for row in frames.headline(run).itertuples():
         assert (row.measured_s, row.errors) == (pytest.approx(0.7), 0)
         assert row.requests_per_s > 0

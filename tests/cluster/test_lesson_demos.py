@@ -58,7 +58,7 @@ def test_users_beyond_the_pool_size_queue_and_an_idle_demo_stops() -> None:
 
 def test_round_robin_fails_more_reads_than_health_checks_after_a_replica_dies() -> None:
     demo = ReplicaFailureDemo()
-    with demo.running():
+    with demo.run_servers_and_load():
         demo.current_view().press("Kill pg3")
         wait_until(
             lambda: demo.count_failed_reads()[ROUND_ROBIN] > demo.count_failed_reads()[HEALTH_CHECKED] + 20,
@@ -75,7 +75,7 @@ def test_explain_shows_the_same_scan_on_both_servers_and_writes_nothing(monkeypa
 
     monkeypatch.setattr("labkit.course.demos.read_scaling.explain", explain_briefly)
     demo = ExplainComparisonDemo()
-    with demo.running():
+    with demo.run_servers_and_load():
         demo.current_view().press(EXPLAIN)
         assert demo.explanation is not None
         primary, replica = demo.explanation.measured.primary, demo.explanation.measured.replica

@@ -45,7 +45,7 @@ def test_animation_frame_after_each_drill_step_agrees_with_the_audit() -> None:
 
 def test_promotion_crash_demo_crashes_the_replica_shows_its_log_and_recovers() -> None:
     scene = PromotionCrashDemo()
-    with scene.running():
+    with scene.run_servers_and_load():
         scene.current_view().press("rm standby.signal")
         scene.current_view().press("SELECT pg_promote()")
         assert "crashed" in scene.current_view().status

@@ -111,7 +111,7 @@ def test_manual_failover_is_observed_and_audited(
     assert block.split_brain is None
     assert {claim.node for claim in block.claims} == {old.name, new.name}
     wait_until(lambda: not tables(external), 30, "the table to be dropped")
-    assert "own manager" in findings.headline(run)["arm"].iloc[0]
+    assert "own manager" in findings.tabulate_main_metrics(run)["arm"].iloc[0]
     (replayed,) = labkit.replay(run).clips
     before = next(frame for frame in replayed.frames if frame.time_s == replayed.start_s)
     assert [each.price for each in before.servers if each.name == new.name] == [PotentialLoss(block.counts.lost)]

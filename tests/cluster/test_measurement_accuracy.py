@@ -78,7 +78,7 @@ def test_throughput_search_ends_between_a_sustained_rate_and_a_failed_one(monkey
     assert 10 <= run.record.found_per_s < 40
     assert set(trials["holds"]) == {True, False}
     assert not trials[trials["offered_per_s"] >= 40]["holds"].any()
-    assert search_findings.headline(run)["p99_ms"].iloc[0] <= 1000 * 1.05
+    assert search_findings.tabulate_main_metrics(run)["p99_ms"].iloc[0] <= 1000 * 1.05
 
 
 @pytest.mark.usefixtures("lab_data", "steady")

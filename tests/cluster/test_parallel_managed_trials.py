@@ -56,7 +56,7 @@ def test_sigterm_removes_parallel_clusters_and_the_run_can_be_resumed(provider: 
 
     assert (run.id, run.status, sorted(block.block for block in run.blocks)) == (interrupted.id, "complete", [0, 1, 2])
     assert all(block in run.blocks for block in interrupted.blocks), "a finished trial is not repeated"
-    assert run.damaged() == []
+    assert run.find_damaged_files() == []
 
 
 def _start_run(parameters: dict[str, Any]) -> subprocess.Popen[bytes]:

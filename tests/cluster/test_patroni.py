@@ -226,7 +226,7 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
         sent = old.lsn().flushed or 0
         wait_until(lambda: (ahead.lsn().received or 0) >= sent, 10, "the WAL", ahead)
         survivors = [SurveyedReplica(node.name, received=node.lsn().received) for node in (behind, ahead)]
-        assert survivors[0].has < survivors[1].has
+        assert survivors[0].highest_lsn < survivors[1].highest_lsn
         since_s = time.time()
         managed.inject(ManagedFault.parse("postgres-killed"), old)
         assert new_primary(managed, old.name, 20) == choose_candidate(survivors, Replication("off")).choices["Patroni"]

@@ -24,9 +24,9 @@ def stage() -> Iterator[PlaygroundEngine]:
     with folder_for_servers(in_memory()) as folder, data_in(folder):
         with PlaygroundEngine(PlaygroundSettings.from_options(QUESTS)) as live:
             yield live
-            live.act("kill", "pg2")  # shut down while an action is in progress
+            live.start_action("kill", "pg2")  # shut down while an action is in progress
         assert not live.control.links.folder.exists()
-        assert "not run" in live.act("start", "pg2")
+        assert "not run" in live.start_action("start", "pg2")
 
 
 def missing_on(stage: PlaygroundEngine, name: str) -> set[int]:
@@ -45,7 +45,7 @@ def follow_hints(stage: PlaygroundEngine, quest: str) -> Frame:
         frame = until(stage, lambda each: not each.doing and (quest in done(each) or buttons(each, urged=True)))
         if quest in done(frame):
             return frame
-        stage.act(*buttons(frame, urged=True)[0])
+        stage.start_action(*buttons(frame, urged=True)[0])
     raise AssertionError(f"the hints do not lead to {quest}: {stage.cluster_state}")
 
 
@@ -54,15 +54,15 @@ def test_promotion_loses_as_many_rows_as_the_promote_button_predicted(stage: Pla
     click(stage, "cut", "pg3")
     until(stage, lambda frame: (shown(frame, "pg3").lacks or 0) > (shown(frame, "pg2").lacks or 0) + 30)
     click(stage, "unplug", "pg1")
-    assert "dead" in stage.act("kill", "pg1")
-    assert "partitioned" in stage.act("promote", "pg3")
-    assert "no such button" in stage.act("rm -rf", "pg1")
-    assert "pg1, pg2, pg3" in stage.act("kill", "pg9")
+    assert "dead" in stage.start_action("kill", "pg1")
+    assert "partitioned" in stage.start_action("promote", "pg3")
+    assert "no such button" in stage.start_action("rm -rf", "pg1")
+    assert "pg1, pg2, pg3" in stage.start_action("kill", "pg9")
     click(stage, "reconnect", "pg3")
     price = settled_price(stage, "pg3")
 
-    assert stage.act("promote", "pg3") == ""
-    assert stage.act("promote", "pg2").startswith("One thing")
+    assert stage.start_action("promote", "pg3") == ""
+    assert stage.start_action("promote", "pg2").startswith("One thing")
     assert audited(stage) == price > 0
     frame, missing = idle(stage), missing_on(stage, "pg3")
     (gone,) = frame.audit

@@ -49,5 +49,5 @@ def test_each_promotion_crash_cause_is_predicted_reproduced_and_repaired(each_pr
     if "foreign" in set(causes) - set(untried):
         assert blocks["foreign"].promoted
         assert blocks["foreign"].preflight == []
-    assert crash.validity(run) == []
+    assert crash.find_validity_problems(run) == []
     assert "crash-test" not in get_provider(each_provider.name).names()

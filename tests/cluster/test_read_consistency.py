@@ -199,7 +199,7 @@ def test_script_errors_are_reported_with_their_line_number(servers: Cluster, tmp
     (wrong,) = block.problems.values()
     assert re.fullmatch(rf"{servers.primary().name}: none\.sql:1: expected rows = 1, .* 0", wrong)
     assert block.reads, "the one session with correct responses has reads"
-    (warning,) = findings.validity(run)
+    (warning,) = findings.find_validity_problems(run)
     assert "round 1" in warning
     assert warning.endswith(wrong)
     (tmp_path / "note.sql").write_text("CREATE TABLE notes ();\n")

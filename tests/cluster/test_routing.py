@@ -115,7 +115,7 @@ def test_every_routing_method_is_measured_in_steady_state_and_under_each_failure
     assert "failed or hung" in run.answer.adds
     assert "failover by Patroni, writes" in findings.failure_trials_table(run).index
     assert len(findings.recommended_routes(run)) >= 3
-    assert findings.validity(run) == []
+    assert findings.find_validity_problems(run) == []
 
 
 @needs("patroni")

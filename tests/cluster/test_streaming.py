@@ -28,7 +28,7 @@ def lesson(each_provider: Provider) -> Run:
 
 def test_streaming_replication_run_is_valid_and_every_replica_streams_afterwards(lesson: Run) -> None:
     assert lesson.status == "complete"
-    assert replication.validity(lesson) == []
+    assert replication.find_validity_problems(lesson) == []
     assert all(block.host_cpu is not None for block in lesson.blocks) or not procfs.HAS_PROCFS
     after = replication.tabulate_node_states(lesson, when="after")
     replicas = 1 if lesson.record.provider == "docker" else 2
@@ -37,13 +37,13 @@ def test_streaming_replication_run_is_valid_and_every_replica_streams_afterwards
 
 
 def test_with_remote_apply_the_synchronous_replica_shows_every_row_at_once(lesson: Run) -> None:
-    found = replication.differences(lesson)
+    found = replication.tabulate_differences(lesson)
     synchronous = found[(found["level"] == "remote_apply") & found["synchronous"]]
     assert list(synchronous["visible_share"]) == [1.0]
 
 
 def test_synchronous_commit_off_delays_visibility_on_replicas(lesson: Run) -> None:
-    found = replication.differences(lesson)
+    found = replication.tabulate_differences(lesson)
     assert found.loc[found["level"] == "off", "p50_ms"].min() > 1.0
 
 

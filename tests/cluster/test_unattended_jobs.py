@@ -31,7 +31,7 @@ JOB = labkit.Failover.build({"cluster": "night", "replicas": 1, "mode": "async"}
 SPLITS = f"""
 import labkit, time
 from labkit.experiments import run_setup
-with run_setup.run_on_cluster(labkit.Failover.build({JOB.as_dict()!r})) as (run, cluster):
+with run_setup.open_run_and_cluster(labkit.Failover.build({JOB.as_dict()!r})) as (run, cluster):
     cluster.node("pg2").promote()
     print("two primaries", flush=True)
     time.sleep(120)
@@ -39,7 +39,7 @@ with run_setup.run_on_cluster(labkit.Failover.build({JOB.as_dict()!r})) as (run,
 
 
 def split_and_interrupted() -> None:
-    with pytest.raises(KeyboardInterrupt), run_setup.run_on_cluster(JOB) as (_, cluster):  # noqa: PT012
+    with pytest.raises(KeyboardInterrupt), run_setup.open_run_and_cluster(JOB) as (_, cluster):  # noqa: PT012
         cluster.node("pg2").promote()
         raise KeyboardInterrupt
 
@@ -47,7 +47,7 @@ def split_and_interrupted() -> None:
 def test_servers_of_a_killed_job_stop_and_the_next_job_recreates_the_cluster(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with run_setup.run_on_cluster(JOB):
+    with run_setup.open_run_and_cluster(JOB):
         pass
     with subprocess.Popen([sys.executable, "-c", SPLITS], stdout=subprocess.PIPE, start_new_session=True) as job:
         assert job.stdout is not None
@@ -56,12 +56,12 @@ def test_servers_of_a_killed_job_stop_and_the_next_job_recreates_the_cluster(
     wait_until(
         lambda: not processes.find_processes_in_folder(paths.clusters_folder() / "night"), 60, "the end of the servers"
     )
-    with run_setup.run_on_cluster(JOB) as (_, cluster):
+    with run_setup.open_run_and_cluster(JOB) as (_, cluster):
         assert cluster.roles() == {"pg1": "primary", "pg2": "replica"}
         insert(cluster.primary())
-    with pytest.raises(Declined), run_setup.run_on_cluster(JOB):
+    with pytest.raises(Declined), run_setup.open_run_and_cluster(JOB):
         raise Declined("setup: a syntax error")
-    with pytest.raises(LoadError) as failed, run_setup.run_on_cluster(JOB) as (_, cluster):  # noqa: PT012
+    with pytest.raises(LoadError) as failed, run_setup.open_run_and_cluster(JOB) as (_, cluster):  # noqa: PT012
         cluster.node("pg2").control.stop()
         raise LoadError("Connection refused")
     assert re.match(r"pg2 \(.*\) responded", failed.value.notes[0])
@@ -70,13 +70,13 @@ def test_servers_of_a_killed_job_stop_and_the_next_job_recreates_the_cluster(
 
 
 def test_run_never_replaces_a_cluster_that_the_user_has_started() -> None:
-    with run_setup.run_on_cluster(JOB):
+    with run_setup.open_run_and_cluster(JOB):
         pass
     insert(labkit.up("night", 1).primary(), 3)
     labkit.down("night")
     split_and_interrupted()
     recorded = RunStore(paths.runs_folder()).ids()
-    with pytest.raises(ClusterError, match="primary's data") as refused, run_setup.run_on_cluster(JOB):
+    with pytest.raises(ClusterError, match="primary's data") as refused, run_setup.open_run_and_cluster(JOB):
         pass
     assert not refused.value.notes
     with pytest.raises(ClusterError, match="data of yours"):
@@ -88,7 +88,7 @@ def test_run_never_replaces_a_cluster_that_the_user_has_started() -> None:
     cluster.node("pg1").wait_ready()
     assert rows(cluster.node("pg1")) == 3
 
-    with pytest.raises(BadInput), run_setup.run_on_cluster(JOB.model_copy(update={"cluster": "other"})):
+    with pytest.raises(BadInput), run_setup.open_run_and_cluster(JOB.model_copy(update={"cluster": "other"})):
         raise BadInput("too many connections")
     assert RunStore(paths.runs_folder()).ids() == recorded, "a start that was refused records nothing"
     assert (paths.runs_folder() / JOB.experiment / "latest").resolve() == RunStore(paths.runs_folder()).latest(
@@ -100,13 +100,13 @@ def test_second_job_waits_for_a_reserved_cluster_and_down_removes_it_only_when_o
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("LABKIT_WAIT_S", "an hour")
-    with pytest.raises(BadInput, match="LABKIT_WAIT_S"), run_setup.run_on_cluster(JOB):
+    with pytest.raises(BadInput, match="LABKIT_WAIT_S"), run_setup.open_run_and_cluster(JOB):
         pass
     monkeypatch.setenv("LABKIT_WAIT_S", "60")
     first = reservation.reserve_cluster("embedded", "night")
     first.__enter__()
     monkeypatch.setattr(reservation, "print_notice", lambda _: threading.Timer(0.5, first.__exit__, [None] * 3).start())
-    with run_setup.run_on_cluster(JOB) as (_, cluster):
+    with run_setup.open_run_and_cluster(JOB) as (_, cluster):
         stopped = Path(str(cluster.primary().control.describe()["data_directory"])).parents[1]
 
     old = ("down", "--of-runs", "--older-than", "7d", "--purge", "--json")

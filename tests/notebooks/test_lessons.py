@@ -72,7 +72,7 @@ def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
     assert full.p == lesson.parameters.build(lesson.defaults)
     assert not full.live
     short = start_lesson(jupyter, cell(notebook), "# Parameters\nquick = True\ncluster = 'mine'", number=number)
-    assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short_values(), "cluster": "mine"})
+    assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short_run_parameters(), "cluster": "mine"})
 
 
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)

@@ -86,7 +86,7 @@ def test_parameter_cell_matches_the_experiment_defaults(path: Path) -> None:
     (cell,), lesson = tagged(nbformat.read(path, as_version=4), "parameters"), load_lesson(path.name)
     assert {
         each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(cell)
-    } == lesson.cell_values()
+    } == lesson.parameter_cell_values()
     assert outline.read_parameter_defaults(path) == {
         "quick": None,
         **get_default_parameters(lesson.experiment),

@@ -31,7 +31,7 @@ def test_failover_notebook_shows_each_step_in_its_own_cell(data: Path) -> None:
     assert done.exit_code == 0, done.stderr
     run = RunStore(data / "runs").latest()
     assert (run.status, run.blocks[0].verdict) == ("complete", "true")
-    executed = nbformat.read(run.derived / "notebook.ipynb", as_version=4)
+    executed = nbformat.read(run.derived_folder / "notebook.ipynb", as_version=4)
     shown = {cell.source: str(cell.outputs) for cell in executed.cells if cell.cell_type == "code"}
     assert "is the primary" in shown["drill.promote()"]
     assert "rows read back" in shown["drill.read_back()"]

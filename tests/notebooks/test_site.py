@@ -335,9 +335,9 @@ def test_card_shows_running_instead_of_a_verdict_until_the_run_completes(
 ) -> None:
     run, notebook = make_run(rounds=1, workloads=("get-user",), wrong=3, status="measured"), tmp_path / "drawn.ipynb"
     nbformat.write(new_notebook(), notebook)
-    with run.driven():
+    with run.hold_lock():
         assert gallery.build_card(CollectedRun(run, "ann"), notebook, tmp_path).state == "running"
-    run.mark("complete")
+    run.set_status("complete")
     assert gallery.build_card(CollectedRun(run, "ann"), notebook, tmp_path).state == "not valid"
 
 

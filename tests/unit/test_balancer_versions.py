@@ -22,7 +22,7 @@ def test_pgpool_socket_setting_name_matches_the_pgpool_version(tmp_path, version
         connections=1,
         max_lag_bytes=None,
         folder=tmp_path,
-        ask=list,
+        run_admin_statements=list,
     )
     (program,) = BALANCERS["pgpool"].build_processes(plan)
     named = {line.split(" = ")[0] for line in program.files["pgpool.conf"].splitlines()}

@@ -77,7 +77,7 @@ def test_most_certain_of_several_throughput_gains_determines_the_bottleneck(make
 
 def test_bottleneck_is_unknown_if_the_run_ended_before_its_probing_rounds(make_run: MakeRun) -> None:
     run = as_if_asked(make_run(host_cpu=SATURATED), "read-scaling", interventions_s=20.0)
-    run.mark("failed", "interrupted by SIGTERM")
+    run.set_status("failed", "interrupted by SIGTERM")
     limit, reason = primary_bottleneck(read_run(run.path))
     assert limit == "unknown"
     assert "did not reach" in reason

@@ -73,7 +73,7 @@ def write_run(folder: Path, total: int, *, together: int = 2_000) -> Path:
                     began, waited = (done - latency)[some], latency[some] // 3
                     part.write(requests(number, began, latency[some], failed[some], wait_ns=waited))
     run.update(blocks=facts)
-    run.mark("complete")
+    run.set_status("complete")
     return run.path
 
 

@@ -33,8 +33,8 @@ def matrix(folder: Path, trials: list[tuple[tuple[str, str], list[int]]], writte
         book.close()
         keys = np.array(there, np.int64)
         readback.record_rows(run, number, "promoted", "pg2", keys, keys)
-        run.note_block(a_trial(block=number, mode=mode, level=level))
-    run.mark("complete")
+        run.record_blocks(a_trial(block=number, mode=mode, level=level))
+    run.set_status("complete")
     return run
 
 
@@ -130,9 +130,9 @@ def test_audit_rechecks_read_anomalies_and_flags_mismatches_with_run_json(tmp_pa
     found = consistency.check_block_consistency(
         run, 0, measured_ns=(0, 1), bound_ms=1000, primary_since={"pg1": 0}
     ).found
-    run.note_block(a_policy(block=0, found=found))
-    run.note_block(a_policy(block=1))
-    run.mark("complete")
+    run.record_blocks(a_policy(block=0, found=found))
+    run.record_blocks(a_policy(block=1))
+    run.set_status("complete")
     done = invoke("audit", str(run.path))
     assert done.stdout.splitlines() == [
         "block 0 round-robin steady: stale-own-write 1 of 1",

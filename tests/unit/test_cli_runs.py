@@ -71,10 +71,10 @@ def test_runs_command_never_lists_an_ambiguous_short_id(run: Run) -> None:
 def test_runs_command_uses_the_stored_summary_unless_outdated(run: Run) -> None:
     summary = catalogue.build_summary(run)
     kept = summary.model_copy(update={"answer": run.answer.model_copy(update={"short": "as it was kept"})})
-    run.keep_summary(kept)
+    run.save_summary(kept)
     assert "as it was kept" in invoke("runs", "-n", "1").stdout
     for other in ({"status": "started"}, {"answer": None}):
-        run.keep_summary(kept.model_copy(update=other))
+        run.save_summary(kept.model_copy(update=other))
         assert run.answer.short in invoke("runs", "-n", "1").stdout
 
 
@@ -91,10 +91,10 @@ def test_runs_command_caches_summaries_and_recomputes_them_when_files_change(run
 
 def test_runs_command_shows_running_killed_and_failed_states(root: Path) -> None:
     run = RunStore(root).create("failover", {})
-    with run.driven():
+    with run.hold_lock():
         assert invoke("runs", "-n", "1").stdout.splitlines()[1].endswith("running")
     assert re.search(r"was killed +cut off\n", invoke("runs", "-n", "1").stdout)
-    run.mark("failed", "a reason\nof many words " * 20)
+    run.set_status("failed", "a reason\nof many words " * 20)
     line = invoke("runs", "-n", "1").stdout.splitlines()[1]
     assert (line.endswith("failed"), len(line)) == (True, 100)
 
@@ -111,14 +111,14 @@ def test_runs_command_as_json_lists_user_runs_with_parameters_and_key_metrics(ru
 
 def test_damaged_or_empty_runs_do_not_break_the_listing(run: Run, root: Path) -> None:
     for name in catalogue.EXPERIMENTS:
-        RunStore(root).create(name, {}).mark("complete")
+        RunStore(root).create(name, {}).set_status("complete")
     twice = RunStore(root).create("durability-matrix", {})
     twice.update(blocks=[a_trial(block=0), a_trial(block=1)])
     file = twice.path / "run.json"
     file.write_text(file.read_text(encoding="utf-8").replace('"block": 1', '"block": 0'), encoding="utf-8")
     other = build(root, Recipe(rounds=2))
     other.record.digests = None  # as in older runs, where only the column types reveal damage
-    other.mark("complete")
+    other.set_status("complete")
     part = next((other.path / "ops").iterdir())
     pd.DataFrame({"block": [0]}).to_parquet(part)
     own = len(catalogue.EXPERIMENTS) + 3

@@ -57,7 +57,7 @@ def test_report_prints_a_15_line_summary_and_full_details_on_request(experiment:
     assert open_run(words[1]).path == run.path
     whole = invoke(*words).stdout
     assert max(map(len, whole.splitlines()[:-1])) <= 100
-    table = catalogue.get_experiment(experiment).findings.table(run)
+    table = catalogue.get_experiment(experiment).findings.tabulate_results(run)
     cells = Counter(word for cell in (*table.columns, *table.to_numpy().flat) for word in str(cell).split())
     assert not cells - Counter(whole.split())
     for said in (*(each.answer for each in answer.next), *answer.notes, *(each.phrase for each in answer.doubts)):

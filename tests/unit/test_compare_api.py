@@ -61,7 +61,7 @@ def test_a_run_of_any_experiment_does_not_differ_from_itself(experiment: str) ->
 
 def test_invalid_or_incomplete_runs_are_refused(make_run: Callable[..., Run]) -> None:
     failing, cut = make_run(**ONE, failures={("get-user", "primary-only"): 200}), make_run(**ONE, seed=2)
-    cut.mark("failed", "interrupted")
+    cut.set_status("failed", "interrupted")
     with pytest.raises(BadInput, match=r"(?s)is not valid: .*were errors.*is not complete: .*interrupted"):
         labkit.compare(failing, cut)
 

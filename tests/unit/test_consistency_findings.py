@@ -45,21 +45,21 @@ def test_summary_gives_anomaly_rates_and_the_cheapest_read_your_writes_policy(co
     assert "round-robin, 0.32 %" in fork
     assert cheapest.startswith("token-wait")
     assert "against the primary" not in cheapest, "ratios without variance have no confidence interval"
-    assert findings.validity(run) == []
-    table = tables.table(run)
+    assert findings.find_validity_problems(run) == []
+    table = tables.tabulate_results(run)
     assert table.loc["round-robin", "own write missed"] == "2.3 %"
     assert table.loc["token-wait", "own write missed"] == "none"
-    assert findings.headline(run).set_index("arm").loc["round-robin", "stale_own_write"] == 460 / CHANCES
+    assert findings.tabulate_main_metrics(run).set_index("arm").loc["round-robin", "stale_own_write"] == 460 / CHANCES
 
 
 def test_custom_workload_is_named_and_its_errors_invalidate_the_run(consistency_run: MakeRun) -> None:
     own = {"workload": "mine.sql", "generator_cpu_percent": 97.0}
     run = consistency_run([a_policy(p, 9000, round=n, **own) for n in range(3) for p in ("primary-only", "token-wait")])
     assert "mine.sql" in run.answer.setup
-    assert findings.validity(run) == []
+    assert findings.find_validity_problems(run) == []
     assert run.answer.tag == "busy generator"
     wrong = {"sqlstates": {"LK003": 1, "57014": 9}, "problems": {"LK003": "pg1: mine.sql:2: rows", "57014": "too long"}}
-    (problem,) = findings.validity(consistency_run([a_policy("token-wait", **own, **wrong)]))
+    (problem,) = findings.find_validity_problems(consistency_run([a_policy("token-wait", **own, **wrong)]))
     assert problem.startswith("with token-wait 10 of ")
     assert problem.endswith("in round 1, such as pg1: mine.sql:2: rows")
 
@@ -80,7 +80,7 @@ def test_read_policy_result_is_inconclusive_if_its_servers_failed(
     consistency_run: MakeRun, facts: Any, said: str
 ) -> None:
     run = consistency_run([a_policy("primary-only"), a_policy(), a_policy(round=1, **facts)])
-    (problem,) = findings.validity(run)
+    (problem,) = findings.find_validity_problems(run)
     assert said in problem
     found = summarize_run(run)
     assert (found.says, found.doubts) == ("Inconclusive.", ())
@@ -90,7 +90,7 @@ def test_read_policy_result_is_inconclusive_if_its_servers_failed(
 
 def test_anomaly_in_the_primary_only_control_invalidates_the_run(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy("primary-only", seen=FORK)])
-    (problem,) = findings.validity(run)
+    (problem,) = findings.find_validity_problems(run)
     assert re.search("long-fork.* 58 of 20,000 .*control", problem)
 
 
@@ -100,7 +100,7 @@ def test_too_few_operations_are_inconclusive_and_the_shortfall_is_reported(consi
     assert run.answer.says == "Inconclusive."
     assert [row.value for row in run.answer.rows] == [None]
     assert "2,988 more" in run.answer.doubt
-    assert tables.table(run).loc["token-wait", "own write missed"] == "–"
+    assert tables.tabulate_results(run).loc["token-wait", "own write missed"] == "–"
 
 
 def test_read_staleness_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
@@ -146,7 +146,12 @@ def test_every_anomaly_rate_names_its_synchronous_commit_level(consistency_run: 
     ):
         assert "local" in shown
         assert "remote_apply" in shown
-    for table in (tables.table, tables.tabulate_anomaly_rates, tables.tabulate_policy_costs, tables.tabulate_staleness):
+    for table in (
+        tables.tabulate_results,
+        tables.tabulate_anomaly_rates,
+        tables.tabulate_policy_costs,
+        tables.tabulate_staleness,
+    ):
         assert list(table(run)["synchronous_commit"]) == ["local", "remote_apply"]
 
 

@@ -60,7 +60,7 @@ def test_two_rounds_give_no_speedup_estimate(make_run: MakeRun) -> None:
     drawn = build_summary_chart(run)
     assert drawn is not None
     assert drawn.html().count("×</b>") == 1, "only the primary alone has a speedup factor"
-    assert findings.table(run)["× primary alone"].tolist() == ["1", "–"]
+    assert findings.tabulate_results(run)["× primary alone"].tolist() == ["1", "–"]
     heights = [bar.get_height() for bar in figures.plot_speedup_by_budget(run).axes[0].patches]
     assert heights[0] == 1.0
     assert np.isnan(heights[1])

@@ -102,14 +102,14 @@ def test_digests_are_recorded_when_a_block_ends_or_the_run_fails(tmp_path: Path)
     run = RunStore(tmp_path).create("failover", {})
     keys = np.arange(3, dtype=np.int64)
     readback.record_rows(run, 0, "promoted", "pg2", keys, keys)
-    run.note_block(a_trial())
+    run.record_blocks(a_trial())
     readback.record_rows(run, 1, "promoted", "pg2", keys, keys)
     noted = json.loads((run.path / "run.json").read_text(encoding="utf-8"))["digests"]
     content = (run.path / "survivors" / "block-00000-promoted.parquet").read_bytes()
     assert noted == {"survivors/block-00000-promoted.parquet": f"sha256:{hashlib.sha256(content).hexdigest()}"}
     assert len(run.table("survivors")) == 6, "the recording process reads all that it has written"
     assert len(read_run(run.path).table("survivors")) == 3, "other readers see only files with a digest"
-    run.mark("failed", "interrupted")
+    run.set_status("failed", "interrupted")
     assert len(read_run(run.path).record.digests or {}) == 2
 
 
@@ -118,11 +118,11 @@ def test_resumed_run_records_new_digests_for_repeated_blocks(tmp_path: Path) -> 
     keys = np.arange(3, dtype=np.int64)
     for table_of in (0, 1):
         readback.record_rows(run, table_of, "promoted", "pg2", keys, keys)
-    run.mark("failed", "interrupted")
+    run.set_status("failed", "interrupted")
     run.drop_unfinished()
     assert run.record.digests == {}
     readback.record_rows(run, 0, "promoted", "pg2", keys + 1, keys)
-    run.note_block(a_trial())
+    run.record_blocks(a_trial())
     assert audit.read_present_keys(run, "promoted", 0).tolist() == [1, 2, 3]  # type: ignore[union-attr]
 
 
@@ -158,8 +158,8 @@ def acknowledged_twice(root: Path, where: str) -> Run:
     keys = np.array([5, 6, 7], np.int64)
     readback.record_rows(run, 0, "promoted", "pg2", keys, keys)
     readback.record_rows(run, 0, "other", "pg3", keys, keys)
-    run.note_block(a_trial(mode="ANY 1", views=["promoted", "other"]))
-    run.mark("complete")
+    run.record_blocks(a_trial(mode="ANY 1", views=["promoted", "other"]))
+    run.set_status("complete")
     return run
 
 
@@ -169,14 +169,14 @@ def test_key_acknowledged_twice_is_a_write_log_defect_and_counts_once(where: str
     judged = audit.audit_run(run, 0)
     assert (judged.verdict, judged.acknowledged) == ("unknown", 3)
     assert re.search("ledger.* 1 key .* 6$", judged.reason)
-    assert findings.headline(run).loc[0, "acknowledged"] == 3
+    assert findings.tabulate_main_metrics(run).loc[0, "acknowledged"] == 3
     assert findings.tabulate_writes_by_outcome(run).loc["acknowledged"].to_dict() == {"transactions": "4", "rows": "3"}
-    assert set(findings.table(run).loc["acknowledged and there"]) == {"3"}
-    assert set(findings.table(run).loc["audit"]) == {"has no verdict"}
+    assert set(findings.tabulate_results(run).loc["acknowledged and there"]) == {"3"}
+    assert set(findings.tabulate_results(run).loc["audit"]) == {"has no verdict"}
     assert "unknown" in run.answer.says
     assert judged.reason in run.answer.next[0].answer
     assert "would be lost" not in run.answer.next[2].answer
-    (problem,) = findings.validity(run)
+    (problem,) = findings.find_validity_problems(run)
     assert f"no verdict: {judged.reason}" in problem
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
@@ -226,10 +226,10 @@ def test_audit_without_checksums_warns_and_still_gives_a_verdict(tmp_path: Path)
 
 def test_truncated_last_event_is_skipped_and_reported(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
-    run.mark("measured")  # as a run that was killed at its end
+    run.set_status("measured")  # as a run that was killed at its end
     cut_off = completeness.find_problems(run)
     for moment in (1, 2):
-        run.note(Stall(node="pg1", from_ns=moment, to_ns=moment + 1))
+        run.record_event(Stall(node="pg1", from_ns=moment, to_ns=moment + 1))
     file = run.path / "events.jsonl"
     whole = file.read_bytes()
     second = whole.index(b"\n") + 1
@@ -243,8 +243,8 @@ def test_truncated_last_event_is_skipped_and_reported(tmp_path: Path) -> None:
         assert completeness.find_problems(run) == [*cut_off, torn], end
     for left, kept in ((whole[:-2], [1, 3]), (whole[:-1], [1, 2, 3])):
         file.write_bytes(left)
-        with run.driven():
-            run.note(Stall(node="pg1", from_ns=3, to_ns=4))
+        with run.hold_lock():
+            run.record_event(Stall(node="pg1", from_ns=3, to_ns=4))
         assert [stall.from_ns for stall in run.events_of(Stall)] == kept, "a resumed run starts a new line"
     file.write_bytes(whole[: second - 5] + b"\n" + whole[second:])
     with pytest.raises(RunUnreadable, match="line 1"):
@@ -256,10 +256,10 @@ def test_unfinished_run_is_running_only_while_a_process_holds_it(
 ) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     run = RunStore(paths.runs_folder()).create("failover", {})
-    with run.driven():
+    with run.hold_lock():
         assert read_run(run.path).state == "running"
         assert re.search("no finished block.*running", invoke("report", run.id).stderr)
-        with pytest.raises(RunError, match="another process"), read_run(run.path).driven():
+        with pytest.raises(RunError, match="another process"), read_run(run.path).hold_lock():
             pytest.fail("two processes hold one run")
         (problem,) = completeness.find_problems(run)
         assert re.search("in progress.* 0 finished", problem)
@@ -272,7 +272,7 @@ def test_missing_measurement_blocks_are_counted_per_workload_and_arm(tmp_path: P
     planned = {f"get-user, {arm}": 3 for arm in ("primary-only", "replicas-round-robin")}
     run.update(planned=planned | {"search-users, primary-only": 1})
     last = run.blocks[-1].changed(interrupted=True)
-    run.note_block(last)
+    run.record_blocks(last)
     cut_off, missing = completeness.find_problems(run)
     assert re.search("not finish.*interrupted.*get-user, primary-only .* 2 s", cut_off)
     assert missing.startswith("3 of 7 ")
@@ -282,7 +282,7 @@ def test_missing_measurement_blocks_are_counted_per_workload_and_arm(tmp_path: P
         "search-users, primary-only",
     ]
     assert frames.headline(run)["requests"].sum() > 0
-    run.note_block(last.changed(to_ns=last.warm_until_ns))
+    run.record_blocks(last.changed(to_ns=last.warm_until_ns))
     before_it_measured, missing = completeness.find_problems(run)
     assert "cut short" not in before_it_measured
     assert re.search(r"4 of 7.*get-user, primary-only \(2 of 3\)", missing)
@@ -303,7 +303,7 @@ def test_report_of_an_unfinished_run_lists_missing_blocks_first_and_exits_with_1
     run.update(planned={"get-user, primary-only": 9})
     monkeypatch.setattr(report, "execute_notebook", lambda *_: render_without_kernel(run, tmp_path))
     if how == "running":
-        with run.driven():
+        with run.hold_lock():
             done = invoke("report", str(run.path))
     else:
         done = invoke("report", str(run.path))

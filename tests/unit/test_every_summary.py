@@ -59,7 +59,7 @@ def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path)
     assert answer.problems == ()
     assert len(answer.heading) <= 140
     assert answer.rows
-    assert len(kind.findings.headline(run))
+    assert len(kind.findings.tabulate_main_metrics(run))
     assert 2 <= len(answer.next) <= 3
     in_report = set(re.findall(r"(?m)^## (.+)$", kind.report_template.read_text(encoding="utf-8")))
     assert {each.section for each in answer.next if each.section} <= in_report
@@ -75,7 +75,7 @@ def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path)
     assert answer.says in shown["text/plain"].replace("\n", " ")
     assert "<figure" in shown["text/html"]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(kind.findings, "validity", lambda _: ["nothing was right"])
+        patch.setattr(kind.findings, "find_validity_problems", lambda _: ["nothing was right"])
         said = catalogue.verdicts(run)
     assert (said[0], str(said).count("nothing was right")) == ("Not valid: nothing was right.", 1)
 
@@ -84,12 +84,14 @@ def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path)
 def test_interrupted_run_is_marked_invalid_and_still_summarized(tmp_path: Path, experiment: str) -> None:
     whole = sample_of(experiment)
     run = read_run(shutil.copytree(whole.path, tmp_path / whole.id, ignore=shutil.ignore_patterns("derived")))
-    run.mark("failed", "interrupted by SIGTERM")
+    run.set_status("failed", "interrupted by SIGTERM")
     for kept in sorted({1, 3, len(whole.blocks) // 2} - {0}):
         run.update(blocks=whole.blocks[:kept])
         cut = read_run(run.path)
         assert "not finish" in checked(cut).problems[0]
-        assert not FORMATTING_ERRORS.findall(catalogue.get_experiment(experiment).findings.table(cut).to_string())
+        assert not FORMATTING_ERRORS.findall(
+            catalogue.get_experiment(experiment).findings.tabulate_results(cut).to_string()
+        )
         assert "Not valid" in cut._repr_mimebundle_()["text/html"]
     assert catalogue.build_summary(cut).valid is False
     with pytest.raises(RunUnreadable, match="no finished block"):

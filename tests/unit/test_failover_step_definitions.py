@@ -63,11 +63,11 @@ def test_failover_repair_step_reports_the_current_settings_when_it_changes_none(
     ("table", "first"),
     [
         (findings.tabulate_writes_by_outcome, "read_back"),
-        (findings.table, "read_back"),
+        (findings.tabulate_results, "read_back"),
         (findings.list_lost_rows, "read_back"),
         (findings.compute_acknowledged_write_rate, "read_back"),
-        (findings.headline, "read_back"),
-        (findings.validity, "read_back"),
+        (findings.tabulate_main_metrics, "read_back"),
+        (findings.find_validity_problems, "read_back"),
         (summarize_run, "read_back"),
         *((getattr(findings, name), "lose_primary") for name in ("load_step_times", "tabulate_step_times")),
         (findings.tabulate_promotion_candidates, "decide"),
@@ -79,9 +79,9 @@ def test_result_table_requested_too_early_names_the_required_failover_step(
     tmp_path: Path, table: Callable[[Run], object], first: str
 ) -> None:
     run = RunStore(tmp_path).create("failover", Failover().as_dict())
-    with run.driven(), pytest.raises(RunUnreadable, match=rf"{first}\(\) comes first"):
+    with run.hold_lock(), pytest.raises(RunUnreadable, match=rf"{first}\(\) comes first"):
         table(run)
-    run.mark("failed", "the disk is full")
+    run.set_status("failed", "the disk is full")
     if table is findings.tabulate_unreplicated_transactions:  # as after a run without its rejoin: none was found
         assert len(findings.tabulate_unreplicated_transactions(run)) == 0
         return

@@ -65,7 +65,7 @@ def test_trials_without_a_verdict_are_not_counted_as_lossless() -> None:
     assert not re.search("survived|lost nothing", answer_text(run))
     assert [row.value for row in run.answer.rows] == [None]
     assert "green" not in picture_html(run)
-    assert durability.table(run)["that lost"].tolist() == ["–"]
+    assert durability.tabulate_results(run)["that lost"].tolist() == ["–"]
     assert sum(bool(re.search("^2 trials.*no verdict", problem)) for problem in run.answer.problems) == 1
     partly = matrix(WAITS, WAITS, WAITS, WAITS | {"verdict": "unknown"})
     assert re.search("survived 3.*1 more", partly.answer.says)

@@ -126,7 +126,7 @@ def one_block(
         with run.writer("ops", f"part-{number}") as part:
             part.write(requests(0, due[a:b], latency[a:b], outcome[a:b]))
     run.update(blocks=[a_load(vus=None if rate else 1, offered_per_s=rate, to_ns=10 * SECOND)])
-    run.mark("complete")
+    run.set_status("complete")
     return run
 
 

@@ -291,7 +291,7 @@ def test_invalid_logs_are_refused_together_with_one_cause_each() -> None:
     assert not labkit.runs()
 
 
-def test_truncated_or_corrupted_log_is_either_read_or_refused_by_name() -> None:
+def test_truncated_or_corrupted_log_is_read_or_raises_bad_input_naming_the_file() -> None:
     text = log("whole", every=50, more=" 60").read_text(encoding="utf-8")
 
     @settings(max_examples=40, derandomize=True, deadline=None)

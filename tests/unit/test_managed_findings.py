@@ -82,7 +82,7 @@ def test_writes_that_never_resumed_are_reported_as_an_unending_outage(managed_ru
     assert re.search(r"2 s \(repmgr\).*not come back.*Patroni", beside.answer.says)
     assert "no end" in picture_html(beside)
     assert tables.tabulate_outages(run)["outage median, s"].tolist() == ["no end"]
-    assert findings.headline(run)["rto_p50_ms"].isna().all()
+    assert findings.tabulate_main_metrics(run)["rto_p50_ms"].isna().all()
 
 
 def test_outage_is_unknown_without_a_write_before_the_fault(managed_run: MakeRun) -> None:
@@ -122,7 +122,7 @@ def test_loss_under_synchronous_replication_is_reported_with_manager_and_fault(m
     assert re.search(r"1 of 4.*commits waited.*\(Patroni fastest, node-killed\)", answer_text(run))
     assert tables.tabulate_lost_rows(run)["most lost"].tolist() == ["0", "7"]
     assert tables.tabulate_recommendations(run)["take"]["No acknowledged row lost"] == "Patroni default"
-    assert findings.validity(run) == []
+    assert findings.find_validity_problems(run) == []
 
 
 def test_split_brain_is_reported_with_acknowledged_and_surviving_rows(managed_run: MakeRun) -> None:
@@ -330,7 +330,7 @@ def test_failover_summary_agrees_with_the_tables(managed_run: MakeRun, seed: int
     assert sum(map(int, divided)) == every["divided"].sum()
     assert ("row was lost" in text) == (not every[["losing", "unknown", "divided"]].any(axis=None))
     assert ("no verdict" in text) == bool(every["unknown"].any())
-    assert findings.table(run)["trials"].astype(int).sum() == len(run.blocks)
+    assert findings.tabulate_results(run)["trials"].astype(int).sum() == len(run.blocks)
     assert not {name for name in tables.tabulate_recommendations(run)["take"] if "external" in name}
 
 

@@ -41,14 +41,14 @@ def test_interrupted_search_reports_its_progress_and_an_unknown_result(search: R
     assert re.search("500 requests/s passed.*not yet confirmed", answer.adds)
     assert "not finish" in answer.problems[0]
     assert rates(search) == [(1000, "passed 0 of 1 trial")], "the interrupted trial at 700/s did not fail"
-    assert findings.table(search)["holds"].tolist() == ["yes", "no", "no"]
-    assert findings.table(search)["because of"].tolist()[-1] == "interrupted"
+    assert findings.tabulate_results(search)["holds"].tolist() == ["yes", "no", "no"]
+    assert findings.tabulate_results(search)["because of"].tolist()[-1] == "interrupted"
     search.update(blocks=search.blocks[-1:])
     assert "no rate passed" in read_run(search.path).answer.adds
 
 
 def test_completed_search_reports_when_no_rate_was_sustained(search: Run) -> None:
-    search.mark("complete")
+    search.set_status("complete")
     assert "No rate passed" in search.answer.says, "it held once, and was not confirmed"
     assert "no rate passed" in search.answer.problems[-1]
     search.update(blocks=[block.changed(holds=False, reasons=["p99 30 ms"]) for block in search.blocks])
@@ -56,7 +56,7 @@ def test_completed_search_reports_when_no_rate_was_sustained(search: Run) -> Non
 
 
 def test_summary_counts_passing_trials_at_the_found_rate_and_the_next_higher_one(search: Run) -> None:
-    search.mark("complete")
+    search.set_status("complete")
     held, failed, other = search.blocks
     again = [held.changed(block=9, phase="confirmation"), held.changed(block=10, phase="confirmation", holds=False)]
     other = other.changed(interrupted=False, offered_per_s=700.0, holds=False, reasons=["p99 30 ms"])
@@ -69,7 +69,7 @@ def test_summary_counts_passing_trials_at_the_found_rate_and_the_next_higher_one
 
 
 def test_found_rate_is_a_lower_bound_when_no_higher_rate_failed(search: Run) -> None:
-    search.mark("complete")
+    search.set_status("complete")
     search.update(blocks=search.blocks[:1], found_per_s=500.0)
     assert search.answer.says.startswith("At least 500 ")
     assert search.answer.short.startswith("at least 500")
@@ -77,21 +77,21 @@ def test_found_rate_is_a_lower_bound_when_no_higher_rate_failed(search: Run) -> 
 
 
 def test_trials_are_matched_to_the_found_rate_despite_rounding_error(search: Run) -> None:
-    search.mark("complete")
+    search.set_status("complete")
     held, failed, _ = search.blocks
     rate, noted = 7336.032345637371, 7336.032345637372
     unlucky = held.changed(block=9, offered_per_s=noted, holds=False)
     trials = [held.changed(offered_per_s=noted), failed.changed(offered_per_s=8000.0), unlucky]
     search.update(blocks=trials, found_per_s=rate)
     assert rates(search) == [(7336, "passed 1 of 2 trials"), (8000, "passed 0 of 1 trial")]
-    assert len(findings.headline(search)) == 1
+    assert len(findings.tabulate_main_metrics(search)) == 1
 
 
 def test_failure_reasons_are_not_truncated_in_the_table(search: Run) -> None:
-    assert ", ".join(REASONS) in findings.table(search)._repr_html_()
+    assert ", ".join(REASONS) in findings.tabulate_results(search)._repr_html_()
 
 
 def test_trial_interrupted_during_warm_up_is_left_out_of_the_table(search: Run) -> None:
     (last,) = search.blocks[-1:]
     search.update(blocks=[*search.blocks[:-1], last.changed(to_ns=last.warm_until_ns - 1)])
-    assert len(findings.table(search)) == 2
+    assert len(findings.tabulate_results(search)) == 2

@@ -32,11 +32,11 @@ def honest(make_run: MakeRun) -> Run:
     p = MeasuringHonestly().as_dict()  # type: ignore[call-arg]
     run = as_if_asked(run, "measuring-honestly", **p | {"pairs": 3, "comparisons": 2})
     run.update(blocks=blocks)
-    run.mark("measured")
+    run.set_status("measured")
     for block in blocks[:2]:
         middle = block.warm_until_ns + 10**9
-        run.note(Stall(node="pg1", from_ns=middle, to_ns=middle + 500_000_000))
-    run.mark("complete")
+        run.record_event(Stall(node="pg1", from_ns=middle, to_ns=middle + 500_000_000))
+    run.set_status("complete")
     return read_run(run.path)
 
 

@@ -33,9 +33,9 @@ def test_every_balancing_policy_is_timed_with_one_thread_and_with_several(monkey
 
 
 def test_fast_mutex_cannot_explain_the_slowdown_in_the_reference_report(run: Run) -> None:
-    run.note(timed("round-robin", 30))
-    run.note(timed("round-robin-locked", 100))
-    run.note(timed("round-robin-locked", 200, threads=4))
+    run.record_event(timed("round-robin", 30))
+    run.record_event(timed("round-robin-locked", 100))
+    run.record_event(timed("round-robin-locked", 200, threads=4))
     (note,) = mutex_cost.build_mutex_cost_notes(run)
     assert mutex_cost.read_reference_report_rates().implied_overhead_ns == pytest.approx(
         1e9 / 2665.4 - 1e9 / 2853.0, rel=0.01
@@ -50,7 +50,7 @@ def test_fast_mutex_cannot_explain_the_slowdown_in_the_reference_report(run: Run
 
 
 def test_slow_mutex_may_explain_the_slowdown_in_the_reference_report(run: Run) -> None:
-    run.note(timed("round-robin-locked", 25_000))
+    run.record_event(timed("round-robin-locked", 25_000))
     assert "may explain" in mutex_cost.build_mutex_cost_notes(run)[0]
 
 

@@ -50,7 +50,7 @@ def sweep(tmp_path: Path) -> Sweep:
             when = {"from_ns": start, "warm_until_ns": start, "to_ns": start + 2 * SECOND}
             blocks.append(a_load(**where, **when, pools={"pg2": size, "pg3": size}))
         run.update(blocks=blocks)
-        run.mark("complete")
+        run.set_status("complete")
         return run
 
     return written

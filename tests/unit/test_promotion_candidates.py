@@ -171,7 +171,7 @@ def test_replica_promoted_without_refusal_has_every_quorum_acknowledged_commit(
     ]
     decision = choose_candidate(survivors, Replication("ANY", k, "on"))
     if decision.chosen is not None and not decision.refusals:
-        assert decision.chosen.has >= acknowledged
+        assert decision.chosen.highest_lsn >= acknowledged
     if len(lost) < k:
         assert decision.chosen is not None
         assert not decision.refusals

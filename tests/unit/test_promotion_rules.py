@@ -93,7 +93,7 @@ def test_accepted_promotion_loses_no_acknowledged_commit(
         FailedPrimaryEvidence(promised, is_wal_end_known=is_read),
     )
     if decision.chosen is not None and not decision.refusals:
-        assert decision.chosen.has >= acknowledged
+        assert decision.chosen.highest_lsn >= acknowledged
 
 
 def test_synchronous_setting_is_capped_at_the_remaining_replicas() -> None:

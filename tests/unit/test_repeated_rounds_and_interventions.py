@@ -57,7 +57,7 @@ class FakeLab:
         planned.prepare_servers()
         if self.refused(cell):
             raise LoadError("a shard of the load began late")
-        self.asked.append((cell, planned.serving, when))
+        self.asked.append((cell, planned.target_provider, when))
         self.shard_counts.append(reads.generators.shards)
         began = int(self.seconds * 1e9)
         self.seconds += reads.warmup_s + planned.duration_s
@@ -65,7 +65,7 @@ class FakeLab:
         facts |= {"from_ns": began, "warm_until_ns": began + int(reads.warmup_s * 1e9)}
         facts |= {"vus": when.users} if isinstance(when, ClosedLoop) else {"vus": None, "offered_per_s": when.rate}
         block = a_load(**cell.as_json() | facts | {"to_ns": int(self.seconds * 1e9)})
-        self.run.note_block(block)
+        self.run.record_blocks(block)
         return block
 
 

@@ -46,7 +46,7 @@ def run_of(tmp_path: Path) -> RunOf:
             for route, bad_s in (bad or {}).items():
                 blocks.append(_trial(run, len(blocks), route, turn, bad_s))
         run.update(blocks=blocks)
-        run.mark("complete")
+        run.set_status("complete")
         return run
 
     return made
@@ -144,8 +144,8 @@ def test_failure_trials_rank_routing_methods_and_are_excluded_from_steady_state_
     run_of: RunOf, tmp_path: Path
 ) -> None:
     run = run_of({"round-robin": 1000, "libpq": 1000}, {"round-robin": 2.0, "libpq": 0.1})
-    assert len(findings.headline(run)) == 2
-    assert findings.validity(run) == []
+    assert len(findings.tabulate_main_metrics(run)) == 2
+    assert findings.find_validity_problems(run) == []
     assert summarize_failure_trials(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
     assert route_tradeoffs(run)["bad_s"].tolist() == [2.0, 0.1]
     assert findings.recommended_routes(run)["take"]["Reads continue when a replica dies"] == "libpq"

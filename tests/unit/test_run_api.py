@@ -128,7 +128,7 @@ def test_verdict_is_falsy_for_lost_rows_and_still_compares_as_a_string() -> None
 @pytest.mark.parametrize("experiment", ["read-scaling", "failover"])
 def test_run_that_crashed_at_startup_reports_the_cause_and_empty_tables(own_runs: RunStore, experiment: str) -> None:
     run = own_runs.create(experiment, {})
-    run.mark("failed", "disk full")
+    run.set_status("failed", "disk full")
     assert (run.passed, run.problem, run.answer.says) == (False, "disk full", "Nothing was measured.")
     assert "disk full" in labkit.verdicts(run)[0]
     with pytest.warns(UserWarning, match="no figures.*disk full"):
@@ -180,7 +180,7 @@ def test_warmup_commits_are_excluded_from_requests(own_runs: RunStore, warm_unti
         writes.write(same | {"key": [0, 1, 2], "intent_ns": sent, "done_ns": sent + np.array([9, 1, 2]) * 10**6})
     figures = {"transactions": {"ok": 2}, "rate_per_s": 1.0, "commit_p50_ms": 1.5, "commit_p99_ms": 1.99}
     times = {"from_ns": 0, "warm_until_ns": warm_until_ns, "to_ns": 3 * SECOND}
-    run.note_block(QuorumCommitBlock(block=0, round=0, mode="async", level="on", sync_states={}, **times, **figures))
+    run.record_blocks(QuorumCommitBlock(block=0, round=0, mode="async", level="on", sync_states={}, **times, **figures))
     assert run.requests()[["arm", "second", "latency_ms"]].to_numpy().tolist() == [
         ["async/on", 0.5, 1],
         ["async/on", 1.5, 2],

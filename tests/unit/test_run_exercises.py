@@ -79,7 +79,7 @@ def test_prediction_is_still_graded_after_later_runs(tmp_path: Path, monkeypatch
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
     for name in ("20200101T000000Z-000001", "20200101T000001Z-000002"):
         shutil.copytree(sample("failover"), paths.runs_folder() / "failover" / name)
-    store.RunStore(paths.runs_folder()).create("failover", {}).mark("failed", "interrupted")
+    store.RunStore(paths.runs_folder()).create("failover", {}).set_status("failed", "interrupted")
     for expected, points in ((120, [True, True]), (60_000, [True, False])):
         first = property(
             lambda run, ms=expected: run.record.parameters | {"expect_outage_ms": ms * run.id.endswith("1")}
@@ -110,7 +110,7 @@ def test_run_parameters_cannot_be_changed(tmp_path: Path) -> None:
         run.update(parameters=run.parameters | {"expect_outage_ms": 120})  # type: ignore[call-arg]
     run.record.parameters["expect_outage_ms"] = 120
     with pytest.raises(RunError, match="cannot be changed"):
-        run.mark("complete")
+        run.set_status("complete")
     assert judged("predict-the-outage", "--run", str(run.path)) == [False]
 
 
@@ -202,7 +202,9 @@ SOLUTIONS: dict[str, Callable[[Run], float]] = {
     "count-the-nodes": speedup,
     "p99-of-a-stall": lambda run: frames.headline(run).set_index("arm").loc["open, constant rate", "p99_ms"],
     "work-out-the-latency": latency,
-    "promote-the-other": lambda run: float(failover.table(run).loc["acknowledged and LOST"].iloc[1].replace(",", "")),
+    "promote-the-other": lambda run: float(
+        failover.tabulate_results(run).loc["acknowledged and LOST"].iloc[1].replace(",", "")
+    ),
 }
 
 

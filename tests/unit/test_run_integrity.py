@@ -58,9 +58,9 @@ def test_saving_a_run_again_does_not_accept_an_unlisted_parquet_file(tmp_path: P
     stray = run.path / "survivors" / "block-00000-promoted-1.parquet"
     shutil.copy(run.path / PROMOTED, stray)
     again = read_run(run.path)
-    again.note_block(a_trial(mode="ANY 1"))
-    again.mark("complete")
-    (error,) = read_run(run.path).damaged()
+    again.record_blocks(a_trial(mode="ANY 1"))
+    again.set_status("complete")
+    (error,) = read_run(run.path).find_damaged_files()
     assert error.reason.startswith(f"{stray} is not listed")
 
 
@@ -102,7 +102,7 @@ def interrupted_in_second_block(root: Path) -> Run:
             writer.write(columns | {"outcome": ["ok"] * 3, "sqlstate": [""] * 3})
         readback.record_rows(run, number, "promoted", "pg2", keys, keys)
         if number == 0:
-            run.note_block(a_trial(mode="ANY 1"))
+            run.record_blocks(a_trial(mode="ANY 1"))
     return read_run(run.path)
 
 
@@ -116,7 +116,7 @@ def test_parquet_files_of_an_unfinished_block_are_reported_and_not_read(tmp_path
     assert re.search("not finish.*killed", killed)
     assert re.search("^1 of 2 .*missing: ANY 1/on kill", missing)
     assert unread.endswith("not read: writes/block-00001.parquet, survivors/block-00001-promoted.parquet")
-    with run.driven():
+    with run.hold_lock():
         running = read_run(run.path)
         assert running.table("survivors")["key"].tolist() == [0, 1, 2]
         assert not any("not listed" in problem for problem in completeness.find_problems(running)), "still running"
@@ -146,10 +146,10 @@ def test_cli_reports_the_missing_blocks_of_a_durability_matrix(tmp_path: Path, m
 def with_events(root: Path) -> Run:
     """A complete failover with three events."""
     run = a_failover(root)
-    run.mark("measured")
+    run.set_status("measured")
     for moment in (1, 2, 3):
-        run.note(Stall(node="pg1", from_ns=moment, to_ns=moment + 1))
-    run.mark("complete")
+        run.record_event(Stall(node="pg1", from_ns=moment, to_ns=moment + 1))
+    run.set_status("complete")
     return run
 
 
@@ -179,7 +179,7 @@ def test_modified_events_file_is_reported_as_damaged(what: str, tmp_path: Path) 
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
     assert f"damaged: {file} {how}" in done.stderr
-    damaged.mark("complete")
+    damaged.set_status("complete")
     assert len(completeness.find_problems(read_run(run.path))) == 1, "no digest is taken of what was damaged before"
 
 
@@ -187,7 +187,7 @@ def test_complete_old_run_without_events_is_damaged_rather_than_interrupted(tmp_
     run = RunStore(tmp_path).create("streaming-replication", {})
     with pytest.raises(RunUnreadable, match=r"interrupted.*'node'"):
         streaming.require_events(run, NodeSnapshot)
-    run.mark("complete")
+    run.set_status("complete")
     run.record.events = None  # older runs have no digest of their events
     with pytest.raises(RunDamaged, match=r"complete.*events.jsonl.*'node'") as error:
         streaming.require_events(run, NodeSnapshot)
@@ -196,9 +196,9 @@ def test_complete_old_run_without_events_is_damaged_rather_than_interrupted(tmp_
 
 def test_events_of_a_killed_run_are_verified_up_to_its_last_block(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("failover", {})
-    run.note(Stall(node="pg1", from_ns=1, to_ns=2))
-    run.note_block(a_trial())
-    run.note(Stall(node="pg1", from_ns=2, to_ns=3))
+    run.record_event(Stall(node="pg1", from_ns=1, to_ns=2))
+    run.record_blocks(a_trial())
+    run.record_event(Stall(node="pg1", from_ns=2, to_ns=3))
     killed = read_run(run.path)
     assert [stall.from_ns for stall in killed.events_of(Stall)] == [1, 2], "later events are read as well"
     file = run.path / "events.jsonl"
@@ -210,7 +210,7 @@ def test_events_of_a_killed_run_are_verified_up_to_its_last_block(tmp_path: Path
 def test_deleted_readback_rows_give_an_unknown_verdict_rather_than_zero_loss(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     shutil.rmtree(run.path / "survivors")
-    row = findings.headline(run).loc[0]
+    row = findings.tabulate_main_metrics(run).loc[0]
     assert row["verdict"] == "unknown"
     assert [row[name] for name in ("acknowledged", "lost", "recovered", "gone")] == [None] * 4
     assert "not kept" in audit.audit_run(run, 0).reason
@@ -221,8 +221,8 @@ def test_deleted_readback_rows_give_an_unknown_verdict_rather_than_zero_loss(tmp
 
 def test_run_interrupted_during_its_first_warm_up_gets_no_report(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {}, planned={"get-user, primary-only": 2})
-    run.note_block(a_load(interrupted=True, warm_until_ns=10**9))
-    run.mark("failed", "interrupted by SIGTERM")
+    run.record_blocks(a_load(interrupted=True, warm_until_ns=10**9))
+    run.set_status("failed", "interrupted by SIGTERM")
     done = invoke("report", str(run.path))
     assert done.exit_code == 1
     assert re.search("no finished block.*SIGTERM", done.stderr)

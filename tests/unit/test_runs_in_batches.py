@@ -54,7 +54,7 @@ def test_clean_deletes_only_old_runs(runs: Path, tmp_path: Path) -> None:
     os.mkfifo(piped / "run.json")
     (runs / "linked").symlink_to(elsewhere.parent)
     (old / "derived").symlink_to(elsewhere)
-    with read_run(running).driven():
+    with read_run(running).hold_lock():
         (planned,) = json.loads(invoke("clean", "--older-than", "30d", "--dry-run", "--json").stdout)
         assert (planned["id"], planned["deleted"], old.exists()) == (f"failover/{old.name}", False, True)
         assert invoke("clean", "--older-than", "30d").stdout == f"failover/{old.name}\nDeleted 1 run, 0.1 MB.\n"

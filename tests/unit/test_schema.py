@@ -67,8 +67,8 @@ def run(tmp_path: Path) -> Run:
 def test_run_record_round_trips(tmp_path: Path, data: st.DataObject, asked: dict[str, Any]) -> None:
     run = RunStore(tmp_path).create("read-scaling", asked, versions=data.draw(texts))
     for number in range(data.draw(st.integers(0, 3))):
-        run.note_block(data.draw(loads(number)))
-    run.mark("failed", data.draw(st.none() | words))
+        run.record_blocks(data.draw(loads(number)))
+    run.set_status("failed", data.draw(st.none() | words))
     again = read_run(run.path)
     assert again.record == run.record
     assert again.parameters == asked
@@ -89,7 +89,7 @@ def test_events_round_trip(
         Event(kind="of a newer labkit", more=rows),
     ]
     for event in noted:
-        run.note(event)
+        run.record_event(event)
     found = run.events_of(Event)
     assert [event.changed(t_ns=0, kind=event.kind) for event in noted] == [event.changed(t_ns=0) for event in found]
     assert [type(event) for event in found] == [type(event) for event in noted]
@@ -129,13 +129,13 @@ def test_damaged_run_json_error_names_the_invalid_field(
     run: Run, change: Callable[[Any], object], message: str
 ) -> None:
     for number in range(4):
-        run.note_block(a_trial(block=number))
+        run.record_blocks(a_trial(block=number))
     assert message in damaged(run, change)
 
 
 def test_promotion_attempt_record_requires_an_outcome_or_a_reason_for_skipping(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("promotion-crash", {})
-    run.note_block(PromotionAttemptBlock(block=0, cause="deleted", tried=False, reason="not allowed"))
+    run.record_blocks(PromotionAttemptBlock(block=0, cause="deleted", tried=False, reason="not allowed"))
     message = damaged(run, lambda content: content["blocks"][0].update(tried=True, log=[]))
     assert re.search(r"blocks\.0.*client, preflight, promoted, survived.*missing", message)
     assert re.search(
@@ -145,7 +145,7 @@ def test_promotion_attempt_record_requires_an_outcome_or_a_reason_for_skipping(t
 
 
 def test_invalid_replication_mode_in_an_event_is_reported(run: Run) -> None:
-    run.note(event_types.build_event("synchronous", mode="ANY 1", level="on", states={}))
+    run.record_event(event_types.build_event("synchronous", mode="ANY 1", level="on", states={}))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8").replace("ANY 1", "some"), encoding="utf-8")
     with pytest.raises(RunUnreadable, match=r"line 1 .* mode: 'some'"):
@@ -193,7 +193,7 @@ def test_truncated_run_json_is_reported_as_truncated(run: Run) -> None:
     ],
 )
 def test_damaged_event_error_names_the_line_and_field(run: Run, line: str, message: str) -> None:
-    run.note(event_types.build_event("detected", node="pg1", reason="gone"))
+    run.record_event(event_types.build_event("detected", node="pg1", reason="gone"))
     file = run.path / "events.jsonl"
     file.write_text(file.read_text(encoding="utf-8") + line + "\n", encoding="utf-8")
     for read in (run.events, lambda: run.events_of(trial_events.FaultInjected)):
@@ -204,18 +204,18 @@ def test_damaged_event_error_names_the_line_and_field(run: Run, line: str, messa
 
 def test_damaged_summary_error_explains_how_to_regenerate_it(run: Run) -> None:
     assert run.summary() is None
-    file = run.derived / "summary.json"
+    file = run.derived_folder / "summary.json"
     file.write_text('{"id": "x"}', encoding="utf-8")
     with pytest.raises(RunUnreadable, match=r"summary\.json .*path is missing; .*labkit.report.* makes it again"):
         run.summary()
 
 
 def test_unknown_fields_from_a_newer_labkit_are_preserved(run: Run) -> None:
-    run.note_block(a_trial())
+    run.record_blocks(a_trial())
     edit(run, lambda content: content.update(weather="fine"), without=("seal",))
     edit(run, lambda content: content["blocks"][0].update(temperature_c=21.5))
     again = read_run(run.path)
-    again.mark("measured")
+    again.set_status("measured")
     kept = json.loads((run.path / "run.json").read_text(encoding="utf-8"))
     assert (kept["weather"], kept["blocks"][0]["temperature_c"]) == ("fine", 21.5)
 
@@ -228,15 +228,15 @@ def test_wrong_types_and_unknown_fields_are_rejected_on_write(run: Run) -> None:
     with pytest.raises(TypeError, match=r"fault.*no colour"):
         event_types.build_event("fault", fault="kill", node="pg1", at_ns=1, colour="red")
     with pytest.raises(TypeError, match=r"LoadBlock.*durability-matrix"):
-        run.note_block(a_load())
+        run.record_blocks(a_load())
     with pytest.raises(TypeError, match=r"TrialBlock.*no colour"):
-        run.note_block(a_trial(colour="red"))
+        run.record_blocks(a_trial(colour="red"))
     assert read_run(run.path).record == run.record
 
 
 def test_recording_a_block_number_again_replaces_the_block(run: Run) -> None:
     for block in (a_trial(block=0), a_trial(block=1), a_trial(block=0, took_s=2.0)):
-        run.note_block(block)
+        run.record_blocks(block)
     assert [block.block for block in read_run(run.path).blocks] == [0, 1]
     assert read_run(run.path).blocks[0].took_s == 2.0
 
@@ -263,8 +263,8 @@ def test_blocks_are_not_revalidated_on_append_or_read(run: Run) -> None:
     """A matrix has over a thousand blocks, and run.json is written after each."""
     blocks = [a_trial(block=number) for number in range(1000)]
     run.update(blocks=blocks[:-1])
-    run.note_block(blocks[-1])
-    run.mark("measured")
+    run.record_blocks(blocks[-1])
+    run.set_status("measured")
     assert all(known is block for known, block in zip(run.blocks, blocks, strict=True))
     assert all(known is block for known, block in zip(run.blocks_of(TrialBlock), blocks, strict=True))
     again = read_run(run.path)

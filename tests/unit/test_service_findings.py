@@ -171,4 +171,4 @@ def test_search_hit_ratio_is_reported_and_only_empty_searches_are_compared_with_
     run = make_service_run(workloads=("search-users",), hit_ratio=hits, pools=(), policies=())
     assert note in run.answer.notes[-1]
     assert f"search-users, {label}" in figures.plot_cpu_per_request(run).alt
-    assert ("original: replicas" in findings.table(run)) == (not hits)
+    assert ("original: replicas" in findings.tabulate_results(run)) == (not hits)

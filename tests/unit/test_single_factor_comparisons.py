@@ -162,8 +162,8 @@ def test_legacy_and_current_runs_differ_in_effective_connections(
 
 def test_comparisons_stored_in_run_json_are_not_recomputed(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
-    run.note_block(a_load())
-    run.note_block(a_load(block=1, arm="replicas-round-robin", nodes=["pg2"], connections={"pg2": 4}))
+    run.record_blocks(a_load())
+    run.record_blocks(a_load(block=1, arm="replicas-round-robin", nodes=["pg2"], connections={"pg2": 4}))
     (derived,) = compare.comparisons(run)
     noted = SettingDifference(thing="mood", before="good", after="bad")
     run.update(comparisons=[derived.changed(differs=[noted])])

@@ -66,7 +66,7 @@ def test_slowdown_is_attributed_only_to_a_cause_that_was_observed(
 ) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
     for event in events:
-        run.note(event)
+        run.record_event(event)
     assert slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=replicas_lost).answer.startswith(
         expected
     )

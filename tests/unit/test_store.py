@@ -91,7 +91,7 @@ def test_table_concatenates_all_its_parquet_files(store: RunStore) -> None:
         with run.writer("ops", part) as writer:
             writer.write(OPS)
     assert len(run.table("ops")) == 4, "the writer can read a part before its block has ended"
-    run.mark("measured")
+    run.set_status("measured")
     frame = store.open(run.id).table("ops")
     assert list(frame["start_ns"]) == [10, 20, 10, 20]
     assert list(frame["node"]) == ["pg1", "pg2"] * 2
@@ -160,7 +160,7 @@ def test_numpy_values_become_plain_numbers(store: RunStore) -> None:
 
 def test_unknown_status_raises_value_error(store: RunStore) -> None:
     with pytest.raises(ValueError, match="finished"):
-        store.create("read-scaling", {}).mark("finished")
+        store.create("read-scaling", {}).set_status("finished")
 
 
 def test_snapshot_of_many_row_versions_is_stored_as_one_row(store: RunStore) -> None:

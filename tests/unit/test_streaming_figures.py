@@ -38,7 +38,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     for node, step in itertools.product(REPLICAS, range(50)):
         at: list[int] = sorted(rng.integers(0, 20 << 20, 4).tolist())
         behind = dict(zip(("sent", "write", "flush", "replay"), at, strict=True))
-        made.note(
+        made.record_event(
             LagSample(
                 second=step / 10,
                 node=node,
@@ -49,21 +49,23 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
             )
         )
     for number, level in enumerate(LEVELS):
-        made.note(CommitLatencies(level=level, synchronous="pg2", latency_ms=[0.2 + number] * 40, seconds=2.0))
+        made.record_event(CommitLatencies(level=level, synchronous="pg2", latency_ms=[0.2 + number] * 40, seconds=2.0))
         for node in REPLICAS:
             stale = np.concatenate([-rng.exponential(1, 20), rng.exponential(100, 20)])
             missed = (stale - 0.1).tolist()
-            made.note(
+            made.record_event(
                 CommitVisibilityDelays(
                     level=level, node=node, stale_ms=stale.tolist(), missed_ms=missed, resolution_ms=0.1
                 )
             )
     settings = {"hot_standby_feedback": "off", "max_standby_streaming_delay": "200ms"}
-    made.note(RecoveryConflict(node="pg2", after_s=0.3, sqlstate="40001", message="cancelled", detail="", **settings))
-    made.note(SlotSample(node="pg3", wal_status="reserved", safe_wal_bytes=1 << 20, retained_bytes=28 << 20))
-    made.note(SlotSample(node="pg3", wal_status="lost", safe_wal_bytes=None, retained_bytes=None))
-    made.note(ReplicaRebuilt(node="pg3", seconds=1.0))
-    made.mark("complete")
+    made.record_event(
+        RecoveryConflict(node="pg2", after_s=0.3, sqlstate="40001", message="cancelled", detail="", **settings)
+    )
+    made.record_event(SlotSample(node="pg3", wal_status="reserved", safe_wal_bytes=1 << 20, retained_bytes=28 << 20))
+    made.record_event(SlotSample(node="pg3", wal_status="lost", safe_wal_bytes=None, retained_bytes=None))
+    made.record_event(ReplicaRebuilt(node="pg3", seconds=1.0))
+    made.set_status("complete")
     return made
 
 
@@ -93,8 +95,8 @@ def test_lines_differ_in_colour_and_dash_style(sheet: Sheet) -> None:
 
 def test_summary_table_and_figure_agree_on_read_your_writes(run: Run) -> None:
     """The plotted share at zero delay equals the share in the table and in the answer."""
-    table, missed = findings.table(run), {row.label: row.value or 0 for row in summarize_run(run).rows}
-    for row in findings.differences(run).itertuples():
+    table, missed = findings.tabulate_results(run), {row.label: row.value or 0 for row in summarize_run(run).rows}
+    for row in findings.tabulate_differences(run).itertuples():
         panel = figures.plot_row_visibility(run).axes[REPLICAS.index(row.node)]
         line = next(line for line in panel.lines if line.get_label() == row.level)
         x, y = (np.asarray(data, dtype=float) for data in line.get_data())
@@ -112,16 +114,16 @@ def test_row_counts_as_immediately_visible_if_no_read_after_commit_missed_it(tmp
     """With remote_apply, half of the first successful reads return after the commit, since reads are sequential."""
     made = RunStore(tmp_path).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
     answered = np.linspace(-0.2, 0.3, 40)
-    made.note(CommitLatencies(level="remote_apply", synchronous="pg2", latency_ms=[1.0] * 40, seconds=2.0))
+    made.record_event(CommitLatencies(level="remote_apply", synchronous="pg2", latency_ms=[1.0] * 40, seconds=2.0))
     early = {"stale_ms": answered.tolist(), "missed_ms": (answered - 0.31).tolist(), "resolution_ms": 0.3}
-    made.note(CommitVisibilityDelays(level="remote_apply", node="pg2", **early))
-    (row,) = findings.differences(made).itertuples()
+    made.record_event(CommitVisibilityDelays(level="remote_apply", node="pg2", **early))
+    (row,) = findings.tabulate_differences(made).itertuples()
     assert row.visible_share == 1.0
     assert row.p50_ms == row.max_ms == 0.0
     assert row.answered_p50_ms > 0
     line = figures.plot_row_visibility(made).axes[0].lines[0]
     assert set(line.get_ydata()) == {1.0}
-    assert findings.table(made).iloc[0]["own write found at once"] == "40 of 40"
+    assert findings.tabulate_results(made).iloc[0]["own write found at once"] == "40 of 40"
 
 
 @pytest.mark.parametrize(("commits", "missed"), [(2000, 1), (50, 2), (50, 50), (50, 0)])
@@ -130,12 +132,14 @@ def test_reads_that_missed_a_committed_row_are_counted_and_never_rounded_to_zero
 ) -> None:
     """The run was interrupted after its first commit level."""
     made = RunStore(tmp_path).create("streaming-replication", StreamingReplication().as_dict(), versions={}, git=None)
-    made.note(CommitLatencies(level="local", synchronous="pg2", latency_ms=[1.0] * commits, seconds=2.0))
+    made.record_event(CommitLatencies(level="local", synchronous="pg2", latency_ms=[1.0] * commits, seconds=2.0))
     assert summarize_run(made).says.startswith("Unknown")
     assert build_summary_chart(made) is None
     seen = [*[7.0] * missed, *[-1.0] * (commits - missed)]
-    made.note(CommitVisibilityDelays(level="local", node="pg2", stale_ms=seen, missed_ms=seen, resolution_ms=0.3))
-    assert findings.table(made).iloc[0]["own write found at once"] == f"{commits - missed:,} of {commits:,}"
+    made.record_event(
+        CommitVisibilityDelays(level="local", node="pg2", stale_ms=seen, missed_ms=seen, resolution_ms=0.3)
+    )
+    assert findings.tabulate_results(made).iloc[0]["own write found at once"] == f"{commits - missed:,} of {commits:,}"
     found = summarize_run(made)
     assert f"{missed} of {commits:,}" in found.short
     assert "local" in found.says

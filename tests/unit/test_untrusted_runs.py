@@ -104,9 +104,9 @@ def test_table_with_a_control_character_in_a_node_name_is_unreadable(run: Run) -
 
 
 def test_control_characters_in_messages_are_escaped_on_reading(run: Run) -> None:
-    run.mark("started")
-    run.note(events.SamplerFailed(reason=CLEAR))
-    run.mark("failed", f"the server said\n{CLEAR}")
+    run.set_status("started")
+    run.record_event(events.SamplerFailed(reason=CLEAR))
+    run.set_status("failed", f"the server said\n{CLEAR}")
     again = read_run(run.path)
     assert again.problem == "the server said\n\\x1b[2J"
     assert again.events_of(events.SamplerFailed)[0].reason == r"\x1b[2J"

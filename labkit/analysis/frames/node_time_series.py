@@ -49,7 +49,7 @@ def by_node(run: Run) -> pd.DataFrame:
         resources(run) if is_load else resources_during(run, [_to_load_block(block) for block in iter_rows(blocks)])
     )
     node_frames = []
-    for (workload, arm), rows in request_table.per_second(run).groupby(["workload", "arm"], sort=False):
+    for (workload, arm), rows in request_table.tabulate_per_second(run).groupby(["workload", "arm"], sort=False):
         arm_samples = filter_rows(samples, workload=str(workload), arm=str(arm))
         if not arm_samples.empty:
             arm_blocks = filter_rows(blocks, workload=str(workload), arm=str(arm))

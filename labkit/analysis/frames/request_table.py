@@ -155,7 +155,7 @@ def _read_ledger_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
     )
 
 
-def per_second(run: Run) -> pd.DataFrame:
+def tabulate_per_second(run: Run) -> pd.DataFrame:
     """Return one row per second of measured time. `Run.per_second` lists the columns. Raises RunDamaged."""
     if run.has("ops") and any(isinstance(block, LoadBlock) and block.has_results for block in run.blocks):
         return load_per_second(run)

@@ -129,7 +129,7 @@ def _select_columns(
     titles = [str(title) for title in runs] if isinstance(runs, Mapping) else [run.label for run in opened]
     columns = []
     for title, run in zip(titles, opened, strict=True):
-        loads = dict(list(request_table.per_second(run).groupby(["workload", "arm"], sort=False)))
+        loads = dict(list(request_table.tabulate_per_second(run).groupby(["workload", "arm"], sort=False)))
         if not loads:
             raise BadInput(f"runs: {run.id} has no requests over time: {request_table.explain_missing_requests(run)}")
         selected_loads = [

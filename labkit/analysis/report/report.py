@@ -45,7 +45,7 @@ def save_summary_and_report(
     judged: ThresholdReport | None = None,
 ) -> Path:
     """Store a run's summary and write its report. Return the report's path. `command` reproduces the run."""
-    run.keep_summary(summary)
+    run.save_summary(summary)
     return write_run_report(executed.path, run.page, run, summary, picture, command, judged=judged)
 
 

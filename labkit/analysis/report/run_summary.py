@@ -18,24 +18,24 @@ from labkit.results.store import Run
 class Findings(Protocol):
     """The functions that an experiment's `findings` module provides. Each computes a result from the run alone."""
 
-    def headline(self, run: Run, /) -> pd.DataFrame:
+    def tabulate_main_metrics(self, run: Run, /) -> pd.DataFrame:
         """Return the main results as numbers."""
         ...
 
-    def table(self, run: Run, /) -> pd.DataFrame:
+    def tabulate_results(self, run: Run, /) -> pd.DataFrame:
         """Return the results formatted for display."""
         ...
 
-    def validity(self, run: Run, /) -> list[str]:
+    def find_validity_problems(self, run: Run, /) -> list[str]:
         """Return the reasons why the run is not valid, one sentence each; empty for a valid run."""
         ...
 
 
 @runtime_checkable
 class FindingsWithDifferences(Protocol):
-    """The protocol of a `findings` module that also provides `differences`, as experiments that compare arms do."""
+    """The protocol of a `findings` module that compares arms, and so also provides `tabulate_differences`."""
 
-    def differences(self, run: Run, /) -> pd.DataFrame:
+    def tabulate_differences(self, run: Run, /) -> pd.DataFrame:
         """Return each arm's change from its baseline arm, with confidence intervals."""
         ...
 
@@ -55,7 +55,7 @@ class SummaryModule(Protocol):
 def collect_validity_problems(run: Run, findings: Findings) -> list[str]:
     """Return the distinct reasons why a run is not valid: outages first, then missing or damaged data."""
     outages = node_outages.describe_unplanned_outages(run)
-    return list(dict.fromkeys([*outages, *completeness.find_problems(run), *findings.validity(run)]))
+    return list(dict.fromkeys([*outages, *completeness.find_problems(run), *findings.find_validity_problems(run)]))
 
 
 def was_disturbed(run: Run) -> bool | None:
@@ -96,8 +96,10 @@ def build_summary(run: Run, findings: Findings, answer: Answer) -> Summary:
         problems=list(answer.problems),
         disturbed=was_disturbed(run),
         answer=Answer.model_validate(answer.model_dump()),  # include defaults, so that the JSON has every key
-        headline=to_json_records(findings.headline(run)),
-        differences=to_json_records(findings.differences(run)) if isinstance(findings, FindingsWithDifferences) else [],
+        headline=to_json_records(findings.tabulate_main_metrics(run)),
+        differences=to_json_records(findings.tabulate_differences(run))
+        if isinstance(findings, FindingsWithDifferences)
+        else [],
         verdicts=list(plain_text.list_all_sentences(answer)),
     )
 

@@ -113,7 +113,8 @@ class BackgroundAgent:
         processes.signal_all(members, signal.SIGKILL)
         processes.wait_for_exit(members, deadline_s, self.name)
         if members:
-            shared_memory.release_server_segments(self.folder / "data")  # pg_auto_failover's monitor is a server
+            # pg_auto_failover's monitor runs PostgreSQL in this folder, and SIGKILL leaves its shared memory behind.
+            shared_memory.release_server_segments(self.folder / "data")
             shared_memory.release_pg_autoctl_semaphore(self.folder, members[0].pid)
             shared_memory.remove_ipc_private_segments({member.pid for member in members})
 

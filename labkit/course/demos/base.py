@@ -62,7 +62,7 @@ class Demo(ABC):
     """Text that the student can edit, such as a query. None if the demo has no text box."""
 
     @abstractmethod
-    def running(self) -> AbstractContextManager[None]:
+    def run_servers_and_load(self) -> AbstractContextManager[None]:
         """Return a context manager that starts fresh servers and their load, and removes both on exit."""
 
     @abstractmethod
@@ -134,7 +134,7 @@ class DemoRunner:
         message = "The demo ended with an error."
         try:
             self._listener.on_busy(self._demo.startup_status)
-            with self._demo.running():
+            with self._demo.run_servers_and_load():
                 self._refresh_until_stopped()
                 self._listener.on_busy("deleting the servers")
             message = f"{self._stop_reason} The servers are deleted."

@@ -18,7 +18,7 @@ class PoolSaturationDemo(PoolDemo):
     introduction = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. You choose the number of users."
     initial_load = 2
 
-    def arrivals(self) -> ClosedLoop:
+    def build_arrivals(self) -> ClosedLoop:
         return ClosedLoop(self.load)
 
     def format_load(self, load: int) -> str:

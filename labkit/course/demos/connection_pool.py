@@ -52,7 +52,7 @@ class PoolDemo(Demo):
     initial_load: int
 
     @abstractmethod
-    def arrivals(self) -> Arrivals:
+    def build_arrivals(self) -> Arrivals:
         """Return the arrival process for the current load."""
 
     @abstractmethod
@@ -60,7 +60,7 @@ class PoolDemo(Demo):
         """Format a load for display, such as `8 users`."""
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
+    def run_servers_and_load(self) -> Iterator[None]:
         self.measurements: dict[tuple[int, int], PoolMeasurement] = {}
         statement = f"SELECT pg_sleep({QUERY_MS / 1e3});"
         with cluster(replicas=0) as servers, open_demo_readers(servers, statement, _TIMEOUT_S) as self._readers:
@@ -70,7 +70,7 @@ class PoolDemo(Demo):
 
     def _set_load(self, load: int, connections: int) -> None:
         self.load, self.connections = load, connections
-        self._readers.start_loads({"pool": (ServingNodes([self._server], connections), self.arrivals())})
+        self._readers.start_loads({"pool": (ServingNodes([self._server], connections), self.build_arrivals())})
 
     def build_load_button(self, label: str, load: int = 0, connections: int = 0) -> Button:
         """Return a button that changes the load or the pool size."""

@@ -18,7 +18,7 @@ class RisingRateDemo(PoolDemo):
     introduction = f"A server, 4 connections, and a query that takes {QUERY_MS} ms. How many requests/s can it serve?"
     initial_load = 60
 
-    def arrivals(self) -> OpenLoop:
+    def build_arrivals(self) -> OpenLoop:
         return OpenLoop(self.load)
 
     def format_load(self, load: int) -> str:

@@ -28,7 +28,7 @@ class ServerStallDemo(Demo):
     startup_status = "creating a server (3 s)"
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
+    def run_servers_and_load(self) -> Iterator[None]:
         with cluster(replicas=0) as servers, open_demo_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
             route = ServingNodes([self._server], _USERS)

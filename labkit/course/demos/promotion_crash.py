@@ -38,7 +38,7 @@ class PromotionCrashDemo(Demo):
     startup_status = "creating two servers (4 s)"
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
+    def run_servers_and_load(self) -> Iterator[None]:
         with cluster(replicas=1) as servers:
             self._replica = servers.replicas()[0]
             self._has_standby_signal, self._log_read = True, False

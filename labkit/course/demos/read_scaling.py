@@ -46,7 +46,7 @@ class ExplainComparisonDemo(Demo):
     editable_text = builtin_scripts.COUNT_ORDERS_SQL.strip()
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
+    def run_servers_and_load(self) -> Iterator[None]:
         self.explanation: Explanation | None = None
         self._plans: _QueryPlansChart | None = None
         self._has_index = False

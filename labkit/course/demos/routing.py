@@ -41,7 +41,7 @@ class ReplicaFailureDemo(Demo):
     introduction = "Readers reach two replicas on three routes. Kill one replica, or freeze it, and watch each route."
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
+    def run_servers_and_load(self) -> Iterator[None]:
         with cluster(replicas=2) as servers, open_demo_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             replicas, health_file = servers.replicas(), self._readers.folder / "fit"
             self._replica = replicas[-1]

@@ -15,7 +15,7 @@ _STOPS, _LOST, _KEPT = "the primary stops", "the replica cannot catch up", "the 
 
 
 def _answer_stale_read_share(run: Run) -> MeasuredAnswer:
-    visibility = findings.differences(run)
+    visibility = findings.tabulate_differences(run)
     level = _DEFAULT if (visibility["level"] == _DEFAULT).any() else visibility["level"].iloc[0]
     rows = visibility[visibility["level"] == level]
     reads = int(rows["commits"].sum())
@@ -29,7 +29,7 @@ def _answer_stale_read_share(run: Run) -> MeasuredAnswer:
 
 
 def _answer_which_level_guarantees_visibility(run: Run) -> MeasuredAnswer:
-    visibility = findings.differences(run)
+    visibility = findings.tabulate_differences(run)
     waited_for = visibility[(visibility["level"] == _APPLY) & visibility["synchronous"]]
     if waited_for.empty:
         return MeasuredAnswer(None, f"This run did not try `{_APPLY}`.")

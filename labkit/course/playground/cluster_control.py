@@ -63,7 +63,7 @@ class ClusterControl:
         """Return whether a former primary is prevented from restarting as a second primary."""
         return bool(self.manager) or not get_embedded_server(node).starts_as_primary
 
-    def lease(self) -> LeaderLease | None:
+    def read_leader_lease(self) -> LeaderLease | None:
         """Return the HA manager's leader lease, or None without a manager."""
         return None
 

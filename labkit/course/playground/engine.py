@@ -1,7 +1,7 @@
 """The playground's engine: runs a temporary cluster under load, builds ten frames a second and executes actions.
 
 with PlaygroundEngine() as engine:
-    engine.act("unplug", "pg1")
+    engine.start_action("unplug", "pg1")
     since, frames = engine.frames(0, wait_s=1.0)
 """
 
@@ -49,8 +49,9 @@ _RECONFIGURING_ACTIONS = ("start", "thaw", "promote", "promote_unfenced", "rejoi
 class PlaygroundEngine:
     """A running playground, as a single-use context manager.
 
-    `on_startup_step` is called with a description of each start-up step, such as "creating three servers". `frames` and
-    `act` may be called from any thread. `__enter__` raises ClusterError, LoadError, ProviderUnavailable.
+    `on_startup_step` is called with a description of each start-up step, such as "creating three servers".
+    `get_frames_since` and `start_action` may be called from any thread.
+    `__enter__` raises ClusterError, LoadError, ProviderUnavailable.
 
     Attributes:
         cluster_state: the state that the newest animation frame shows.
@@ -100,7 +101,7 @@ class PlaygroundEngine:
             self._monitor_thread = threading.Thread(target=self._monitor_loop, name="labkit-stage", daemon=True)
             self._monitor_thread.start()
             cleanup.callback(self._stop_threads_and_servers)
-            if not self.frames(0, _FIRST_FRAME_TIMEOUT_S)[1] or self.failure:
+            if not self.get_frames_since(0, _FIRST_FRAME_TIMEOUT_S)[1] or self.failure:
                 raise self.failure or ClusterError(f"the servers did not respond within {_FIRST_FRAME_TIMEOUT_S:g} s")
             self._cleanup = cleanup.pop_all()
         return self
@@ -109,7 +110,7 @@ class PlaygroundEngine:
         with interrupts.defer_sigterm():
             self._cleanup.close()
 
-    def frames(self, since: int = 0, wait_s: float = 0.0) -> tuple[int, list[Frame]]:
+    def get_frames_since(self, since: int = 0, wait_s: float = 0.0) -> tuple[int, list[Frame]]:
         """Return the total number of frames so far, and the stored frames from number `since` on.
 
         Pass the total as `since` in the next call to get only new frames. If there are none yet, wait up to `wait_s`.
@@ -119,7 +120,7 @@ class PlaygroundEngine:
             newest = itertools.islice(reversed(self._frames), max(0, self._frame_count - since))
             return self._frame_count, list(newest)[::-1]
 
-    def act(self, verb: str, target: str) -> str:
+    def start_action(self, verb: str, target: str) -> str:
         """Start an action on a server, or change a UI setting (a switch), in the background.
 
         Return the reason if the request is refused, otherwise an empty string.
@@ -264,7 +265,7 @@ class PlaygroundEngine:
         state = self._monitor.poll(
             time_s, switches, action, reroute=not self._pause_writers, excluded=self._outdated_primaries
         )
-        lease = self.control.lease()
+        lease = self.control.read_leader_lease()
         if lease is None or lease.holder:
             self._lease_last_held_s = time_s
         state = replace(state, leaderless_s=time_s - self._lease_last_held_s)

@@ -41,7 +41,7 @@ class PatroniClusterControl(ClusterControl):
         self._lease: tuple[str | None, float] | None = None
         """The holder of the leader lease, and the earliest monotonic time at which the lease can expire."""
 
-    def lease(self) -> LeaderLease | None:
+    def read_leader_lease(self) -> LeaderLease | None:
         if (known := self._lease) is None:
             return None
         holder, expires_at = known

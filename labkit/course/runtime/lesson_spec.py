@@ -69,7 +69,7 @@ class Lesson:
     def parameters(self) -> type[ServerParameters]:
         return catalogue.get_experiment(self.experiment).parameters
 
-    def short_values(self) -> dict[str, Scalar]:
+    def short_run_parameters(self) -> dict[str, Scalar]:
         """Return the parameter values that make the lesson's run short, which apply with `quick=True`."""
         if self.quick is not None:
             return dict(self.quick)
@@ -78,27 +78,27 @@ class Lesson:
         parsed = self.parameters.build(preset).as_dict()
         return {name: parsed[name] for name in preset}
 
-    def full_values(self) -> dict[str, Scalar]:
+    def full_run_parameters(self) -> dict[str, Scalar]:
         """Return the parameter values of the lesson's full-length run, which apply with `quick=False`."""
         return {**catalogue.get_default_parameters(self.experiment), **self.defaults}
 
-    def interactive_values(self) -> dict[str, Scalar]:
+    def interactive_parameters(self) -> dict[str, Scalar]:
         """Return the default parameter values for an interactive notebook."""
-        return {**self.full_values(), **self.short_values(), **self.interactive_defaults}
+        return {**self.full_run_parameters(), **self.short_run_parameters(), **self.interactive_defaults}
 
-    def cell_values(self) -> dict[str, Scalar | None]:
+    def parameter_cell_values(self) -> dict[str, Scalar | None]:
         """Return the values that the notebook's parameter cell has before the student edits it.
 
         Some parameters have different defaults in an interactive notebook and in a full-length run. Their value is
         None, which means that the default is chosen when the notebook runs.
         """
-        full, interactive = self.full_values(), self.interactive_values()
+        full, interactive = self.full_run_parameters(), self.interactive_parameters()
         values = {name: value if interactive[name] == value else None for name, value in full.items()}
         return {"quick": None} | {name: values[name] for name in self.main_parameters} | values
 
     def legacy_cell_values(self) -> dict[str, Scalar]:
         """Return the values of the parameter cell in notebooks that were saved from labkit 0.3."""
-        values = self.interactive_values()
+        values = self.interactive_parameters()
         return {"quick": True} | {name: values[name] for name in self.main_parameters}
 
 

@@ -302,14 +302,14 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     sensitive_parameters.reject_caller_only_parameters(values, "a notebook's parameters")
     recorded = bool(values.get("run_id") or values.get("resume"))
     interactive = progress.is_interactive_notebook() and not given.injected and not recorded
-    cell: Mapping[str, Any] = lesson.cell_values()
+    cell: Mapping[str, Any] = lesson.parameter_cell_values()
     if given.is_from_old_lesson:
         cell = {} if interactive else lesson.legacy_cell_values()
     unchanged = {name for name, value in cell.items() if values.get(name) == value} - given.injected
     values = {name: value for name, value in values.items() if name not in unchanged}
     if values.get("quick") is None:
         values["quick"] = interactive and not given.is_from_old_lesson
-    requested = quick_preset.apply_preset(parameter_class, values, lesson.short_values())
+    requested = quick_preset.apply_preset(parameter_class, values, lesson.short_run_parameters())
     defaults = {**lesson.defaults, **(lesson.interactive_defaults if interactive else {})}
     validated = parameter_class.model_validate(
         defaults | {name: value for name, value in requested.items() if value is not None or name not in defaults},

@@ -26,11 +26,11 @@ from labkit.analysis.statistics import compare, intervals, scalability_law
 from labkit.results.checkers.arm_comparisons import NODES
 from labkit.results.store import Run
 
-headline = frames.headline
-validity = frames.validity
+tabulate_main_metrics = frames.headline
+find_validity_problems = frames.validity
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate throughput, latency and errors for each arm and number of users."""
     frame = compute_stats_by_user_count(run)
     return pd.DataFrame(

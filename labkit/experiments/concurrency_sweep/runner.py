@@ -11,7 +11,7 @@ from labkit.experiments.bottleneck_interventions import run_interventions
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.read_load import prepare_read_load
-from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.results.store import Run
 
@@ -27,7 +27,7 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
     seconds = len(p.arms) * len(p.levels) * p.rounds * (p.warmup_s + p.step_s) + p.interventions_s
     doing = f"measuring {format_quantity(len(p.levels), 'concurrency level')} in {format_quantity(p.rounds, 'round')}"
     with (
-        run_on_cluster(p) as (run, cluster),
+        open_run_and_cluster(p) as (run, cluster),
         prepare_read_load(p, run, cluster, seconds, executor, doing=doing) as reads,
     ):
         levels = [functools.partial(dataclasses.replace, when=ClosedLoop(users)) for users in p.levels]

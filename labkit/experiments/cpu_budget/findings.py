@@ -13,9 +13,9 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
 
-headline = frames.headline
-differences = compare.arms
-validity = frames.validity
+tabulate_main_metrics = frames.headline
+tabulate_differences = compare.arms
+find_validity_problems = frames.validity
 
 _COLUMNS = ["workload", "node_cpus", "arm", "nodes", "requests_per_s", "ratio", "low", "high", "rounds"]
 
@@ -64,7 +64,7 @@ def compute_speedups(run: Run) -> pd.DataFrame:
     return frame.loc[keys.sort_values(["w", "n", "p"]).index].reset_index(drop=True)
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Format `compute_speedups` for display, with a row for each budget and arm."""
     rows = {
         (row.workload, arm_label(row.arm)): {

@@ -15,7 +15,7 @@ from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.offered_load import build_arrival_process
 from labkit.experiments.read_load import ReadLoad, prepare_read_load
-from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing import ServingNodes
 from labkit.results.store import Run
@@ -32,7 +32,7 @@ def cpu_budget(parameters: CpuBudget) -> Run:
     p = parameters
     if p.run_id:
         return open_recorded_run(p)
-    with run_on_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as set_cpu_limit:
+    with open_run_and_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as set_cpu_limit:
         set_cpu_limit(None)
         activity = f"measuring {format_quantity(p.rounds, 'round')}"
         with prepare_read_load(p, run, cluster, p.total_load_s, doing=activity) as reads:
@@ -57,6 +57,6 @@ def _add_cpu_budget_to_block(
     return dataclasses.replace(
         planned,
         cell=planned.cell.changed(workload=format_workload_label(planned.cell.workload, cpus), **budget),
-        serving=cpu_quota.with_connections_per_node(planned.serving, per_node),
+        target_provider=cpu_quota.with_connections_per_node(planned.target_provider, per_node),
         prepare_servers=functools.partial(set_cpu_limit, cpus),
     )

@@ -50,7 +50,7 @@ def _compute_timing_columns(group: pd.DataFrame) -> dict[str, Any]:
     }
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Return the losses, outages and commit latency of each mode, level and fault, formatted for display."""
     rows = {}
     for row in iter_rows(summarize_by_mode_level_and_fault(run)):
@@ -87,7 +87,7 @@ def tabulate_outages(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def headline(run: Run) -> pd.DataFrame:
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return one row per mode, level and fault, with the standard columns workload, arm, requests_per_s and p99_ms."""
     frame = summarize_by_mode_level_and_fault(run)
     return add_headline_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
@@ -99,6 +99,6 @@ def select_undisturbed_trials(run: Run) -> pd.DataFrame:
     return all_trials[~all_trials["block"].isin(frames.disturbed_blocks(run))]
 
 
-def validity(run: Run) -> list[str]:
+def find_validity_problems(run: Run) -> list[str]:
     """Return the problems that invalidate the run: rows that should not exist, or inconclusive row audits."""
     return list_trial_validity_problems(tabulate_durability_trials(run))

@@ -51,7 +51,7 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
                 cluster = recreate_cluster(p.replicas)
                 with sample_host_cpu(run, cluster, generators.pids) as sampler:
                     block = run_trial(trial, cluster, run, generators, sampler)
-                    run.note_block(block.changed(took_s=time.monotonic() - began))
+                    run.record_blocks(block.changed(took_s=time.monotonic() - began))
             bar.update(number + 1)
     return run
 

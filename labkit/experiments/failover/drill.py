@@ -192,12 +192,12 @@ class FailoverDrill:
             remedy = self.cluster.remedy("down", "removes it", purge=True)
             abort_error = RunError(f"{abort_error.reason}. The cluster is not healthy", remedy=remedy)
         # Mark the run first: the process may be killed before the servers have stopped.
-        self.run.mark("failed", str(abort_error))
+        self.run.set_status("failed", str(abort_error))
         try:
             self._release_resources(abort_error)
         except LabkitError as error:
-            self.run.note(DrillCleanupFailed(reason=str(error)))
-        self.run.mark("failed", str(abort_error))
+            self.run.record_event(DrillCleanupFailed(reason=str(error)))
+        self.run.set_status("failed", str(abort_error))
 
     def __enter__(self) -> Self:
         return self
@@ -218,7 +218,7 @@ class FailoverDrill:
         Once the old primary is fenced the decision is final, and only a notice is printed.
         """
         if self._steps is not None:
-            replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old.name]
+            replicas = [node.name for node in self._steps.cluster.nodes if node.name != self._steps.old_primary.name]
             if to not in replicas:
                 raise BadInput(f"to: {to!r} is not a replica; the replicas are: {', '.join(replicas)}")
         choices = self.run.events_of(CandidateChosen)
@@ -264,7 +264,7 @@ class FailoverDrill:
         self._failure = ""
         self._completed.append(step)
         if self._steps.trial_block is not None:
-            self.run.note_block(self._steps.trial_block)
+            self.run.record_blocks(self._steps.trial_block)
 
     def _release_resources(self, error: BaseException | None = None) -> None:
         """Stop the writers, the sampler and the servers, and end the run. Later calls do nothing."""

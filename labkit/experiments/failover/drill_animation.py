@@ -36,7 +36,7 @@ def build_animation_frame(trial: FailoverTrialSteps, last_step: StepDefinition) 
     target_nodes = (trial.load.serving,) if trial.load.serving else ()
     writers = WriterStats(int(acknowledged["rows"].sum()), rows_per_s, target_nodes, waiting=int(in_flight.sum()))
     keys = audit.collect_distinct_keys(acknowledged)
-    primary = trial.new if _has_reached_step(last_step, failover_steps.PROMOTE) else trial.old
+    primary = trial.new_primary if _has_reached_step(last_step, failover_steps.PROMOTE) else trial.old_primary
     # Query the primary last; otherwise a replica could appear to be ahead of it.
     query_order = sorted(trial.cluster.nodes, key=lambda node: node.name == primary.name)
     views = {node.name: _build_server_view(trial, node, keys, last_step) for node in query_order}
@@ -53,7 +53,10 @@ def _has_reached_step(last_step: StepDefinition, step: StepDefinition) -> bool:
 def _build_server_view(
     trial: FailoverTrialSteps, node: Node, acknowledged: audit.Keys, last_step: StepDefinition
 ) -> ServerView:
-    is_old, has_rejoined = node.name == trial.old.name, last_step is failover_steps.REJOIN and trial.settings.rejoin
+    is_old, has_rejoined = (
+        node.name == trial.old_primary.name,
+        last_step is failover_steps.REJOIN and trial.settings.rejoin,
+    )
     # Do not query the failed primary, because the query may hang.
     if is_old and _has_reached_step(last_step, failover_steps.LOSE_PRIMARY) and not has_rejoined:
         caption = "gone, and fenced" if _has_reached_step(last_step, failover_steps.FENCE) else "gone"
@@ -61,7 +64,7 @@ def _build_server_view(
     with contextlib.suppress(ClusterError, psycopg.Error), node.session() as connection:
         position, present_keys = sql.read_wal_position(connection), readback.read_rows(connection)[0]
         missing_rows = len(np.setdiff1d(acknowledged, present_keys))
-        primary = trial.new if _has_reached_step(last_step, failover_steps.REPOINT) else trial.old
+        primary = trial.new_primary if _has_reached_step(last_step, failover_steps.REPOINT) else trial.old_primary
         is_streaming = connection.execute("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'").rowcount > 0
         is_replica = position.role == "replica"
         return ServerView(
@@ -82,7 +85,7 @@ def _build_caption(
     trial: FailoverTrialSteps, last_step: StepDefinition, writers: WriterStats, servers: tuple[ServerView, ...]
 ) -> tuple[RichText, RichText]:
     """Return the two texts of an animation frame: a caption that says what happened, and a hint with details."""
-    old, rate = trial.old.name, f"{writers.per_s:,.0f} rows a second"
+    old, rate = trial.old_primary.name, f"{writers.per_s:,.0f} rows a second"
     if last_step is failover_steps.WRITE:
         return (f"{old} acknowledges {rate}.",), ("The rows stream to the replicas.",)
     if not _has_reached_step(last_step, failover_steps.DECIDE):
@@ -93,7 +96,7 @@ def _build_caption(
         ]
         hint = f"{', '.join(lag_notes)}." if lag_notes else "No replica lacks an acknowledged row."
         return (failure_span(f"{old} is gone."), " No client can write."), (hint,)
-    new = trial.new.name
+    new = trial.new_primary.name
     if not _has_reached_step(last_step, failover_steps.PROMOTE):
         return _build_replica_choice_caption(trial)
     if not _has_reached_step(last_step, failover_steps.STOP_WRITING):
@@ -144,7 +147,9 @@ def _build_replica_choice_caption(trial: FailoverTrialSteps) -> tuple[RichText, 
     assert decision.chosen is not None
     chosen = decision.chosen
     bytes_ahead = {
-        s.name: s.has - chosen.has for s in decision.survivors if s.name != chosen.name and s.answers and not s.stray
+        s.name: s.highest_lsn - chosen.highest_lsn
+        for s in decision.survivors
+        if s.name != chosen.name and s.answers and not s.stray
     }
     comparisons = [
         f"{name} has {format_quantity(abs(n), 'byte')} of WAL {'more' if n > 0 else 'less'}."

@@ -219,7 +219,7 @@ def audit_all_servers(run: Run) -> dict[View, audit.Audit]:
     return by_view
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Count the rows by audit result (kept, lost and so on), with one column per server that was read back."""
     by_view = audit_all_servers(run)
     table = {
@@ -282,7 +282,7 @@ def compute_acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFr
     return pd.DataFrame({"at_ms": at_ms, "node": summed["node"], "rows_per_s": summed["rows"] / bin_ms * 1e3})
 
 
-def headline(run: Run) -> pd.DataFrame:
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return the run's main results as one row.
 
     Columns: workload, arm, requests_per_s and p99_ms (before the fault), rto_ms, acknowledged, lost, recovered and gone
@@ -303,7 +303,7 @@ def headline(run: Run) -> pd.DataFrame:
     return pd.DataFrame([row])
 
 
-def validity(run: Run) -> list[str]:
+def find_validity_problems(run: Run) -> list[str]:
     """Return why the run is invalid: an inconclusive row audit, or errors that the replication mode does not allow."""
     block = read_trial(run)
     audited = _audit_new_primary(run)

@@ -79,7 +79,7 @@ class FailoverTrialSteps:
     ) -> None:
         self.settings, self.cluster, self.run, self.generators = trial, cluster, run, generators
         self._sampler = sampler
-        self.old = cluster.primary()
+        self.old_primary = cluster.primary()
         self.trial_block: TrialBlock | None = None
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
@@ -118,7 +118,9 @@ class FailoverTrialSteps:
                 block=trial.block,
             )
         self._load.wait_acknowledged(deadline_s=_DEADLINE_S)
-        self._recorder.record_step(happened.WritersStarted, node=self.old.name, writers=trial.parameters.writers)
+        self._recorder.record_step(
+            happened.WritersStarted, node=self.old_primary.name, writers=trial.parameters.writers
+        )
         time.sleep(trial.before_s)
 
     def lose_primary(self) -> None:
@@ -126,19 +128,21 @@ class FailoverTrialSteps:
         last_known_state: dict[str, Any] = {"replication": self.settings.replication}
         if self._recorder.fault_timing is None:  # Skip the fault if an earlier, interrupted call injected it.
             replicas = self.cluster.replicas()
-            with FailureDetector(self.old, replicas) as detector:
+            with FailureDetector(self.old_primary, replicas) as detector:
                 surviving_replicas.connect_to_responsive_nodes(replicas, self._readers)
                 self._let_replicas_fall_behind()
                 self._sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
                 detector.probe()
-                self._recorder.record_fault(self.old, fault_injection.inject_fault(self.old, self.settings.fault.does))
+                self._recorder.record_fault(
+                    self.old_primary, fault_injection.inject_fault(self.old_primary, self.settings.fault.does)
+                )
                 reason = detector.wait_for_failure(_DEADLINE_S)
-                self._recorder.record_step(happened.FailureDetected, node=self.old.name, reason=reason)
+                self._recorder.record_step(happened.FailureDetected, node=self.old_primary.name, reason=reason)
                 last_known_state = {"primary_lsn": detector.primary_lsn, "replication": detector.replication}
                 last_known_state["timeline"] = detector.timeline
                 last_known_state["sessions"] = detector.take_sessions()
         self._failover = FailoverSteps(
-            self.cluster, self.old, self.settings.policy, log=self._recorder.record_event, **last_known_state
+            self.cluster, self.old_primary, self.settings.policy, log=self._recorder.record_event, **last_known_state
         )
 
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> None:
@@ -163,7 +167,7 @@ class FailoverTrialSteps:
                 snapshot = readback.ReplicaSnapshot(node, received, _DEADLINE_S, self._readers.pop(node.name, None))
         self.failover.repoint()
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
-        self._recorder.record_step(happened.WritesResumed, node=self.new.name)
+        self._recorder.record_step(happened.WritesResumed, node=self.new_primary.name)
         if snapshot is not None:
             self._recorder.views["other"] = (snapshot.node.name, *snapshot.read())
         self.failover.close()
@@ -180,8 +184,8 @@ class FailoverTrialSteps:
         recorder, decision, read_ns = self._recorder, self.failover.decision, self.run.now_ns()
         assert decision is not None
         assert recorder.fault_timing is not None
-        recorder.read_primary(self.new)
-        audited_fields = recorder.audit_trial(self.load, self.old, self.new, read_ns)
+        recorder.read_primary(self.new_primary)
+        audited_fields = recorder.audit_trial(self.load, self.old_primary, self.new_primary, read_ns)
         times_ns = {happened.FaultInjected.default_kind(): recorder.fault_timing.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": at_ns - self.run.epoch_ns for step, at_ns in times_ns.items()}
         self.trial_block = TrialBlock(
@@ -196,7 +200,7 @@ class FailoverTrialSteps:
             else None,
         )
         if "other" in recorder.views:
-            to_old_primary = recorder.writes[recorder.writes["node"].astype(str) == self.old.name]
+            to_old_primary = recorder.writes[recorder.writes["node"].astype(str) == self.old_primary.name]
             self.trial_block = self.trial_block.changed(
                 other_lost=len(audit.audit_writes(to_old_primary, recorder.views["other"][1]).lost)
             )
@@ -215,24 +219,29 @@ class FailoverTrialSteps:
         assert decision is not None
         assert decision.chosen is not None
         if "old" not in self._recorder.views:  # Skip this if an earlier, interrupted call read the old primary.
-            old_rows = unreplicated_rows.read_old_primary_rows(self.old, _DEADLINE_S)
+            old_rows = unreplicated_rows.read_old_primary_rows(self.old_primary, _DEADLINE_S)
             unreplicated = unreplicated_rows.find_unreplicated_rows(
-                self.old, old_rows, self._recorder.views["promoted"][1], decision.chosen.has
+                self.old_primary, old_rows, self._recorder.views["promoted"][1], decision.chosen.highest_lsn
             )
             rows, transactions = len(unreplicated.keys), len(set(unreplicated.xids.tolist()))
             self._recorder.record_step(
-                happened.UnreplicatedRowsFound, node=self.old.name, rows=rows, transactions=transactions
+                happened.UnreplicatedRowsFound, node=self.old_primary.name, rows=rows, transactions=transactions
             )
             unreplicated_rows.record_unreplicated_rows(self.run, self.settings.block, unreplicated)
-            self._recorder.views["old"] = (self.old.name, old_rows[0], old_rows[1])
+            self._recorder.views["old"] = (self.old_primary.name, old_rows[0], old_rows[1])
             readback.record_rows(self.run, self.settings.block, "old", *self._recorder.views["old"])
             self.trial_block = self.trial_block.changed(views=list(self._recorder.views), ghosts=rows)
         # A replica with more WAL than the new primary cannot follow it, and must be rejoined too.
         for ahead in rules.list_replicas_ahead_of(decision.chosen, decision.survivors):
             if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):
-                rejoining.rejoin(self.cluster, self.cluster.node(ahead.name), self.new, deadline_s=_DEADLINE_S)
+                rejoining.rejoin(self.cluster, self.cluster.node(ahead.name), self.new_primary, deadline_s=_DEADLINE_S)
         method = rejoining.rejoin(
-            self.cluster, self.old, self.new, self.settings.replication, _DEADLINE_S, self._recorder.record_event
+            self.cluster,
+            self.old_primary,
+            self.new_primary,
+            self.settings.replication,
+            _DEADLINE_S,
+            self._recorder.record_event,
         )
         self.cluster.wait_for_catchup(_DEADLINE_S)
         self.trial_block = self.trial_block.changed(rejoined=method, back_ns=self.run.now_ns())
@@ -267,7 +276,7 @@ class FailoverTrialSteps:
         return self._load
 
     @property
-    def new(self) -> Node:
+    def new_primary(self) -> Node:
         """The new primary, available after `decide`."""
         assert self.failover.new is not None
         return self.failover.new
@@ -299,8 +308,10 @@ class FailoverTrialSteps:
         assert self.failover.decision is not None
         replaying = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
         if self.failover.policy.to:  # The user chose the new primary, so list the replica with the most WAL first.
-            replaying.sort(key=lambda s: -s.has)
-        return [(self.cluster.node(s.name), s.received) for s in replaying if s.answers and s.name != self.new.name]
+            replaying.sort(key=lambda s: -s.highest_lsn)
+        return [
+            (self.cluster.node(s.name), s.received) for s in replaying if s.answers and s.name != self.new_primary.name
+        ]
 
 
 deprecation.support_legacy_names(__name__)

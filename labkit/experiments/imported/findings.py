@@ -12,8 +12,8 @@ from labkit.analysis.statistics import compare
 from labkit.results.schema import ImportedBlock
 from labkit.results.store import Run
 
-differences = compare.arms
-validity = frames.validity
+tabulate_differences = compare.arms
+find_validity_problems = frames.validity
 
 
 def list_imported_blocks(run: Run) -> list[ImportedBlock]:
@@ -21,13 +21,13 @@ def list_imported_blocks(run: Run) -> list[ImportedBlock]:
     return run.blocks_of(ImportedBlock)
 
 
-def headline(run: Run) -> pd.DataFrame:
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return the run's main results per workload and arm, without the metrics that the imported log lacks."""
     frame = frames.headline(run).drop(columns=_list_unrecorded_columns(run))
     return frame.drop(columns=[name for name in frame if name not in tables.FIGURES and frame[name].isna().all()])
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate all metrics of each compared variant, and the differences between the variants."""
     frame = tables.headline(run)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]

@@ -65,7 +65,7 @@ class RecordingSegment:
     widening_factor: float = 1.0
 
 
-def split_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
+def split_recordings_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
     """Return the segments of all variants, ordered by variant, workload and round."""
     unsplit_rounds = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
     # A variant with too few rounds is split into time windows. The windows take their numbers from the variant with the
@@ -146,7 +146,7 @@ def store_run(
     original_count = _count_requests(sides)
     sides = _trim_and_validate(sides, warmup_s)
     left_out = (left_out or Counter[str]()) + Counter({"in the warm-up": original_count - _count_requests(sides)})
-    segments = split_into_segments(sides)
+    segments = split_recordings_into_segments(sides)
     zero_ns = min(segment.from_ns for segment in segments)
     first, *others = sides
     comparisons = [
@@ -160,7 +160,7 @@ def store_run(
     )
     try:
         # Lock the run if this platform has file locks; an import also works without them.
-        with run.driven() if files.HAS_LOCKS else contextlib.nullcontext():
+        with run.hold_lock() if files.HAS_LOCKS else contextlib.nullcontext():
             blocks = [
                 _build_block(number, segment, zero_ns, pauses[id(segment.recording)])
                 for number, segment in enumerate(segments)
@@ -169,7 +169,7 @@ def store_run(
                 _write_requests(run, block.block, segment.rows, zero_ns)
             blocks[0].remarks.insert(0, _describe_row_counts(_count_requests(sides), left_out))
             run.update(blocks=blocks)
-            run.mark("complete")
+            run.set_status("complete")
     except BaseException:
         discard_run(run)  # A partial import is useless, and the source files still exist.
         raise

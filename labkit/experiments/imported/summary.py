@@ -99,7 +99,8 @@ def build_summary_chart(run: Run) -> Chart | None:
 def _build_load_label(run: Run, workload: str, side: str, *, min_sides: int = 2) -> str:
     """Return a label such as "after, login" for a variant (`side`) and a workload.
 
-    The variant is left out if the run has fewer than `min_sides` variants. Otherwise the default workload is left out.
+    With fewer than `min_sides` variants, the label is only the workload. Otherwise it is the variant, followed by the
+    workload unless that is DEFAULT_WORKLOAD.
     """
     show_side = len({block.arm for block in list_imported_blocks(run)}) >= min_sides
     return ", ".join([side] * show_side + [workload] * (workload != DEFAULT_WORKLOAD or not show_side))

@@ -133,7 +133,7 @@ class PrimaryWithFailover(ServingNodes):
         targets = tuple(
             Target(node.name, self.conninfo(node), 0, (primary.name,)) for node in (primary, *self.standbys)
         )
-        clients = ClientSpec(self.connections, lifetime_s=_FOREVER_S, session="primary", name=primary.name)
+        clients = ClientSpec(self.connections, lifetime_s=_FOREVER_S, target_session_attrs="primary", name=primary.name)
         return replace(load, targets=targets, clients=clients)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pandas as pd
 
+from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.formatting import OmittedTable, Table, build_placeholder_table, format_measurement
 from labkit.analysis.frames.diagnostics import find_error_rate_problems
@@ -11,11 +12,11 @@ from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
 
-headline = frames.headline
-differences = compare.arms
+tabulate_main_metrics = frames.headline
+tabulate_differences = compare.arms
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate all metrics of each target."""
     frame = tables.headline(run)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
@@ -32,7 +33,10 @@ def tabulate_cluster_operations(run: Run) -> pd.DataFrame:
     )
 
 
-def validity(run: Run) -> list[str]:
+def find_validity_problems(run: Run) -> list[str]:
     """List the problems that invalidate the run. Ignore request errors if a fault was injected."""
     expected = () if frames.faults(run).empty else find_error_rate_problems(run).values()
     return [problem for problem in frames.validity(run) if problem not in expected]
+
+
+deprecation.support_legacy_names(__name__)

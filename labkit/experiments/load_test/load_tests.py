@@ -236,7 +236,7 @@ def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[Re
             stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
 
         def record_cluster_operation(operation: str, started_ns: int) -> None:
-            run.note(UserOperation(what=operation, at_ns=started_ns - run.epoch_ns))
+            run.record_event(UserOperation(what=operation, at_ns=started_ns - run.epoch_ns))
 
         with connection_reuse.reuse_connections():
             load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, data, loads))
@@ -258,7 +258,7 @@ def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: Datas
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         print_notice(f"writing on {primary.name} to the table {inserts.table}, which is not dropped afterwards")
     system_identifier = write_load.ensure_insert_table(primary, inserts)
-    run.note(InsertWorkloadTarget(table=inserts.table, load=inserts.load, system_identifier=system_identifier))
+    run.record_event(InsertWorkloadTarget(table=inserts.table, load=inserts.load, system_identifier=system_identifier))
     return inserts
 
 

@@ -114,7 +114,7 @@ def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) 
         p.effective_watch_s, lambda waited_s: bar.update(observer.block * p.effective_watch_s + waited_s)
     )
     print_notice("done: stopping the writers and reading the rows back")
-    observer.run.note_block(_stop_and_audit(observer, cluster))
+    observer.run.record_blocks(_stop_and_audit(observer, cluster))
 
 
 def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
@@ -128,7 +128,7 @@ def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress)
     if block.new not in (None, block.old):
         by_itself = None if observer.p.repair_command else trial.back_ns is not None
         block = block.changed(back_ns=trial.back_ns, by_itself=by_itself)
-    observer.run.note_block(block)
+    observer.run.record_blocks(block)
     outage = "writes did not resume" if block.rto_ms is None else f"no writes for {block.rto_ms / 1e3:.2f} s"
     print_notice(f"trial {observer.block}: {outage}; {block.new or 'no server'} is primary; {block.reason}")
     bar.update(observer.block + 1)
@@ -211,7 +211,7 @@ class UserCommandTrial:
             self._run_repair()
             self._wait_until_healthy()
         except ClusterError as error:
-            observer.run.note(events.ClusterHealthy(block=observer.block, lacks=error.reason))
+            observer.run.record_event(events.ClusterHealthy(block=observer.block, lacks=error.reason))
             self.error = error
 
     def _build_command_environment(self, primary: Node | None) -> dict[str, str]:
@@ -277,7 +277,7 @@ class UserCommandTrial:
                 finally:  # Repair even if Ctrl-C interrupts the query above, which takes seconds on a dead host.
                     self.healed_ns = observer.run.now_ns()
                     repair.run(self._build_command_environment(primary), finish=True)
-            observer.run.note(events.FaultRemoved(block=observer.block, node=observer.old.name))
+            observer.run.record_event(events.FaultRemoved(block=observer.block, node=observer.old.name))
 
     def _repair_after_abort(self) -> None:
         """Run the repair command when the trial aborts, so that the servers are not left broken."""
@@ -303,4 +303,4 @@ class UserCommandTrial:
             hint = "check repair_command" if self._repair else "specify a repair_command"
             error.remedies = (make_text_remedy(hint), make_text_remedy("raise return_s"))
             raise
-        observer.run.note(events.ClusterHealthy(block=observer.block))
+        observer.run.record_event(events.ClusterHealthy(block=observer.block))

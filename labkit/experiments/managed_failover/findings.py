@@ -38,13 +38,13 @@ deprecation.support_legacy_names(__name__)
 
 __all__ = [
     "classify_recovery_actions",
-    "headline",
+    "find_validity_problems",
     "summarize_by_manager_and_fault",
     "summarize_by_manager_preset",
     "summarize_primary_restarts",
-    "table",
+    "tabulate_main_metrics",
     "tabulate_managed_trials",
-    "validity",
+    "tabulate_results",
     "worst_split_brain_trial",
 ]
 _GROUPING_COLUMNS = ["manager", "preset", "arm", "fault", "mode", "level"]
@@ -276,7 +276,7 @@ def worst_split_brain_trial(run: Run) -> ManagedFailoverBlock:
     return max(run.blocks_of(ManagedFailoverBlock), key=rank_split_brain_severity)
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Return the outage and the number of trials that lost rows, for each manager, preset, fault and mode."""
     return build_table_by_manager_and_fault(
         run,
@@ -328,7 +328,7 @@ def format_count_of_total(hits: int, total: int) -> str:
     return f"{hits} of {total}" if total else UNKNOWN
 
 
-def headline(run: Run) -> pd.DataFrame:
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return one row per manager, preset, fault and mode, with the columns that all experiments share.
 
     These columns are workload, arm, requests_per_s and p99_ms. An outage is NaN if writes never resumed.
@@ -338,7 +338,7 @@ def headline(run: Run) -> pd.DataFrame:
     return add_headline_columns(frame, labels).replace(np.inf, np.nan)
 
 
-def validity(run: Run) -> list[str]:
+def find_validity_problems(run: Run) -> list[str]:
     """Return the problems that invalidate the run: rows that should not exist, or inconclusive row audits."""
     return list_trial_validity_problems(tabulate_managed_trials(run))
 

@@ -128,11 +128,11 @@ def _run_trial(
             ) as sampler:
                 trial = ManagedTrial(p, run, number, combination, cluster)
                 block = trial.execute(worker.generators, sampler)
-                run.note_block(block.changed(took_s=time.monotonic() - began))
+                run.record_blocks(block.changed(took_s=time.monotonic() - began))
         except (ClusterError, LoadError) as error:
             if worker.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.fault_timing):
                 raise
-            run.note(events.TrialSetupFailed(block=number, reason=str(error)))
+            run.record_event(events.TrialSetupFailed(block=number, reason=str(error)))
             run.drop_unfinished(number)
             worker.cluster = None
             continue

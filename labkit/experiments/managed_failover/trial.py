@@ -63,7 +63,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
                 generators,
                 workload,
                 writers=ClientSpec(
-                    p.writers, p.lifetime_s, through=p.through and proxy_uri.build_writer_conninfo(p.through)
+                    p.writers, p.lifetime_s, balancer_conninfo=p.through and proxy_uri.build_writer_conninfo(p.through)
                 ),
                 think_s=p.think_s,
                 timeout_s=p.timeout_s,
@@ -159,7 +159,7 @@ class ManagedTrial(TrialObserver):
             self.read_old_primary_if_split_brain()
             self.stop_writers(self.load)
         if problem:
-            self.run.note(events.ClusterHealthy(block=self.block, lacks=problem))
+            self.run.record_event(events.ClusterHealthy(block=self.block, lacks=problem))
             self._rejoin_manually(old)
         final_primary, why_no_primary = self._find_final_primary()
         failed_over = final_primary is not None and final_primary is not old
@@ -212,7 +212,7 @@ class ManagedTrial(TrialObserver):
             self.cluster.heal(fault, node)
         except ClusterError as error:
             return error.reason, None
-        self.run.note(events.FaultRemoved(block=self.block, node=node.name))
+        self.run.record_event(events.FaultRemoved(block=self.block, node=node.name))
         return "", self.run.now_ns()
 
     def _wait_until_healthy(self, old: Node) -> str:
@@ -228,7 +228,7 @@ class ManagedTrial(TrialObserver):
                 time.sleep(_RETRY_PAUSE_S)  # Some errors are raised immediately, so avoid a busy loop.
             else:
                 self.healthy = True
-                self.run.note(events.ClusterHealthy(block=self.block))
+                self.run.record_event(events.ClusterHealthy(block=self.block))
                 return ""
 
     def _is_streaming(self, node: Node) -> bool:
@@ -245,7 +245,7 @@ class ManagedTrial(TrialObserver):
             self.cluster.rejoin(old.name, _SETUP_TIMEOUT_S)
             self.cluster.wait_healthy(_SETUP_TIMEOUT_S / 2)
         except ClusterError as error:
-            self.run.note(events.ClusterHealthy(block=self.block, lacks=error.reason))
+            self.run.record_event(events.ClusterHealthy(block=self.block, lacks=error.reason))
         else:
             self.healthy = True
 

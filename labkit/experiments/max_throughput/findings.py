@@ -22,7 +22,7 @@ def matches_offered_rate(offered_per_s: Any, rate: float) -> Any:
     return np.isclose(offered_per_s, rate, rtol=1e-9, atol=0.0)
 
 
-def validity(run: Run) -> list[str]:
+def find_validity_problems(run: Run) -> list[str]:
     """Return the problems that invalidate the search, one sentence each."""
     problems = frames.validity_problems(run)
     if run.record.found_per_s is None and run.state == "complete":
@@ -30,7 +30,7 @@ def validity(run: Run) -> list[str]:
     return problems
 
 
-def headline(run: Run) -> pd.DataFrame:
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return the combined results of the trials at the highest sustained rate, with the columns of `frames.headline`.
 
     The frame is empty if no rate passed.
@@ -46,7 +46,7 @@ def headline(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate every trial of the search, in order."""
     trials = blocks(run)
     return Table(

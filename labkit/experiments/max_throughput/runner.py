@@ -11,7 +11,7 @@ from labkit._internal.number_formatting import format_measurement
 from labkit._internal.percentiles import percentile
 from labkit.experiments.max_throughput.parameters import MaxThroughput
 from labkit.experiments.read_load import prepare_read_load
-from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, read_latencies_ms
 from labkit.results.checkers import offered_load
@@ -36,7 +36,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
     seconds = trials * (warmup_s + p.trial_s)
     activity = "raising the rate until trials fail"
     with (
-        run_on_cluster(p) as (run, cluster),
+        open_run_and_cluster(p) as (run, cluster),
         prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
     ):
         ((name, load),) = reads.workloads.items()
@@ -47,7 +47,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
             arrivals = OpenLoop(rate, p.arrival, p.max_in_flight)
             block = blocks.run_block(ScheduledBlock(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
             reasons = _list_failure_reasons(run, block, p.p99_limit_ms)
-            run.note_block(block.changed(holds=not reasons, reasons=reasons))
+            run.record_blocks(block.changed(holds=not reasons, reasons=reasons))
             return not reasons
 
         run.update(found_per_s=_search_highest_rate(trial_passes, p))

@@ -38,7 +38,7 @@ def summarize_run(run: Run) -> Answer:
         says, adds, short = _describe_unsuccessful_search(run, trials)
     else:
         says, adds, short = _describe_successful_search(run, trials, rate, failed)
-        p99_ms = findings.headline(run)["p99_ms"].max()
+        p99_ms = findings.tabulate_main_metrics(run)["p99_ms"].max()
         rows += _build_rate_rows("highest that passed", _select_trials_at_rate(trials, rate), p99_ms)
         rate_follow_ups = [_HIGHER_RATE_QUESTION]
     if failed is not None:
@@ -97,7 +97,7 @@ def _format_p99_limit(run: Run) -> str:
 
 def _get_confirmed_rate(run: Run) -> float | None:
     """Return the highest rate that passed, or None if none did or the trials at that rate are missing from the run."""
-    return run.record.found_per_s if len(findings.headline(run)) else None
+    return run.record.found_per_s if len(findings.tabulate_main_metrics(run)) else None
 
 
 def _select_trials_at_rate(trials: pd.DataFrame, rate: float) -> pd.DataFrame:

@@ -23,13 +23,13 @@ from labkit.results.checkers.arm_comparisons import OPEN_LOOP, SELF_COMPARISON
 from labkit.results.schema.events import Stall
 from labkit.results.store import Run
 
-headline = frames.headline
-validity = frames.validity
+tabulate_main_metrics = frames.headline
+find_validity_problems = frames.validity
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate throughput, latency and errors of every load test in the run, except the A/A tests."""
-    frame = headline(run)
+    frame = tabulate_main_metrics(run)
     frame = frame[~frame["arm"].isin(SELF_COMPARISON)]
     columns = tables.figures(frame, "requests_per_s", "p50_ms", "p99_ms", "max_ms", "service_p99_ms", "errors")
     return pd.DataFrame({"arm": frame["arm"], **columns}).set_index("arm")

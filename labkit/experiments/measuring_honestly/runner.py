@@ -15,7 +15,7 @@ from labkit.errors import BadInput
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import prepare_read_load
-from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing.arms import PRIMARY_ONLY
@@ -38,7 +38,10 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
         return open_recorded_run(p)
     seconds = (3 + len(p.little_levels) / 2) * p.block_s + p.comparisons * p.pairs * 2 * (p.pair_block_s + 0.1)
     activity = "stalling the server in two load tests, then comparing it with itself"
-    with run_on_cluster(p) as (run, cluster), prepare_read_load(p, run, cluster, seconds, doing=activity) as reads:
+    with (
+        open_run_and_cluster(p) as (run, cluster),
+        prepare_read_load(p, run, cluster, seconds, doing=activity) as reads,
+    ):
         ((name, load),) = reads.workloads.items()
 
         def run_block(
@@ -99,7 +102,7 @@ def _schedule_server_stall(node: Node, after_s: float, for_s: float, run: Run) -
             time.sleep(for_s)  # This sleep is the stall itself, so its length is fixed.
         finally:
             control.resume()
-        run.note(Stall(node=node.name, from_ns=began_ns, to_ns=run.now_ns()))
+        run.record_event(Stall(node=node.name, from_ns=began_ns, to_ns=run.now_ns()))
 
     thread = threading.Thread(target=pause_and_resume_server, name="labkit-stall")
     thread.start()

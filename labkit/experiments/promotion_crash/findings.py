@@ -33,7 +33,7 @@ def describe_outcome(block: PromotionAttemptBlock) -> str:
     return "promoted" if block.promoted else "crashed" if block.crashed else "refused; it stays a replica"
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate, for each state of standby.signal, the preflight check, what pg_promote() did, and the final role."""
     rows = {}
     for block in run.blocks_of(PromotionAttemptBlock):
@@ -70,7 +70,7 @@ def tabulate_preflight_warnings(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame({"preflight": rows}))
 
 
-def headline(run: Run) -> pd.DataFrame:
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return one row that counts the tested states of standby.signal, in the columns tried, crashes, warned, repaired.
 
     The row also has the columns that all experiments share: workload, arm, requests_per_s and p99_ms. The last two are
@@ -87,7 +87,7 @@ def headline(run: Run) -> pd.DataFrame:
     return pd.DataFrame([row])
 
 
-def validity(run: Run) -> list[str]:
+def find_validity_problems(run: Run) -> list[str]:
     """Return a problem for each crash that the pre-promotion check missed, and each replica that stayed broken."""
     problems = []
     for block in list_tried_setups(run):

@@ -60,7 +60,7 @@ def promotion_crash(parameters: PromotionCrash) -> Run:
     with run_on_fresh_clusters(p) as (run, recreate_cluster), bar:
         run.update(planned=dict.fromkeys(p.causes, 1))
         for number, cause in enumerate(p.causes):
-            run.note_block(_test_crash_cause(number, cause, recreate_cluster(1)))
+            run.record_blocks(_test_crash_cause(number, cause, recreate_cluster(1)))
             bar.update(number + 1)
     return run
 

@@ -116,7 +116,7 @@ def _describe_slowdown(low: float, high: float) -> str:
     return "yes" if low > 1 else "no, faster" if high < 1 else "not significant"
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Return the commit latency and throughput of each mode and level, formatted for display."""
     rows = {
         row.label: {
@@ -170,7 +170,7 @@ def data_loss_by_level() -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(_DATA_LOSS_BY_LEVEL, orient="index", columns=list(_FAILURES)))
 
 
-def headline(run: Run) -> pd.DataFrame:
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return one row per mode and level, with the standard columns workload, arm, requests_per_s and p99_ms."""
     frame = summarize_commit_costs(run)
     frame.insert(0, "workload", APPEND_ROWS)
@@ -189,7 +189,7 @@ def compute_slowdown_confidence_limits(run: Run) -> tuple[float, float] | None:
     return (min(row.low for row in first_steps), max(row.high for row in first_steps)) if first_steps else None
 
 
-def validity(run: Run) -> list[str]:
+def find_validity_problems(run: Run) -> list[str]:
     """Return a problem for each block in which a transaction had an outcome other than `ok`."""
     return [
         f"block {block.block} ({block.mode}/{block.level}): {format_quantity(count, 'transaction')} ended as {outcome}"

@@ -17,7 +17,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.experiments.metrics_sampling import sample_host_cpu
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
-from labkit.experiments.run_setup import open_recorded_run, preserve_sync_replication, run_on_cluster
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRows
@@ -40,7 +40,7 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
     p = parameters
     if p.run_id:
         return open_recorded_run(p)
-    with run_on_cluster(p) as (run, cluster), preserve_sync_replication(cluster), GeneratorPool() as generators:
+    with open_run_and_cluster(p) as (run, cluster), preserve_sync_replication(cluster), GeneratorPool() as generators:
         schedule = [
             (round_number, arm)
             for round_number in range(p.rounds)
@@ -53,7 +53,7 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
         bar = Progress(activity, len(schedule), "blocks", about_s=about_s)
         with sample_host_cpu(run, cluster, generators.pids), bar:
             for number, (round_number, replication) in enumerate(schedule):
-                run.note_block(_measure_block(p, cluster, run, generators, number, round_number, replication))
+                run.record_blocks(_measure_block(p, cluster, run, generators, number, round_number, replication))
                 bar.update(number + 1)
         with show_step_in_notebook("stopping replicas, to see which commits hang", about_s=4 * p.deadline_s + 5):
             demonstrations = _commit_with_stopped_replicas(p, cluster)

@@ -19,22 +19,22 @@ from labkit.experiments.read_consistency.policy_stats import (
     list_completed_blocks,
     list_unavailable_nodes,
 )
-from labkit.experiments.read_consistency.tables import table as table
+from labkit.experiments.read_consistency.tables import tabulate_results
 from labkit.results.store import Run
 
 __all__ = [
     "compute_anomaly_rates",
     "compute_policy_costs",
     "find_stall_intervals",
+    "find_validity_problems",
     "find_worst_example",
-    "headline",
     "list_completed_blocks",
-    "table",
-    "validity",
+    "tabulate_main_metrics",
+    "tabulate_results",
 ]
 
 
-def headline(run: Run) -> pd.DataFrame:
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return each read policy's throughput, latency and anomaly rates in the first scenario (usually no fault)."""
     frame = filter_first_scenario(compute_policy_costs(run)).reset_index(drop=True)
     rates = filter_first_scenario(compute_anomaly_rates(run))
@@ -44,7 +44,7 @@ def headline(run: Run) -> pd.DataFrame:
     return frame.assign(arm=frame["policy"], requests_per_s=frame["reads_per_s"], p99_ms=frame["read_p99_ms"])
 
 
-def validity(run: Run) -> list[str]:
+def find_validity_problems(run: Run) -> list[str]:
     """Return the problems that invalidate the run, one sentence each.
 
     An anomaly under the control policy, primary-only, indicates a bug in labkit: readers of a healthy primary see none.

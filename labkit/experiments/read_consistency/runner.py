@@ -26,7 +26,7 @@ from labkit.experiments.metrics_sampling import sample_host_cpu
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, FaultScenario
 from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadConsistency
-from labkit.experiments.run_setup import open_recorded_run, preserve_sync_replication, run_on_cluster
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
 from labkit.ha import up_down
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import registers
@@ -64,7 +64,7 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         for policy in order_in_round(round_number, p.policies)
     ]
     with (
-        run_on_cluster(p) as (run, cluster),
+        open_run_and_cluster(p) as (run, cluster),
         _drop_registers_on_exit(p, cluster),
         _delay_replica_replay(p, cluster),
         GeneratorPool() as generators,
@@ -78,9 +78,11 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         bar = Progress(activity, len(schedule), "blocks", about_s=about_s)
         with sample_host_cpu(run, cluster, generators.pids), bar:
             for number, (round_number, scenario, policy) in enumerate(schedule):
-                run.note_block(_run_block(p, run, cluster, generators, scripts, number, round_number, scenario, policy))
+                run.record_blocks(
+                    _run_block(p, run, cluster, generators, scripts, number, round_number, scenario, policy)
+                )
                 bar.update(number + 1)
-        run.mark("measured")
+        run.set_status("measured")
     return run
 
 

@@ -294,7 +294,9 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
         {b.round: b for b in scenario_blocks if b.policy == policy} for policy in (ROUND_ROBIN, _REMOTE_APPLY)
     )
     if remote_apply and any(len(set(block.levels)) > 1 for block in scenario_blocks):
-        return [f"{_REMOTE_APPLY} cannot be compared with the other policies: they mix commit levels, and it does not."]
+        return [
+            f"{_REMOTE_APPLY} cannot be compared with the other policies: they mix commit levels, whereas it uses one."
+        ]
     pairs = [(round_robin[r], remote_apply[r]) for r in remote_apply if r in round_robin]
     if not any(sum_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):
         return []

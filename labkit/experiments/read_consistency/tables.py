@@ -36,7 +36,7 @@ NONE_LABEL = "none"
 _LEVEL_COLUMN = "synchronous_commit"
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate each read policy's cost and anomaly rates in the run's first scenario (usually no fault)."""
 
     def format_policy(row: Any, rate_by_anomaly: dict[str, Any]) -> dict[str, str]:

@@ -17,10 +17,10 @@ from labkit.experiments.read_scaling.slowdown_causes import (
 from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
-headline = frames.headline
-table = tables.headline
-differences = compare.arms
-validity = frames.validity
+tabulate_main_metrics = frames.headline
+tabulate_results = tables.headline
+tabulate_differences = compare.arms
+find_validity_problems = frames.validity
 
 
 def tabulate_slowdown_causes(run: Run) -> pd.DataFrame:

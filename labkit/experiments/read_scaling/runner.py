@@ -21,7 +21,7 @@ from labkit.experiments.measured_rounds import measure_rounds, measure_rounds_in
 from labkit.experiments.offered_load import build_arrival_process
 from labkit.experiments.read_load import ReadLoad, prepare_read_load
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
@@ -52,7 +52,7 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         f"measuring {'at most ' * may_end_early}{format_quantity(p.rounds, 'round')}" if p.rounds > 1 else "measuring"
     )
     with (
-        run_on_cluster(p) as (run, cluster),
+        open_run_and_cluster(p) as (run, cluster),
         prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
     ):
         plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s)
@@ -131,7 +131,7 @@ def _run_explain(
     is_disabled = not (owns_servers or p.interventions_s)
     max_rate = math.inf if owns_servers else p.rate or math.inf
     if is_disabled:
-        run.note(ExplainSkipped(why="it is not run on attached servers with `interventions_s=0`"))
+        run.record_event(ExplainSkipped(why="it is not run on attached servers with `interventions_s=0`"))
         explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=False)
         return
     with show_step_in_notebook(
@@ -173,7 +173,7 @@ def _yield_rounds_until_early_stop(
             half_width = formatting.format_abs_percent(max(widths))
             print_to_stderr(f"{elapsed}: the change has a CI of about ± {half_width} %.")
         if stop_reason:
-            run.note(RoundsEnded(why=stop_reason, rounds=rounds_done))
+            run.record_event(RoundsEnded(why=stop_reason, rounds=rounds_done))
             reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)
             return
         if p.time_limit_s:  # The progress bar counts seconds of load, so convert the remaining wall-clock time.

@@ -80,7 +80,7 @@ def run_trial(
         except _LoadStartFailed as error:
             if attempt == _ATTEMPTS:
                 raise error.cause from None
-            reads.run.note(TrialSetupFailed(block=len(reads.run.blocks), reason=str(error.cause)))
+            reads.run.record_event(TrialSetupFailed(block=len(reads.run.blocks), reason=str(error.cause)))
         else:
             return
 
@@ -142,7 +142,7 @@ def _attempt_trial(
         for block in load_blocks
     ]
     # Record all blocks in one call, because each call rewrites the run's whole list of blocks.
-    run.note_block(*checked_blocks)
+    run.record_blocks(*checked_blocks)
     record_host_cpu(run, reads.sampler)
     reads.bar.update(reads.bar.done + p.trial_duration_s(failure))
 

@@ -20,12 +20,12 @@ from labkit.experiments.service.request_breakdown import format_change_with_ci
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
 
-headline = frames.headline
-differences = compare.arms
-validity = frames.validity
+tabulate_main_metrics = frames.headline
+tabulate_differences = compare.arms
+find_validity_problems = frames.validity
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Return the results in normal operation, formatted for display, with a row per workload and route."""
     rows = {
         (row.workload, row.route): {

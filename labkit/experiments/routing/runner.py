@@ -23,7 +23,7 @@ from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_setup import find_usable_routes, open_routes
 from labkit.experiments.routing.steady_state import measure_routes
-from labkit.experiments.run_setup import open_recorded_run, run_on_cluster, save_logs
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, save_logs
 from labkit.experiments.user_scripts import create_tables
 from labkit.ha import managers, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
@@ -108,7 +108,7 @@ def routing(parameters: Routing) -> Run:
     replica_trials = [
         (number, failure) for number in range(p.trials) for failure in p.troubles if failure not in PRIMARY_FAULTS
     ]
-    with run_on_cluster(p) as (run, cluster):
+    with open_run_and_cluster(p) as (run, cluster):
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *skipped_patroni])
         extra_sampling = ExtraSampling(pids={SERVICE: pids})
@@ -127,7 +127,7 @@ def routing(parameters: Routing) -> Run:
                 with start_patroni_cluster(p, reads, pids) as (managed_cluster, managed_reads):
                     _run_failover_trials(managed_reads, managed_cluster, routes, "patroni-failover", pids, p)
         for cost in measure_node_selection_costs():
-            run.note(cost)
+            run.record_event(cost)
     return run
 
 

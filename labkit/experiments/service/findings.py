@@ -15,9 +15,9 @@ from labkit.analysis.statistics import compare
 from labkit.experiments.service.request_breakdown import format_change_with_ci
 from labkit.results.store import Run
 
-headline = frames.headline
-differences = compare.arms
-validity = frames.validity
+tabulate_main_metrics = frames.headline
+tabulate_differences = compare.arms
+find_validity_problems = frames.validity
 
 PRIMARY, REPLICAS = compare.ARMS
 _PROCESS_COMPARISONS = {
@@ -26,7 +26,7 @@ _PROCESS_COMPARISONS = {
 }
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Return the results through the HTTP service, next to those of the 2023 report that labkit reproduces."""
     return tables.headline(run, compare.ARMS)
 

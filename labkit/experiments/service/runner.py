@@ -17,7 +17,7 @@ from labkit.experiments.measured_rounds import measure_rounds
 from labkit.experiments.metrics_sampling import ExtraSampling
 from labkit.experiments.paired_rounds import order_in_round
 from labkit.experiments.read_load import prepare_read_load
-from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.experiments.service.parameters import ARMS, ThroughAService
 from labkit.loadgen.generator import k6
 from labkit.loadgen.generator.arrivals import ClosedLoop
@@ -50,7 +50,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
     p = parameters
     if p.run_id:
         return open_recorded_run(p)
-    with run_on_cluster(p) as (run, cluster):
+    with open_run_and_cluster(p) as (run, cluster):
         print_notice(NO_AUTH_WARNING)
         services = _ServiceLauncher(run, p)
         make_generators = k6.create_generator_pool if p.generator == "k6" else None
@@ -91,7 +91,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                     )
                     measure_rounds(short_warmup, list(plan), p.repeat_disturbed)
         for cost in measure_node_selection_costs():
-            run.note(cost)
+            run.record_event(cost)
     return run
 
 

@@ -51,7 +51,7 @@ def require_events(run: Run, kind: type[E]) -> list[E]:
     return events
 
 
-def differences(run: Run) -> pd.DataFrame:
+def tabulate_differences(run: Run) -> pd.DataFrame:
     """Return how long rows stayed invisible after their commit, with one row per synchronous_commit level and replica.
 
     Columns:
@@ -90,7 +90,7 @@ def invisible_duration_ms(visibility: CommitVisibilityDelays) -> npt.NDArray[np.
     return np.asarray(visibility.missed_ms, dtype=np.float64).clip(0)
 
 
-def headline(run: Run) -> pd.DataFrame:
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return the commit rate and latency (requests_per_s, p50_ms, p99_ms), one arm per synchronous_commit level."""
     rows = []
     for commits in require_events(run, CommitLatencies):
@@ -103,9 +103,9 @@ def headline(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def table(run: Run) -> pd.DataFrame:
+def tabulate_results(run: Run) -> pd.DataFrame:
     """Return a display table of commit latency and time until a row is visible, per synchronous_commit and replica."""
-    cost = {row.arm: row.p50_ms for row in iter_rows(headline(run))}
+    cost = {row.arm: row.p50_ms for row in iter_rows(tabulate_main_metrics(run))}
     rows = {
         (row.level, f"{row.node}{' (synchronous)' if row.synchronous else ''}"): {
             "commit, p50 ms": format_measurement(cost[row.level]),
@@ -116,7 +116,7 @@ def table(run: Run) -> pd.DataFrame:
             "max ms": format_measurement(row.max_ms),
             "a read every, ms": format_measurement(row.resolution_ms),
         }
-        for row in iter_rows(differences(run))
+        for row in iter_rows(tabulate_differences(run))
     }
     return pd.DataFrame.from_dict(rows, orient="index")
 
@@ -176,7 +176,7 @@ def _format_found_at_once(row: Any) -> str:
     return f"{round(row.visible_share * row.commits):,} of {row.commits:,}"
 
 
-def validity(run: Run) -> list[str]:
+def find_validity_problems(run: Run) -> list[str]:
     """Return why the run is invalid: it did not finish, or it failed to provoke the loss of a replication slot."""
     if problems := completeness.find_problems(run):
         return problems

@@ -23,7 +23,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.experiments.metrics_sampling import sample_host_cpu
-from labkit.experiments.run_setup import open_recorded_run, run_on_cluster
+from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.results.schema import StreamingReplicationBlock
 from labkit.results.schema.events import (
@@ -57,7 +57,7 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
     p = parameters
     if p.run_id:
         return open_recorded_run(p)
-    with run_on_cluster(p) as (run, cluster):
+    with open_run_and_cluster(p) as (run, cluster):
         run.update(planned=dict.fromkeys(p.levels, 1))
         with cluster.primary().session() as connection:
             table_ownership.check_replaceable(connection, "replication_lesson")
@@ -79,7 +79,7 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
         with show_step_in_notebook("stopping a replica until its slot is lost, then rebuilding it", about_s=5):
             _invalidate_slot_and_rebuild_replica(run, cluster, p)
         _record_topology(run, cluster, "after")
-        run.mark("measured")
+        run.set_status("measured")
     return run
 
 
@@ -87,16 +87,16 @@ def _record_topology(run: Run, cluster: Cluster, when: str) -> None:
     """Record each node's role and WAL position, and the rows of pg_stat_replication and pg_replication_slots."""
     for node in cluster.nodes:
         position = node.lsn()
-        run.note(NodeSnapshot(when=when, node=node.name, role=position.role, position=str(position)))
+        run.record_event(NodeSnapshot(when=when, node=node.name, role=position.role, position=str(position)))
     for row in cluster.replication():
         columns = {name: row[name] for name in ("application_name", "state", "sync_state")}
-        run.note(ReplicationSnapshot(when=when, **columns))
+        run.record_event(ReplicationSnapshot(when=when, **columns))
     with cluster.primary().session() as connection:
         rows = connection.execute(
             "SELECT slot_name, active, wal_status FROM pg_replication_slots ORDER BY 1"
         ).fetchall()
     for slot, active, status in rows:
-        run.note(SlotSnapshot(when=when, slot=slot, active=active, wal_status=status))
+        run.record_event(SlotSnapshot(when=when, slot=slot, active=active, wal_status=status))
 
 
 def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
@@ -121,7 +121,9 @@ def _record_wal_positions(run: Run, cluster: Cluster, load_s: float) -> None:
                 }
                 lags = {name: row[name] for name in ("write_lag_s", "flush_lag_s", "replay_lag_s")}
                 node, loaded = row["application_name"], not stop.is_set()
-                run.note(LagSample(second=elapsed, node=node, wal_bytes=primary_lsn, loaded=loaded, **behind, **lags))
+                run.record_event(
+                    LagSample(second=elapsed, node=node, wal_bytes=primary_lsn, loaded=loaded, **behind, **lags)
+                )
             time.sleep(SAMPLE_INTERVAL_S)
     writer.join(DEADLINE_S)
     cluster.wait_for_catchup(DEADLINE_S)
@@ -166,9 +168,9 @@ def _measure_row_visibility_delay(
             poller.join()
     latency_ms = [(done - begun) / 1e6 for begun, done in zip(sent_ns, acknowledged_ns, strict=True)]
     seconds = (to_ns - from_ns) / 1e9
-    run.note(CommitLatencies(level=level, synchronous=replicas[0].name, latency_ms=latency_ms, seconds=seconds))
+    run.record_event(CommitLatencies(level=level, synchronous=replicas[0].name, latency_ms=latency_ms, seconds=seconds))
     for poller in pollers:
-        run.note(
+        run.record_event(
             CommitVisibilityDelays(
                 level=level,
                 node=poller.node.name,
@@ -177,7 +179,7 @@ def _measure_row_visibility_delay(
                 resolution_ms=poller.resolution_ms,
             )
         )
-    run.note_block(
+    run.record_blocks(
         StreamingReplicationBlock(
             block=number,
             workload="commit",
@@ -275,7 +277,7 @@ def _provoke_recovery_conflict(run: Run, cluster: Cluster) -> None:
         error = Diagnostic(reader.pgconn.get_result())
         if not error.message_primary:
             raise ClusterError("replay did not cancel the long read", node=replica.name)
-        run.note(
+        run.record_event(
             RecoveryConflict(
                 node=replica.name,
                 after_s=time.monotonic() - begun,
@@ -299,7 +301,9 @@ def _invalidate_slot_and_rebuild_replica(run: Run, cluster: Cluster, p: Streamin
     with _apply_temporary_settings(primary, limits), primary.session() as connection:
         for _ in range(MAX_WAL_SWITCHES):
             status, safe, retained = connection.execute(_SLOT_SQL, (replica.name,)).fetchone() or (None, None, None)
-            run.note(SlotSample(node=replica.name, wal_status=status, safe_wal_bytes=safe, retained_bytes=retained))
+            run.record_event(
+                SlotSample(node=replica.name, wal_status=status, safe_wal_bytes=safe, retained_bytes=retained)
+            )
             if status in ("lost", None):
                 break
             connection.execute("SELECT pg_logical_emit_message(true, 'labkit', repeat('x', %s))", (8 * MIB,))
@@ -309,10 +313,10 @@ def _invalidate_slot_and_rebuild_replica(run: Run, cluster: Cluster, p: Streamin
         replica.wait_ready(DEADLINE_S)
         line = wait_until(lambda: _find_missing_wal_error(replica), DEADLINE_S, "a missing-WAL error", replica)
         assert line is not None
-        run.note(SlotLost(node=replica.name, line=line, role=replica.role()))
+        run.record_event(SlotLost(node=replica.name, line=line, role=replica.role()))
     begun = time.monotonic()
     provider.rebuild(cluster.name, replica.name)
-    run.note(ReplicaRebuilt(node=replica.name, seconds=time.monotonic() - begun))
+    run.record_event(ReplicaRebuilt(node=replica.name, seconds=time.monotonic() - begun))
     cluster.wait_for_catchup(DEADLINE_S)
 
 

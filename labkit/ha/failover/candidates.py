@@ -69,15 +69,17 @@ class PromotionDecision:
 
     def table(self) -> list[CandidateRow]:
         """Return one row per survivor: its LSNs, its lag, and the managers that would choose it."""
-        best = max((survivor.has for survivor in self.survivors if not survivor.stray), default=0)
+        best = max((survivor.highest_lsn for survivor in self.survivors if not survivor.stray), default=0)
         return [
             CandidateRow(
                 node=s.name,
                 answers=s.answers,
                 received=s.received,
                 replayed=s.replayed,
-                behind_best_bytes=best - s.has if s.answers and not s.stray else None,
-                behind_primary_bytes=max(0, self.primary_lsn - s.has) if s.answers and self.primary_lsn else None,
+                behind_best_bytes=best - s.highest_lsn if s.answers and not s.stray else None,
+                behind_primary_bytes=max(0, self.primary_lsn - s.highest_lsn)
+                if s.answers and self.primary_lsn
+                else None,
                 timeline=s.timeline,
                 replay_paused=s.replay_paused,
                 priority=s.priority,
@@ -132,7 +134,7 @@ def choose_candidate(
         )
         return PromotionDecision(None, tuple(survivors), choices, (), impossible, remedies, primary_lsn)
     sync_settings = primary.sync_settings or (replication,)
-    lag_bytes = max(0, primary_lsn - chosen.has) if primary_lsn is not None else 0
+    lag_bytes = max(0, primary_lsn - chosen.highest_lsn) if primary_lsn is not None else 0
     timeline_problems = rules.find_timeline_refusals(chosen, survivors, primary.timeline)
     loss = primary.measure_loss(chosen) if primary.measure_loss else UnreplicatedWal(lag_bytes) if lag_bytes else None
     unconfirmed, unproven = None, ""
@@ -172,7 +174,9 @@ def choose_candidate(
         for name in rules.list_replicas_with_unknown_wal(survivors, chosen)
         if refusals
     ]
-    suggestions += [make_text_remedy(f"choose {best.name}")] if refusals and best and best.has > chosen.has else []
+    suggestions += (
+        [make_text_remedy(f"choose {best.name}")] if refusals and best and best.highest_lsn > chosen.highest_lsn else []
+    )
     return PromotionDecision(
         chosen,
         tuple(survivors),
@@ -252,14 +256,14 @@ def _choose_by_patroni_rule(
     promotable = [s for s in survivors if s.priority > 0]
     eligible = [s for s in promotable if s.answers]
     if primary_lsn is not None:
-        eligible = [s for s in eligible if primary_lsn - s.has <= PATRONI_MAX_LAG_BYTES]
+        eligible = [s for s in eligible if primary_lsn - s.highest_lsn <= PATRONI_MAX_LAG_BYTES]
     if replication.mode == "FIRST":
         # The synchronous standbys are the first k in the list, and promotable replicas are listed first.
         listed = sorted(survivors, key=lambda s: (s.priority <= 0, s.name))
         eligible = [s for s in eligible if s in listed[: replication.k]]
     if replication.mode == "ANY" and sum(not s.answers for s in promotable) >= replication.k:
         return None
-    return _pick_highest_ranked_replica(eligible, lambda s: (s.has, s.priority))
+    return _pick_highest_ranked_replica(eligible, lambda s: (s.highest_lsn, s.priority))
 
 
 def _choose_by_pg_auto_failover_rule(
@@ -268,10 +272,12 @@ def _choose_by_pg_auto_failover_rule(
     responsive = [s for s in survivors if s.answers]
     if len(responsive) < len(survivors) and replication.mode != "off":
         return None
-    furthest = max((s.has for s in responsive), default=0)
+    furthest = max((s.highest_lsn for s in responsive), default=0)
     if primary_lsn is not None and primary_lsn - furthest > PG_AUTO_FAILOVER_MAX_LAG_BYTES:
         return None
-    return _pick_highest_ranked_replica([s for s in responsive if s.priority > 0], lambda s: (s.priority, s.has))
+    return _pick_highest_ranked_replica(
+        [s for s in responsive if s.priority > 0], lambda s: (s.priority, s.highest_lsn)
+    )
 
 
 def _choose_by_repmgr_rule(

@@ -53,8 +53,8 @@ def fail_over(
             cluster.check_connected(cluster.node(successor), "no replica could follow it")
             cluster.node(successor).role()  # raises if it does not respond
         with contextlib.closing(FailoverSteps(cluster, failed or None, policy, log=_log_step)) as steps:
-            if steps.serves_again():
-                steps.give_up()
+            if steps.is_old_primary_serving_again():
+                steps.abort()
                 unresponsive = [cluster.node(name) for name, role in cluster.roles().items() if role is None]
                 reason = "the node is running as primary again: the failover is aborted"
                 reason += "".join(f"; {node.name} does not respond" for node in unresponsive)

@@ -60,7 +60,7 @@ class FollowingReplicas:
                     raise error
                 if error := explain_stalled_replay(node, session, new, source):
                     raise error
-                if (survivor.replayed or 0) < survivor.has and (
+                if (survivor.replayed or 0) < survivor.highest_lsn and (
                     error := _find_persistent_recovery_conflict(node, session)
                 ):
                     raise error
@@ -118,8 +118,8 @@ def explain_required_rejoin(
     if problem := describe_divergence(replica.replayed or 0, fork_lsn, new.name):
         remedy = cluster.remedy("rejoin", "rewinds it", node=replica.name)
         return ClusterError(problem, node=replica.name, remedy=remedy)
-    if not replica.may_have_more and replica.has < sql.read_oldest_wal_lsn(source):
-        return ClusterError(describe_missing_wal(replica.has, new.name), node=replica.name)
+    if not replica.may_have_more and replica.highest_lsn < sql.read_oldest_wal_lsn(source):
+        return ClusterError(describe_missing_wal(replica.highest_lsn, new.name), node=replica.name)
     return None
 
 

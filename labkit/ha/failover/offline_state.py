@@ -251,7 +251,7 @@ def measure_unreplicated_wal(node: Node, end: int | None, survivor: SurveyedRepl
     `end` is the end of the primary's WAL. Returns None if the survivor lacks nothing, or if the primary's files cannot
     be read.
     """
-    control, replica_end = node.control, survivor.has
+    control, replica_end = node.control, survivor.highest_lsn
     if survivor.stray:
         return UnreplicatedWal(0, node=node.name)
     if (

@@ -117,7 +117,7 @@ class FailoverTrialRecorder:
         self.fault_timing: SignalTiming | None = None
 
     def record_event(self, kind: str, **details: object) -> None:
-        self.run.note(build_event(kind, block=self.block, **details))
+        self.run.record_event(build_event(kind, block=self.block, **details))
 
     def record_step(self, event_class: type[trial_events.StepEvent], **details: object) -> None:
         self.record_event(event_class.default_kind(), **details)

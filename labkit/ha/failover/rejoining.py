@@ -127,7 +127,7 @@ def find_source_primary(cluster: Cluster, old: Node) -> Node:
     other command would, because starting all nodes would bring up two primaries.
     """
     try:
-        return cluster.source_for(old.name)
+        return cluster.find_rebuild_source(old.name)
     except ClusterError:
         others = [node for node in cluster.nodes if node is not old and offline_state.has_standby_signal(node) is False]
         if offline_state.has_standby_signal(old) or len(others) != 1 or others[0].control.running():
@@ -370,7 +370,7 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
         # removed, because the request moves the slot back to that LSN.
         sql.create_slot(connection, old.name)
         if isinstance(control, SupportsBaseBackup) and not control.has_program("pg_basebackup"):
-            control.take_base_backup(connection, old.following(new))
+            control.take_base_backup(connection, old.build_replication_settings(new))
             return
     source = conninfo_to_dict(old.source(new))
     parameters = {name: value for name, value in source.items() if name not in ("password", "passfile", "dbname")}
@@ -396,7 +396,7 @@ def _start_as_replica(
     WaitTimeout, and ClusterError if the node can never follow.
     """
     control.write_file("standby.signal", "")
-    settings = old.following(new) | {"recovery_target_timeline": "latest"}
+    settings = old.build_replication_settings(new) | {"recovery_target_timeline": "latest"}
     lines = [f"{name} = '{value.replace(chr(39), chr(39) * 2)}'\n" for name, value in settings.items()]
     control.write_file("postgresql.auto.conf", "".join(lines), append=True)
     old.control.start()

@@ -71,7 +71,7 @@ class SurveyedReplica:
     """Whether its WAL history has diverged from the primary's, so that its timeline and LSNs are not comparable."""
 
     @property
-    def has(self) -> int:
+    def highest_lsn(self) -> int:
         """Return the highest LSN that the replica has received, replayed or stored. A promotion replays up to it."""
         return max(self.received or 0, self.replayed or 0, self.on_disk or 0)
 
@@ -129,7 +129,7 @@ def pick_best_candidate(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica
 
 def rank_candidate(survivor: SurveyedReplica) -> tuple[int, ...]:
     """Return a sort key that is highest for the best candidate. It ignores replay progress, so it stays constant."""
-    return not survivor.stray, survivor.timeline or 0, survivor.has, survivor.priority, not survivor.delayed
+    return not survivor.stray, survivor.timeline or 0, survivor.highest_lsn, survivor.priority, not survivor.delayed
 
 
 def find_timeline_refusals(
@@ -179,7 +179,11 @@ def is_quorum_proven(
 
 def list_replicas_ahead_of(chosen: SurveyedReplica, survivors: Iterable[SurveyedReplica]) -> list[SurveyedReplica]:
     """Return the replicas that have more WAL than `chosen` on the same timeline."""
-    return [s for s in survivors if s.has > chosen.has and (s.timeline, s.stray) == (chosen.timeline, chosen.stray)]
+    return [
+        s
+        for s in survivors
+        if s.highest_lsn > chosen.highest_lsn and (s.timeline, s.stray) == (chosen.timeline, chosen.stray)
+    ]
 
 
 def describe_split_brain_refusal(split_brain_nodes: Sequence[str]) -> str:
@@ -203,7 +207,7 @@ def find_data_loss_refusals(
     `sync_settings` holds every synchronous replication setting that may have been in force. `primary_end` is the end of
     the primary's WAL, if it was read. `loss` is the part of that WAL which the candidate lacks.
     """
-    if primary_end is not None and (chosen.has >= primary_end or (loss is not None and loss.commits == 0)):
+    if primary_end is not None and (chosen.highest_lsn >= primary_end or (loss is not None and loss.commits == 0)):
         return []
     reasons = []
     weakest_known = pick_weakest_sync_setting(sync_settings)
@@ -223,14 +227,13 @@ def find_data_loss_refusals(
         reasons.append(f"the quorum cannot be proven: {wait_description}, and {gap}")
     ahead = list_replicas_ahead_of(chosen, survivors)
     if better := pick_best_candidate(ahead):
-        reasons.append(
-            f"{chosen.name} has {format_quantity(better.has - chosen.has, 'byte')} of WAL less than {better.name}"
-        )
+        shortfall = format_quantity(better.highest_lsn - chosen.highest_lsn, "byte")
+        reasons.append(f"{chosen.name} has {shortfall} of WAL less than {better.name}")
     elif ahead:
         paused = [s.replay_pause_reason for s in ahead if s.replay_paused]
         reasons.append(
             f"{chosen.name} is the best eligible replica, but {', '.join(s.name for s in ahead)} has "
-            f"{max(s.has for s in ahead) - chosen.has:,} bytes of WAL more and is not eligible"
+            f"{max(s.highest_lsn for s in ahead) - chosen.highest_lsn:,} bytes of WAL more and is not eligible"
             + (f": {paused[0]}" if paused else "")
         )
     if primary_end is None and not weakest_known.guaranteed_replicas:

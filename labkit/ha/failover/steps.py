@@ -19,6 +19,7 @@ from typing import NoReturn, TypeVar
 
 import psycopg
 
+from labkit._internal import deprecation
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import Replication
 from labkit.clusters import promotion, replay_blockers, sql, sync_replication
@@ -72,6 +73,7 @@ class Refused(ClusterError):
         super().__init__("nothing was promoted: " + "; ".join(reasons), remedy=suggestions)
 
 
+@deprecation.accept_legacy_members(serves_again="is_old_primary_serving_again", give_up="abort")
 class FailoverSteps:
     """One failover: each method is a step, and `run` executes them all in order. Call `close` afterwards.
 
@@ -305,11 +307,11 @@ class FailoverSteps:
         self._sessions.clear()
         self._lock.close()
 
-    def serves_again(self) -> bool:
-        """Return whether the failed primary is back as the only primary. The caller should then call `give_up`."""
+    def is_old_primary_serving_again(self) -> bool:
+        """Return whether the failed primary is back as the only primary. The caller should then call `abort`."""
         return self._is_resumed and old_primary.is_only_primary(self.cluster, self.old)
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Abort the failover because the old primary is back, and point the replicas at it again."""
         surviving_replicas.connect_to_responsive_nodes(self._surviving_nodes, self._sessions)
         surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
@@ -515,7 +517,7 @@ def _find_promotion_problems(
     """
     problems, remedies = [f"{new.name}: {problem}" for problem in promotion.find_preflight_problems(session)], []
     if too_low := replay_blockers.find_settings_too_low_for_pending_wal(
-        new.control, session, surveyed.has, old.control
+        new.control, session, surveyed.highest_lsn, old.control
     ):
         problems.append(f"{new.name}: {replay_blockers.describe_replay_pause(too_low, yet=False)}")
         remedies.append(replay_blockers.make_resume_remedy(too_low, "lets it be promoted", new.name))

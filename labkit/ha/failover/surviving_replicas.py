@@ -142,8 +142,8 @@ def read_node_states(
     def have_candidates_replayed_equally() -> bool:
         surveyed[:] = [survey_node(node, sessions.get(node.name), priorities) for node in nodes]
         eligible = [s for s in surveyed if rules.may_be_promoted(s) and not s.delayed and s.role == "replica"]
-        highest_lsn = max((s.has for s in eligible), default=0)
-        return len({s.replayed for s in eligible if s.has == highest_lsn}) < 2
+        highest_lsn = max((s.highest_lsn for s in eligible), default=0)
+        return len({s.replayed for s in eligible if s.highest_lsn == highest_lsn}) < 2
 
     with contextlib.suppress(WaitTimeout):
         wait_until(have_candidates_replayed_equally, _REPLAY_WAIT_S, "replay", interval_s=0.002)

@@ -106,7 +106,7 @@ def _repoint_stopped_replica(replica: Node, primary: Node) -> None:
     """Start a stopped replica, point it at a new primary, and stop it again."""
     replica.control.start()
     replica.wait_ready(READY_DEADLINE_S)
-    replica.configure(replica.following(primary))
+    replica.configure(replica.build_replication_settings(primary))
     replica.control.stop()
 
 

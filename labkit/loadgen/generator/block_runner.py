@@ -88,7 +88,7 @@ class ScheduledBlock(Generic[S]):
 
     cell: BlockSchedulePosition
     load: Workload
-    serving: S
+    target_provider: S
     arrivals: Arrivals
     duration_s: float
     prepare_servers: Callable[[], None] = lambda: None
@@ -126,7 +126,7 @@ class BlockRunner:
         """
         planned.prepare_servers()
         run, block_number = self.run, len(self.run.blocks)
-        cell, load, serving = planned.cell, planned.load, planned.serving
+        cell, load, serving = planned.cell, planned.load, planned.target_provider
         extra_table: Table | None = "scripts" if isinstance(load, ScriptWorkload) and len(load.scripts) > 1 else None
         if planned.checked_share and uses_http(serving.targets):
             extra_table = "timings"
@@ -166,7 +166,7 @@ class BlockRunner:
             shards = self.generators.run_sharded_load(spec, show_progress, on_start)
         except LoadInterrupted as interrupt:
             if interrupt.results:
-                run.note_block(build_block_record(run, spec, cell, interrupt.results, **extra))
+                run.record_blocks(build_block_record(run, spec, cell, interrupt.results, **extra))
             raise
         finally:
             if spec.stop_file is not None:
@@ -179,7 +179,7 @@ class BlockRunner:
         if spec.ledger is not None:
             client_write_log.move_ledger_to_table(spec.ledger, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)
-        run.note_block(block)
+        run.record_blocks(block)
         if self.live and not live:
             self.live.add_short_block(block)
         return block

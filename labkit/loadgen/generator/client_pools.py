@@ -53,19 +53,21 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
                 pool.idle = _RotatingIdleList(max(1, int(warmup_requests / _WARMUP_EXECUTIONS)))
         return node_pools
     hosts: HostSelector
-    if spec.clients.through and spec.ledger is not None:
-        hosts = MultiHostSelector([[spec.clients.through]], spec.clients.lifetime_s)
+    if spec.clients.balancer_conninfo and spec.ledger is not None:
+        hosts = MultiHostSelector([[spec.clients.balancer_conninfo]], spec.clients.lifetime_s)
         servers = ServerIdentifier(spec.targets)
         writers = [ProxiedConnection(hosts, spec.workload, servers) for _ in range(spec.clients.connections)]
         return [ClientPool(spec.clients, writers, poller)]
-    if spec.clients.through:
-        hosts = BalancerHostSelector(spec.clients.through, spec.targets)
+    if spec.clients.balancer_conninfo:
+        hosts = BalancerHostSelector(spec.clients.balancer_conninfo, spec.targets)
     else:
         passes = [
             [make_conninfo(target.conninfo, target_session_attrs=session_attrs) for target in spec.targets]
-            for session_attrs in _SESSION_ATTRS_BY_PASS[spec.clients.session]
+            for session_attrs in _SESSION_ATTRS_BY_PASS[spec.clients.target_session_attrs]
         ]
-        hosts = MultiHostSelector(passes, spec.clients.lifetime_s, in_order=spec.clients.session == "primary")
+        hosts = MultiHostSelector(
+            passes, spec.clients.lifetime_s, in_order=spec.clients.target_session_attrs == "primary"
+        )
     slots = transport.create_connections(Target(spec.clients.name, "", spec.clients.connections), hosts)
     return [ClientPool(spec.clients, slots, poller)]
 
@@ -140,7 +142,7 @@ class ClientPool(NodeConnectionPool):
         super().__init__(0, clients.name, slots, poller)
         self.idle = _FifoIdleList()
         # Clients that search for the primary may all connect at once. Other clients connect a few at a time.
-        searches_for_primary = clients.session == "read-write" and not clients.through
+        searches_for_primary = clients.target_session_attrs == "read-write" and not clients.balancer_conninfo
         self._max_parallel_connects = len(slots) if searches_for_primary else slots[0].max_parallel_connects
         self.connect_timeout_ns = int(clients.connect_timeout_s * 1e9)
         self._retry_at_ns: dict[ConnectionSlot, int] = {}

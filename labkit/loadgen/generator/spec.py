@@ -34,15 +34,15 @@ class ClientSpec:
         lifetime_s: a connection is reopened at this age, or up to 10 % earlier, as in a connection pool.
         connect_timeout_s: the timeout per host. The default is psycopg's minimum, so real clients wait at least as
             long.
-        session: the value of target_session_attrs. With `primary` the hosts are tried in order, otherwise at random.
-        through: the connection string of a load balancer, which then chooses the node.
+        target_session_attrs: libpq's option. With `primary` the hosts are tried in order, otherwise at random.
+        balancer_conninfo: the connection string of a load balancer, which then chooses the node.
     """
 
     connections: int
     lifetime_s: float = 5.0
     connect_timeout_s: float = 2.0
-    session: Literal["read-write", "prefer-standby", "primary"] = "read-write"
-    through: str = ""
+    target_session_attrs: Literal["read-write", "prefer-standby", "primary"] = "read-write"
+    balancer_conninfo: str = ""
     name: str = "primary"
     """The name of the node that the clients search for, as the error message shows it if they find none."""
 

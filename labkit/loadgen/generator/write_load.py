@@ -119,7 +119,7 @@ def start_writers(
         targets = tuple(
             Target(node.name, node.own_conninfo("app", options=SHOW_WARNINGS_OPTION), 0) for node in cluster.nodes
         )
-        targets += (UNKNOWN_SERVER,) * bool(clients.through)
+        targets += (UNKNOWN_SERVER,) * bool(clients.balancer_conninfo)
     else:
         serving, route_file = cluster.primary().name, layout.writer_route_path(run.path, block)
         nodes = [node for node in cluster.nodes if node.control.running()]

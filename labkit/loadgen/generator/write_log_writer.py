@@ -69,7 +69,7 @@ def open_write_log(spec: LoadSpec) -> WriteLogWriter | None:
     if not isinstance(spec.workload, AppendRows):
         raise BadInput(f"a ledger needs rows with client-generated keys; workload {spec.workload.name} has none")
     ledger = Ledger(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
-    writer_class = ProxiedWriteLogWriter if spec.clients and spec.clients.through else WriteLogWriter
+    writer_class = ProxiedWriteLogWriter if spec.clients and spec.clients.balancer_conninfo else WriteLogWriter
     return writer_class(ledger, spec.workload.rows_per_tx)
 
 

@@ -61,5 +61,6 @@ def route_via_balancer(balancer: str, conninfo: str, nodes: Sequence[Node], conn
     """Route each connection through the balancer at `conninfo`, which may forward it to any of `nodes`."""
     conninfo = make_conninfo(conninfo, require_auth=SCRAM)
     return PerConnectionRouting(
-        nodes, ClientSpec(connections, UNLIMITED_LIFETIME_S, _CONNECT_TIMEOUT_S, through=conninfo, name=balancer)
+        nodes,
+        ClientSpec(connections, UNLIMITED_LIFETIME_S, _CONNECT_TIMEOUT_S, balancer_conninfo=conninfo, name=balancer),
     )

@@ -31,7 +31,7 @@ def find_problems(run: Run) -> list[str]:
     if run.state != "running" and (unfinished := run.tables.list_unfinished_parts()):
         names = ", ".join(part.relative_to(run.path).as_posix() for part in unfinished)
         messages.append(f"the files of an unfinished block are not listed in run.json, and are not read: {names}")
-    damaged = [error.reason for error in run.damaged()]
+    damaged = [error.reason for error in run.find_damaged_files()]
     if run.events_are_torn and not any(layout.EVENTS in reason for reason in damaged):
         messages.append("events.jsonl ends in the middle of a line: its last event is lost")
     return messages + damaged

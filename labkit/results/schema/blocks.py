@@ -15,7 +15,8 @@ from labkit.results.layout import View
 from labkit.results.schema.base import ReplicationMode, StoredModel, Verdict
 
 SIGNIFICANT_CPU_SHARE = 0.1
-"""A host is *disturbed* if other programs use over this share of its cores, and *saturated* if less is idle."""
+"""A host is *disturbed* if other programs use more than this share of its cores.
+It is *saturated* if less than this share is idle."""
 
 
 class HostCpu(StoredModel):

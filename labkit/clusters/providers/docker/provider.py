@@ -106,7 +106,7 @@ class ComposeProvider:
         with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
             cluster = self._build_cluster(engine, name)
             target = cluster.node(node)
-            primary = cluster.source_for(node)
+            primary = cluster.find_rebuild_source(node)
             _get_container_server(target).discard_data()
             target.control.start()
             target.wait_ready(READY_DEADLINE_S)

@@ -208,7 +208,9 @@ def configure_replicas(cluster: Cluster) -> None:
     for node in replicas:
         server = get_embedded_server(node)
         server.write_file("standby.signal", "")
-        server.write_file("postgresql.auto.conf", conf_files.render_settings(node.following(primary)), append=True)
+        server.write_file(
+            "postgresql.auto.conf", conf_files.render_settings(node.build_replication_settings(primary)), append=True
+        )
 
 
 @connection_reuse.reuse_connections()

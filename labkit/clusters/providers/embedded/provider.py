@@ -117,7 +117,7 @@ class EmbeddedProvider:
             recorded = self._read_state(name)
             cluster = self._build_cluster(recorded, recorded.nodes)
             target = get_embedded_server(cluster.node(node))
-            primary = cluster.source_for(node)
+            primary = cluster.find_rebuild_source(node)
             account = server_account.choose_server_account()
             postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
             with primary.session() as connection:
@@ -227,7 +227,9 @@ class EmbeddedProvider:
                     creation.write_passfile(node, account, *login)
                     with primary.session() as connection:
                         replica = cluster.node(node.name)
-                        get_embedded_server(replica).take_base_backup(connection, replica.following(primary))
+                        get_embedded_server(replica).take_base_backup(
+                            connection, replica.build_replication_settings(primary)
+                        )
             else:
                 host, port = primary.upstream
                 creation.run_pg_basebackup(nodes, port, *login, postgres, account, host, sync=recorded.uses_fsync)

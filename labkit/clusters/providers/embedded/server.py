@@ -358,7 +358,10 @@ class EmbeddedServer:
         return self.account.uid
 
     def run_as_root(self, script: str) -> None:
-        """Run a shell script in the data directory, as labkit's own user. Raises ClusterError if it fails."""
+        """Run a shell script in the data directory. Raises ClusterError if it fails.
+
+        The script runs as the user who started labkit, which need not be root. Only the Docker provider uses root.
+        """
         command = ["/bin/sh", "-ec", script]
         result = subprocess.run(command, cwd=self.state.data, capture_output=True, text=True, check=False, timeout=20)
         if result.returncode:

@@ -158,7 +158,7 @@ class ExerciseCardController:
         state = self._states[self._name]
         workspace, task = state.workspace, state.workspace.task
         solved = submissions.solved_exercises() | {name for name, tab in self._states.items() if tab.is_right}
-        servers = workspace.servers() if isinstance(workspace, ClusterWorkspace) else []
+        servers = workspace.describe_servers() if isinstance(workspace, ClusterWorkspace) else []
         worksheet = workspace.worksheet if isinstance(workspace, RunWorkspace) else None
         choices = worksheet.choices if worksheet else {"NODE": [server.name for server in servers]}
         offers = self._list_available_actions(workspace)

@@ -68,7 +68,7 @@ class ClusterWorkspace:
             if active is not None:
                 active.cleanup.close()
 
-    def servers(self) -> list[ServerStatus]:
+    def describe_servers(self) -> list[ServerStatus]:
         nodes = active.cluster.nodes if (active := ClusterWorkspace._active) and active.name == self.task.name else ()
         return [ServerStatus(node.name, node.port, node.control.running()) for node in nodes]
 

@@ -28,7 +28,7 @@ class LessonPages:
         self._start_lock, self._closed = threading.Lock(), False
         self._process: subprocess.Popen[bytes] | None = None
 
-    def page(self, notebook: str) -> bytes | None:
+    def render_page(self, notebook: str) -> bytes | None:
         """Return the page's HTML: None while it is rendering, empty on failure. The first call starts rendering."""
         if notebook not in self._pages:
             self._pages[notebook] = self._executor.submit(self._render_in_subprocess, notebook)

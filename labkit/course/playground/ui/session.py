@@ -79,13 +79,13 @@ class PlaygroundSession:
                 self.ended = self.ended or "The playground was stopped."
                 on_end()
 
-    def act(self, verb: object, argument: object) -> str:
+    def submit_action(self, verb: object, argument: object) -> str:
         """Pass a click to the engine. Return the reason if it is refused, otherwise an empty string."""
         if not isinstance(verb, str) or not isinstance(argument, str):
             return "A click needs a verb and an argument, both strings."
         if self.ended or self.engine is None:
             return self.ended or "The servers are still starting."
-        return self.engine.act(verb, argument)
+        return self.engine.start_action(verb, argument)
 
     def _create_engine(self) -> PlaygroundEngine:
         settings, report_step = self._options.settings(), self._report_startup_step
@@ -110,7 +110,7 @@ class FrameFeed:
     def take_new_frames_json(self) -> str:
         """Return the unsent frames as JSON, or an empty string if there are none."""
         if self._session.engine is not None:
-            self.since, frames = self._session.engine.frames(self.since)
+            self.since, frames = self._session.engine.get_frames_since(self.since)
         else:
             frames = [frame for frame in self._session.startup_frames[-1:] if frame is not self.last]
         if not frames:

@@ -55,13 +55,13 @@ def build_playground_app(session: PlaygroundSession, lessons: LessonPages) -> St
         if click is None:
             return PlainTextResponse('A click must be JSON: {"verb": …, "argument": …}.', 400, {"connection": "close"})
         # Use status 200 even if the action is refused, because a browser would log an error status as a page error.
-        return PlainTextResponse(session.act(click.get("verb"), click.get("argument")))
+        return PlainTextResponse(session.submit_action(click.get("verb"), click.get("argument")))
 
     async def serve_lesson_page(request: Request) -> Response:
         notebook = request.path_params["notebook"]
         if notebook not in outline.LESSONS:
             return PlainTextResponse("There is no such lesson.", 404)
-        if rendered := lessons.page(notebook):
+        if rendered := lessons.render_page(notebook):
             return HTMLResponse(rendered)
         return _render_lesson_placeholder(notebook, is_rendering=rendered is None)
 

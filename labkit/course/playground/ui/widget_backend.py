@@ -66,7 +66,7 @@ def _write_messages(session: PlaygroundSession, messages: queue.SimpleQueue[_Mes
                 message = messages.get(timeout=POLL_INTERVAL_S)
                 session.idle_timer.reset()
                 if message.get("kind") == "act":
-                    refusal = session.act(message.get("verb"), message.get("argument"))
+                    refusal = session.submit_action(message.get("verb"), message.get("argument"))
                     send_to_widget(kind="answer", click=message.get("click"), refusal=refusal)
                 elif message.get("kind") == "watch":
                     history = FrameFeed(session).take_new_frames_json()

@@ -133,8 +133,8 @@ class FailoverWatcher:
     def _run_failover(self, failover: FailoverSteps) -> Node:
         """Run all steps of a failover and return the primary. Raises ClusterError."""
         try:
-            if failover.serves_again():
-                failover.give_up()
+            if failover.is_old_primary_serving_again():
+                failover.abort()
                 return failover.old
             new = failover.run()
             assert failover.decision is not None

@@ -144,7 +144,7 @@ class RepmgrCluster(ManagedCluster):
         self.controls[node].start_repmgrd()
 
     def _rejoin_single_node(self, node: str, deadline_s: float) -> None:
-        control, source = self.controls[node], self.source_for(node)
+        control, source = self.controls[node], self.find_rebuild_source(node)
         control.server.stop("fast")
         control.server.prepare_to_start()
         with source.session() as connection:

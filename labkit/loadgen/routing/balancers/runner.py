@@ -114,7 +114,7 @@ class Balancer:
                 connections=connections,
                 max_lag_bytes=max_lag_bytes,
                 folder=directory.folder,
-                ask=lambda *statements, **keywords: _run_statements(
+                run_admin_statements=lambda *statements, **keywords: _run_statements(
                     _build_endpoint_conninfo(cluster, ports[0], "admin", keywords), statements
                 ),
             )

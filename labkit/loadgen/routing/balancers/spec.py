@@ -129,7 +129,7 @@ class BalancerConfig:
     connections: int
     max_lag_bytes: int | None
     folder: Path
-    ask: Callable[..., Sequence[Sequence[Mapping[str, str]]]]
+    run_admin_statements: Callable[..., Sequence[Sequence[Mapping[str, str]]]]
 
     @property
     def port(self) -> int:

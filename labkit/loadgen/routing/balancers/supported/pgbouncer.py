@@ -69,7 +69,9 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
 
 def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
     for node in config.replicas:
-        (servers,) = config.ask("SHOW SERVERS", host=_get_admin_console_socket(node, config), dbname="pgbouncer")
+        (servers,) = config.run_admin_statements(
+            "SHOW SERVERS", host=_get_admin_console_socket(node, config), dbname="pgbouncer"
+        )
         yield BackendStatus(READ, node.name, len(servers))
 
 

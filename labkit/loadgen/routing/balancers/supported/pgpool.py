@@ -52,7 +52,7 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
 
 def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
     """Read the backends with SHOW POOL_NODES. Their roles are reliable once Pgpool-II has found the primary."""
-    nodes, pools = config.ask("SHOW POOL_NODES", "SHOW POOL_POOLS", application_name=_WRITER_APP_NAME)
+    nodes, pools = config.run_admin_statements("SHOW POOL_NODES", "SHOW POOL_POOLS", application_name=_WRITER_APP_NAME)
     connections = Counter(row["backend_id"] for row in pools if int(row["pool_backendpid"]))
     checked = any(row["role"] == "primary" and row["status"] == "up" for row in nodes)
     for node, row in zip(config.nodes, nodes, strict=True):
