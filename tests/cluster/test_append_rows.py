@@ -177,7 +177,8 @@ def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
     cluster, workload = make_cluster(replicas=0), AppendRows()
     primary = cluster.primary()
     write_load.recreate_append_table(cluster, workload)
-    end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    # Wait for the backend to exit, or the next poll could find the same commit again.
+    end = "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     with GeneratorPool() as generators, primary.session() as connection:
         connection.execute(_AT_COMMIT)
         primary.configure({"synchronous_commit": "local", "synchronous_standby_names": "absent"})
