@@ -135,6 +135,11 @@ def accept_legacy_members(**renamed: str) -> Callable[[type[R]], type[R]]:
     return decorate
 
 
+def list_legacy_members(cls: type) -> list[str]:
+    """Return the old names that `accept_legacy_members` has added to a class and its bases."""
+    return [name for base in cls.__mro__ for name, value in vars(base).items() if isinstance(value, _RenamedMember)]
+
+
 def accept_legacy_arguments(**renamed: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator that accepts old names of keyword arguments, given as `old="new"`."""
 

@@ -18,7 +18,8 @@ import pytest
 
 import labkit
 from labkit._compat.moved_names import MODULES, NAMES
-from labkit._internal import paths
+from labkit._internal import deprecation, paths
+from labkit.course.site import api_reference
 from labkit.results.store import Run, RunStore
 
 
@@ -115,3 +116,18 @@ def test_service_starts_under_the_path_in_old_and_new_compose_files(module: str,
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 2
     assert "missing.json" in json.dumps(json.loads(done.stdout)["error"])
+
+
+@pytest.mark.parametrize("name", ["Run", "Cluster", "Node", "FailoverDrill", "FailoverSteps", "ReadScaling", "Routing"])
+def test_renamed_members_resolve_with_a_warning_and_stay_out_of_the_api_reference(name):
+    cls = getattr(labkit, name)
+    old_names = deprecation.list_legacy_members(cls)
+    assert old_names
+    reference = api_reference.render_pages()["classes.md"]
+    for old in old_names:
+        with pytest.warns(DeprecationWarning, match=rf"{name}\.{old} is now") as caught:
+            member = getattr(cls, old)
+        assert member == getattr(cls, str(caught[0].message).rpartition(".")[2])
+        assert caught[0].filename == __file__
+        if f"autoclass:: labkit.{name}\n" in reference:
+            assert old in reference.split(f"autoclass:: labkit.{name}\n")[1].split("```")[0]

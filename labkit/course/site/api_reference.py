@@ -10,6 +10,7 @@ from typing import Any
 
 import labkit
 from labkit import errors
+from labkit._internal import deprecation
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.experiments.parameters import Parameters
 
@@ -57,8 +58,12 @@ def _render_reference_entry(name: str, value: Any) -> tuple[str, str]:
         return "Functions", _format_autodoc_directive("function", f"labkit.{name}")
     if issubclass(value, Exception):
         return "Errors", _format_autodoc_directive("exception", f"labkit.{name}")
-    inherited = [":inherited-members:"] * (value is labkit.Run)  # Run inherits its analysis methods
-    return "Classes", _format_autodoc_directive("class", f"labkit.{name}", ":members:", *inherited)
+    options = [":members:"]
+    if value is labkit.Run:  # Run inherits its analysis methods
+        options.append(":inherited-members:")
+    if old_names := deprecation.list_legacy_members(value):
+        options.append(f":exclude-members: {', '.join(old_names)}")
+    return "Classes", _format_autodoc_directive("class", f"labkit.{name}", *options)
 
 
 def _format_autodoc_directive(kind: str, name: str, *options: str) -> str:
