@@ -72,14 +72,14 @@ def record_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None
     counters = sampler.cpu_counters()
     if only is not None:
         for block in run.blocks:
-            if block.block == only and (span := block.measured_ns):
+            if block.block == only and (span := block.measured_span_ns):
                 usage = counters.usage_between(*span)
                 is_disturbed = find_disturbed_blocks([(block, usage)]) if usage else {}
                 run.record_blocks(block.changed(host_cpu=usage, disturbed=is_disturbed.get(only)))
         return
     blocks = [
-        block.changed(host_cpu=counters.usage_between(*block.measured_ns) or block.host_cpu)
-        if block.measured_ns and (block.host_cpu is None or block.host_cpu.others is None)
+        block.changed(host_cpu=counters.usage_between(*block.measured_span_ns) or block.host_cpu)
+        if block.measured_span_ns and (block.host_cpu is None or block.host_cpu.others is None)
         else block
         for block in run.blocks
     ]

@@ -299,7 +299,7 @@ class _ExplainSession:
     def _explain_json(self, statement: BoundStatement, *settings: str) -> _PlanNode:
         plans = json.loads(self.explain(statement, _JSON_OPTIONS, *settings))
         if len(plans) != 1 or not isinstance(plans[0], dict) or "Plan" not in plans[0]:
-            raise BadInput(f"{self._node_name} has no single plan for the statement")
+            raise BadInput(f"EXPLAIN on {self._node_name} did not return exactly one plan for the statement")
         return plans[0]
 
     def _count_all_visible_rows(self, scan: _PlanNode) -> int:

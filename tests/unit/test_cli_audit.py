@@ -128,7 +128,7 @@ def test_audit_rechecks_read_anomalies_and_flags_mismatches_with_run_json(tmp_pa
         with run.writer("sessions", number) as writer:
             writer.write(rows | {"node": ["pg1", "pg2"]})
     found = consistency.check_block_consistency(
-        run, 0, measured_ns=(0, 1), bound_ms=1000, primary_since={"pg1": 0}
+        run, 0, measured_span_ns=(0, 1), bound_ms=1000, primary_since={"pg1": 0}
     ).found
     run.record_blocks(a_policy(block=0, found=found))
     run.record_blocks(a_policy(block=1))

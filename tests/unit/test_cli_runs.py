@@ -249,7 +249,7 @@ def test_unknown_run_error_lists_the_newest_runs(run: Run, words: tuple[str, ...
     assert run.id in done.output
 
 
-def test_impossible_report_output_is_refused_before_rendering(
+def test_bad_output_path_or_missing_pdf_browser_is_refused_before_rendering(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", "")

@@ -45,7 +45,7 @@ def snapshots(*seen: tuple[int, str, int, list[int]]) -> pd.DataFrame:
 
 def judged(sessions: pd.DataFrame, seen: pd.DataFrame | None = None, bound_ms: float = 100) -> ConsistencyResult:
     return consistency.check_row_consistency(
-        sessions, seen, measured_ns=(0, 1000 * MS), bound_ms=bound_ms, primary_since={"pg1": 0, "pg2": 500 * MS}
+        sessions, seen, measured_span_ns=(0, 1000 * MS), bound_ms=bound_ms, primary_since={"pg1": 0, "pg2": 500 * MS}
     )
 
 
@@ -244,7 +244,7 @@ def test_first_read_after_a_write_is_counted_per_synchronous_commit_level() -> N
         (0, "read", 0, 1, "pg3", 9 * MS, 10 * MS, "ok", 0),
     )
     counted = consistency.check_row_consistency(
-        sessions, None, measured_ns=(0, 99 * MS), bound_ms=100, primary_since={}, levels=("on", "off")
+        sessions, None, measured_span_ns=(0, 99 * MS), bound_ms=100, primary_since={}, levels=("on", "off")
     )
     assert [tuple(first.values()) for first in counted.first_reads] == [
         ("on", 1, 0, 2.0, 4.0, 4.0),

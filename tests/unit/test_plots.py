@@ -155,7 +155,7 @@ def test_summary_plot_has_error_bars_for_this_run_but_not_for_the_reference_repo
     assert original.patches[0].get_height() == pytest.approx(2853.0, abs=0.1)
 
 
-def test_reference_report_is_omitted_for_attached_servers(make_run: MakeRun) -> None:
+def test_comparison_with_the_original_study_is_omitted_for_attached_servers(make_run: MakeRun) -> None:
     """The original report measured servers that shared one machine, so it is not comparable."""
     run = make_run(rounds=4)
     assert "original report saw" in str(catalogue.verdicts(run))

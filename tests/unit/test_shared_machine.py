@@ -106,7 +106,7 @@ def test_host_cpu_is_recorded_once_for_the_blocks_of_every_timed_experiment(expe
     run = RunStore(tmp_path).create(experiment, {})
     run.update(blocks=sample(experiment, lambda _: None).blocks[:4])
     metrics_sampling.record_host_cpu(run, _sampler(used))
-    assert asked == [block.measured_ns for block in run.blocks]
+    assert asked == [block.measured_span_ns for block in run.blocks]
     assert all(to_ns > from_ns for from_ns, to_ns in asked)
     noted = read_run(run.path).blocks
     assert all((block.host_cpu, block.disturbed) == (BUSY, True) for block in noted)
@@ -121,8 +121,8 @@ def test_single_subsecond_block_is_not_flagged_for_cpu_interference(tmp_path: Pa
     run.update(blocks=sample("quorum-commit", lambda _: None).blocks)
     first = run.blocks[0]
     assert first.measured_s < 1
-    assert first.measured_ns is not None
-    begun_ns = first.measured_ns[0]
+    assert first.measured_span_ns is not None
+    begun_ns = first.measured_span_ns[0]
     metrics_sampling.record_host_cpu(
         run, _sampler(lambda from_ns, _: a_host_cpu(others=0.3) if from_ns == begun_ns else QUIET)
     )

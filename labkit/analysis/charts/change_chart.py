@@ -50,7 +50,7 @@ class ChangeChart(Chart):
         legend_entries = [("95 % confidence interval: grey if it includes “same”", "range")] * has_intervals
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
         legend_entries += [(f"one {' or '.join(units)}", "round")] * bool(units)
-        notes = [tag("small", note) for note in formatting.explain_change_mismatch(self.rows)]
+        notes = [tag("small", note) for note in formatting.explain_throughput_drift(self.rows)]
         return tag("figure.changes", parts, render_legend(legend_entries), notes)
 
     def scale(self) -> Scale:

@@ -15,13 +15,13 @@ from labkit.analysis.charts.markup import COLOURS, Chart, SideBySide, Stacked, T
 from labkit.analysis.charts.notebook_output import CellOutput, html_output
 from labkit.analysis.charts.panels import ChartTabs, Overview, Panels, share_axes
 from labkit.analysis.plots.chart_images import Drawable, render_image
-from labkit.analysis.summaries.formatting import explain_change_mismatch
+from labkit.analysis.summaries.formatting import explain_throughput_drift
 
 _MAX_PER_ROW = 3
 
 
 def chart_to_cell_outputs(chart: Chart) -> Iterator[CellOutput]:
-    """Yield the outputs of one of labkit's chart types. Any other chart keeps its own HTML."""
+    """Convert a chart to notebook cell outputs: images where possible, and otherwise HTML."""
     match chart:
         case SideBySide() if all(isinstance(child, Drawable) for child in chart.charts):
             yield from _render_image_rows(cast("Sequence[Drawable]", chart.charts))
@@ -29,7 +29,7 @@ def chart_to_cell_outputs(chart: Chart) -> Iterator[CellOutput]:
             yield from (output for child in chart.charts for output in child.outputs())
         case ChangeChart():
             yield render_image([chart])
-            yield from map(html_output, explain_change_mismatch(chart.rows))
+            yield from map(html_output, explain_throughput_drift(chart.rows))
         case PhaseChart():
             bars = [Bar(part.name, part.value, part.text, tone=part.tone) for part in chart.parts]
             yield render_image([BarChart(chart.title, bars)])

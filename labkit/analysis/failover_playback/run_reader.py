@@ -98,7 +98,7 @@ def _read_audited_trial(
     """
     writes = run.table("writes", block=block.block) if run.has("writes", block.block) else None
     confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
-    # Ignore the WAL samples if there is no `writes` table. They bound the lost rows only with exact commit times.
+    # Ignore the WAL samples if there is no `writes` table. Bounding the lost rows needs its exact commit times.
     samples = {} if writes is None else _read_samples(run, block.block)
     faults = [event for event in run.events_of(happened.FaultInjected) if event.block == block.block]
     node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]

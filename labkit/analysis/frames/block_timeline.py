@@ -90,9 +90,9 @@ def is_sweep(run: Run) -> bool:
 
 def _build_block_row(run: Run, block: Block) -> dict[str, Any]:
     """Return the columns of one block, or an empty dict if the block has no measured time."""
-    if block.measured_ns is None:
+    if block.measured_span_ns is None:
         return {}
-    row: dict[str, Any] = dict(zip(("from_ns", "to_ns"), block.measured_ns, strict=True))
+    row: dict[str, Any] = dict(zip(("from_ns", "to_ns"), block.measured_span_ns, strict=True))
     if isinstance(block, LoadBlock | StreamingReplicationBlock):
         if isinstance(block, LoadBlock):
             row |= {"phase": block.phase, "vus": block.vus, "offered_per_s": block.offered_per_s}

@@ -75,7 +75,7 @@ def _compute_cpu_usage_of_blocks(run: Run, blocks: Sequence[Block]) -> dict[int,
     usage_by_block = {block.block: block.host_cpu for block in blocks}
     loads = [block for block in blocks if isinstance(block, LoadBlock) and block.host_cpu is None]
     if loads and (derived := _build_cpu_counters_from_samples(run)):
-        usage_by_block |= {block.block: derived.usage_between(*block.measured_ns) for block in loads}
+        usage_by_block |= {block.block: derived.usage_between(*block.measured_span_ns) for block in loads}
     return usage_by_block
 
 
@@ -165,7 +165,9 @@ def compute_slowest_relative_cpu_speed(run: Run) -> float:
 def _measured_blocks_with_usage(run: Run) -> list[tuple[Block, HostCpu | None]]:
     """Return the blocks that count towards the run's results, each with its CPU usage."""
     usage_by_block = cpu_usage_by_block(run)
-    return [(block, usage_by_block[block.block]) for block in run.blocks if block.has_results and block.measured_ns]
+    return [
+        (block, usage_by_block[block.block]) for block in run.blocks if block.has_results and block.measured_span_ns
+    ]
 
 
 @cache_per_run

@@ -33,7 +33,7 @@ class FitQuality:
     noise_margin: float
 
     @property
-    def is_determined(self) -> bool:
+    def has_finite_intervals(self) -> bool:
         """Whether the data determine all parameters, so that every confidence interval is finite."""
         return all(math.isfinite(limit) for limits in self.intervals.values() for limit in limits)
 
@@ -49,7 +49,7 @@ class FitQuality:
         The test uses the predicted throughput, because that is what readers take from the model. R² would not do: it is
         high for a wrong curve through a steep rise, and low for a correct curve through flat data.
         """
-        return self.is_determined and abs(self.relative_errors[self.worst_point]) <= self.tolerance
+        return self.has_finite_intervals and abs(self.relative_errors[self.worst_point]) <= self.tolerance
 
     @property
     def worst_point(self) -> float:

@@ -106,7 +106,7 @@ def format_row_interval(row: KeyFigure) -> str:
     return format_value_interval(row.low, row.high) if row.before is None else format_change_interval(row.low, row.high)
 
 
-def explain_change_mismatch(rows: Sequence[KeyFigure]) -> list[str]:
+def explain_throughput_drift(rows: Sequence[KeyFigure]) -> list[str]:
     """Return a note if a summary row's relative change disagrees with the two throughputs printed next to it.
 
     This can happen if the arms alternated in short time slices. The change is then measured in those slices, but the

@@ -45,7 +45,7 @@ def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, 
     warning = wrap_lines(f"! {answer.doubt}.", width, "  ") if answer.doubt else []
     rows = render_table(answer.rows, answer.sides, width)
     follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
-    notes = formatting.explain_change_mismatch(answer.rows)
+    notes = formatting.explain_throughput_drift(answer.rows)
     rows_and_note = rows + [line for note in notes for line in wrap_lines(note, width)]
     layouts = (
         [head, rows_and_note, warning + follow_up],
@@ -72,7 +72,7 @@ def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style
     head += map(bold, _wrap_heading(answer, width))
     warnings = [line for warning in answer.doubts for line in wrap_lines(f"! {warning.phrase}.", width, "  ")]
     follow_ups = [line for item in answer.next for line in _format_follow_up(item, width)]
-    notes = [*formatting.explain_change_mismatch(answer.rows), *answer.notes]
+    notes = [*formatting.explain_throughput_drift(answer.rows), *answer.notes]
     note_lines = [line for note in notes for line in wrap_lines(f"- {note}", width, "  ")]
     table = render_table(answer.rows, answer.sides, width, keep_full_cells=True)
     return _join_paragraphs([head, table, warnings, follow_ups, note_lines])

@@ -121,7 +121,7 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
     Columns:
         arm: str.
         most_users: the largest number of users that was measured.
-        determined, fits: bool, the values of `UslFit.is_determined` and `UslFit.fits`.
+        determined, fits: bool, the values of `UslFit.has_finite_intervals` and `UslFit.fits`.
         highest_per_s, highest_at: the highest measured throughput (all rounds pooled), and its number of users.
         missed, missed_at: the fit's largest relative error, and the number of users at which it occurs.
         allowed: the largest relative error that still counts as a fit.
@@ -142,7 +142,7 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
         }
         row |= {
             "most_users": int(users.max()),
-            "determined": law.is_determined,
+            "determined": law.has_finite_intervals,
             "fits": law.fits,
             "allowed": law.tolerance,
         }

@@ -230,7 +230,7 @@ def _resolve_targets(
 
 
 def _resolve_nodes(cluster: Cluster, roles: Mapping[str, Role | None], selection: object) -> list[Node]:
-    """Resolve one target to its running nodes. Raises BadInput."""
+    """Return the running nodes that `selection` names, such as "replicas" or a list of nodes. Raises BadInput."""
     role_summary = ", ".join(
         f"{name} is {'the primary' if role == 'primary' else 'a replica' if role else 'down'}"
         for name, role in roles.items()

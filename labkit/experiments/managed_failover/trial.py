@@ -117,8 +117,8 @@ class TrialObserver(readback.FailoverTrialRecorder):
             **self.audit_trial(self.load, self.old, final_primary, read_ns, why_no_primary),
             postgresql=self._version,
             claims=self.claims.list_claims(),
-            acknowledged=outages.find_acknowledgement_spans(self.writes, self.primary_keys),
-            split_brain=outages.detect_split_brain(self.writes, self.primary_keys),
+            acknowledged=outages.find_acknowledgement_spans(self.writes, self.keys_on_primary),
+            split_brain=outages.detect_split_brain(self.writes, self.keys_on_primary),
             **extra_fields,
         )
 

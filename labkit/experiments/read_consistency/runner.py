@@ -122,7 +122,7 @@ def _run_block(
         primary_since[injector.promoted.name] = injector.promoted_ns
     measured = result.warm_until_ns, result.to_ns
     check_result = consistency.check_block_consistency(
-        run, number, measured_ns=measured, bound_ms=p.bound_ms, primary_since=primary_since, levels=levels
+        run, number, measured_span_ns=measured, bound_ms=p.bound_ms, primary_since=primary_since, levels=levels
     )
     return ConsistencyBlock(
         block=number,

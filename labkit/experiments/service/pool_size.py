@@ -185,7 +185,7 @@ def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:
             f"not fitted: the model needs responses in every round, at {queueing.MIN_POOL_SIZES} pool sizes or more"
         )
     pool = model.pool
-    if not pool.is_determined:
+    if not pool.has_finite_intervals:
         return _build_model_fit_table("unknown: the measurements do not determine the model's three parameters")
     if pool.noise_margin > MISFIT_TOLERANCE:
         noise = formatting.format_percent(pool.noise_margin)

@@ -163,7 +163,7 @@ class FailoverTrialRecorder:
         self.views = {"promoted": (node.name, keys, xids), **self.views}
 
     @property
-    def primary_keys(self) -> Int64Array | None:
+    def keys_on_primary(self) -> Int64Array | None:
         """The keys of the rows that `read_primary` has read, or None if it has not run."""
         return self.views["promoted"][1] if "promoted" in self.views else None
 
@@ -179,7 +179,7 @@ class FailoverTrialRecorder:
         assert self.fault_timing is not None
         for view, view_rows in self.views.items():
             record_rows(self.run, self.block, view, *view_rows)
-        self.writes, present_keys = self.run.table("writes", block=self.block), self.primary_keys
+        self.writes, present_keys = self.run.table("writes", block=self.block), self.keys_on_primary
         self.audited = audited = (
             audit.make_unknown_audit(why_not_read)
             if present_keys is None

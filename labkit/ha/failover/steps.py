@@ -386,7 +386,7 @@ class FailoverSteps:
         return [node for node in self.cluster.nodes if node is not self.old]
 
     def _survey_nodes(self) -> None:
-        """Stop the WAL receivers, then survey the survivors and gather evidence about the old primary."""
+        """Stop the WAL receivers, read each survivor's state, and find the old primary's last LSN and sync setting."""
         others = self._surviving_nodes
         surviving_replicas.connect_to_responsive_nodes(others, self._sessions)
         self._apply_to_nodes_or_refuse(

@@ -119,7 +119,9 @@ class _FifoIdleList(list[ConnectionSlot]):
 
 
 class _RotatingIdleList(list[ConnectionSlot]):
-    """A list of idle connections that uses `active` of them round-robin, and the others only if those are all busy.
+    """A list of idle connections.
+
+    `pop` rotates through the `active` most recently used ones, and takes an older one only if all of these are busy.
 
     Reusing a single connection would be faster, but round-robin keeps the results comparable with pgbench's.
 

@@ -138,7 +138,7 @@ class ConnectionSlot(ABC):
         """Read any input on an idle connection, and return False if the server has closed it."""
 
     @abstractmethod
-    def diagnose(self, result: Any, now: int) -> RequestFailure | None:
+    def classify_failure(self, result: Any, now: int) -> RequestFailure | None:
         """Examine a response that failed the quick check. Return the failure, or None if it is correct after all."""
 
     @abstractmethod

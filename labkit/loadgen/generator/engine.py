@@ -388,7 +388,7 @@ class LoadEngine:
 
     def _handle_suspect_response(self, slot: ConnectionSlot, result: Any, now: int) -> bool:
         """Diagnose a response that may be an error or a wrong result. If it is, record that and return True."""
-        failure = slot.diagnose(result, now)
+        failure = slot.classify_failure(result, now)
         if failure is None:
             return False
         sqlstate, text, rows, outcome, lost = failure

@@ -297,7 +297,7 @@ class HttpConnection(ConnectionSlot):
         self._parser = self._create_parser(on_header)
         self._feed = self._parser.feed_data
 
-    def diagnose(self, result: HttpResponse | None, now: int) -> RequestFailure | None:
+    def classify_failure(self, result: HttpResponse | None, now: int) -> RequestFailure | None:
         """Report an error status or a wrong body. Verify a sampled response in full, and record its timings."""
         headers, self._headers = self._headers, None
         if headers is not None:

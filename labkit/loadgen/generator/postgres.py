@@ -251,7 +251,7 @@ class PostgresConnection(ConnectionSlot):
             return not self.busy() and self._is_usable  # An idle connection may get a notice or a ParameterStatus.
         return False
 
-    def diagnose(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
+    def classify_failure(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
         """Classify an error, a wrong result, or a warning that the commit is not replicated and may still be lost."""
         del now
         if result is None:

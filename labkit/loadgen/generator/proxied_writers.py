@@ -133,12 +133,12 @@ class ProxiedConnection(PostgresConnection):
             self.node = self.servers.get_cached_target_index(self.server_start_time)
         return result
 
-    def diagnose(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
+    def classify_failure(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
         """Treat an error as an unknown outcome, unless it must have preceded the commit.
 
         A pooler that loses its server returns an error of its own, although the commit may have succeeded.
         """
-        failure = super().diagnose(result, now)
+        failure = super().classify_failure(result, now)
         if failure is None or failure.connection_lost or failure.sqlstate.startswith(_PRE_COMMIT_ERROR_CLASSES):
             return failure
         return failure._replace(outcome=records.UNKNOWN)

@@ -222,7 +222,7 @@ class ScriptConnection(PostgresConnection):
             else:
                 self._run_steps()
 
-    def diagnose(self, result: Any, now: int) -> RequestFailure | None:
+    def classify_failure(self, result: Any, now: int) -> RequestFailure | None:
         del result, now
         return self._failure
 
@@ -276,7 +276,7 @@ class ScriptConnection(PostgresConnection):
         return None
 
     def _describe_error(self, result: pq.abc.PGresult | None, step: StatementStep) -> RequestFailure | None:
-        failure = super().diagnose(result, 0)
+        failure = super().classify_failure(result, 0)
         return failure and failure._replace(text=f"{step.where}: {failure.text}")
 
     def _fail_script(self, failure: RequestFailure) -> None:

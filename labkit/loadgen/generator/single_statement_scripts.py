@@ -61,7 +61,7 @@ class SingleStatementConnection(ScriptConnection):
             self.sleep(0)
         return self.flush()
 
-    def diagnose(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
+    def classify_failure(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
         del now
         if self._failure is not None:
             failure, self._failure = self._failure, None

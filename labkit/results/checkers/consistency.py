@@ -115,7 +115,7 @@ def recheck_block(run: Run, block: ConsistencyBlock) -> ConsistencyResult:
     return check_block_consistency(
         run,
         block.block,
-        measured_ns=block.measured_ns,
+        measured_span_ns=block.measured_span_ns,
         bound_ms=block.bound_ms,
         primary_since=primary_since,
         levels=block.levels,
@@ -126,7 +126,7 @@ def check_block_consistency(
     run: Run,
     number: int,
     *,
-    measured_ns: tuple[int, int],
+    measured_span_ns: tuple[int, int],
     bound_ms: float,
     primary_since: dict[str, int],
     levels: Sequence[SyncCommitLevel] = (),
@@ -141,7 +141,12 @@ def check_block_consistency(
     sessions = run.table("sessions", block=number)
     snapshots = run.table("snapshots", block=number) if run.has("snapshots", number) else None
     return check_row_consistency(
-        sessions, snapshots, measured_ns=measured_ns, bound_ms=bound_ms, primary_since=primary_since, levels=levels
+        sessions,
+        snapshots,
+        measured_span_ns=measured_span_ns,
+        bound_ms=bound_ms,
+        primary_since=primary_since,
+        levels=levels,
     )
 
 
@@ -149,7 +154,7 @@ def check_row_consistency(
     sessions: pd.DataFrame,
     snapshots: pd.DataFrame | None,
     *,
-    measured_ns: tuple[int, int],
+    measured_span_ns: tuple[int, int],
     bound_ms: float,
     primary_since: dict[str, int],
     levels: Sequence[SyncCommitLevel] = (),
@@ -176,7 +181,7 @@ def check_row_consistency(
             *_find_uninterrupted_spans(ops, node, ops.reads, "reads"),
             *_find_uninterrupted_spans(ops, node, ops.writes, "commits"),
         ],
-        **_compute_performance_fields(ops, node, measured_ns, primary_since),
+        **_compute_performance_fields(ops, node, measured_span_ns, primary_since),
     )
 
 
@@ -213,10 +218,10 @@ def _summarize_reads_after_write(
 
 
 def _compute_performance_fields(
-    ops: SessionOperations, node: pd.Series[Any], measured_ns: tuple[int, int], primary_since: dict[str, int]
+    ops: SessionOperations, node: pd.Series[Any], measured_span_ns: tuple[int, int], primary_since: dict[str, int]
 ) -> dict[str, Any]:
     """Return the throughput, latency and primary-share fields of `ConsistencyResult`."""
-    from_ns, to_ns = measured_ns
+    from_ns, to_ns = measured_span_ns
     is_measured = (ops.end_ns >= from_ns) & (ops.end_ns < to_ns)
     reads, commits = ops.reads[is_measured[ops.reads]], ops.writes[is_measured[ops.writes]]
     fields: dict[str, Any] = {"reads": len(reads), "commits": len(commits)}

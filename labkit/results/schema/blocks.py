@@ -62,14 +62,14 @@ class Block(StoredModel):
     disturbed: bool | None = None  # whether other programs used enough CPU to affect the result; None: unknown
 
     @property
-    def measured_ns(self) -> tuple[int, int] | None:
+    def measured_span_ns(self) -> tuple[int, int] | None:
         """The start and end of the measurement, without the warm-up, in ns since the run's epoch; None if absent."""
         return None
 
     @property
     def measured_s(self) -> float:
         """The duration of the measured part, in seconds."""
-        from_ns, to_ns = self.measured_ns or (0, 0)
+        from_ns, to_ns = self.measured_span_ns or (0, 0)
         return (to_ns - from_ns) / 1e9
 
     @property
@@ -200,7 +200,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     reasons: list[str] = []  # max-throughput only: why the rate was not sustained
 
     @property
-    def measured_ns(self) -> tuple[int, int]:
+    def measured_span_ns(self) -> tuple[int, int]:
         return self.warm_until_ns, self.to_ns
 
     @property
@@ -214,7 +214,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return 1.0
 
     @property
-    def has_wait_times(self) -> bool:
+    def records_queue_wait(self) -> bool:
         return True
 
     @property
@@ -289,7 +289,7 @@ class StreamingReplicationBlock(Block):
     nodes: list[str]
 
     @property
-    def measured_ns(self) -> tuple[int, int]:
+    def measured_span_ns(self) -> tuple[int, int]:
         return self.warm_until_ns, self.to_ns
 
     @property
@@ -338,7 +338,7 @@ class QuorumCommitBlock(Block, ReplicationFields, WriteStats):
     to_ns: int
 
     @property
-    def measured_ns(self) -> tuple[int, int]:
+    def measured_span_ns(self) -> tuple[int, int]:
         return self.from_ns if self.warm_until_ns is None else self.warm_until_ns, self.to_ns
 
     @property
@@ -427,7 +427,7 @@ class AuditedBlock(Block, ReplicationFields, Outage):
     took_s: float | None = None  # the whole trial, including the creation of a new cluster if there was one
 
     @property
-    def measured_ns(self) -> tuple[int, int]:
+    def measured_span_ns(self) -> tuple[int, int]:
         """The time from the writers' start to the fault. After the fault, the killed server has no CPU counters."""
         return self.from_ns, self.fault_ns
 

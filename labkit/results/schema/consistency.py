@@ -124,7 +124,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
     interrupted: bool = False
 
     @property
-    def measured_ns(self) -> tuple[int, int]:
+    def measured_span_ns(self) -> tuple[int, int]:
         return self.warm_until_ns, self.to_ns
 
     @property

@@ -37,7 +37,7 @@ class ImportedBlock(LoadBlock):
         return self.one_in
 
     @property
-    def has_wait_times(self) -> bool:
+    def records_queue_wait(self) -> bool:
         return self.waits_recorded
 
     @property

@@ -28,7 +28,7 @@ class ArmTimeSlices(StoredModel):
     @model_validator(mode="after")
     def _has_a_time_for_each_count(self) -> Self:
         if len(self.responses) != len(self.seconds):
-            raise ValueError("every batch needs a number of responses and a time")
+            raise ValueError("`responses` and `seconds` must have the same length, one entry per batch")
         return self
 
     @property

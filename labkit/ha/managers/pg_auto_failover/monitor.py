@@ -62,7 +62,7 @@ class Monitor:
 
     @property
     def timings_file(self) -> Path:
-        """The path of the timings file that the monitor's postgresql.conf includes."""
+        """The file with the `pgautofailover.*` timing settings. The monitor's postgresql.conf includes it."""
         return self.state.folder / "timings.conf"
 
     def create(

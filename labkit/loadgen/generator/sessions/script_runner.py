@@ -116,7 +116,7 @@ class ScriptRunner:
             sqlstate = records.DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else records.CONNECTION_LOST
             raise ScriptFailed(sqlstate, str(error).strip() or records.CLIENT_ERROR_MESSAGES[sqlstate]) from error
         result, slot.result = slot.result, None
-        failure: RequestFailure | None = slot.diagnose(result, 0) if result.status else None
+        failure: RequestFailure | None = slot.classify_failure(result, 0) if result.status else None
         if failure is not None:
             if failure.connection_lost:
                 self._disconnect(node)
