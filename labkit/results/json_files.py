@@ -34,7 +34,7 @@ def read_record(file: Path) -> RunRecord[Any]:
     fields = _parse_object(content, str(file))
     schema, experiment = fields.get("schema"), fields.get("experiment")
     if isinstance(schema, int) and schema > SCHEMA_VERSION:
-        reason = f"{file} has schema {schema}, this labkit reads up to {SCHEMA_VERSION}"
+        reason = f"{file} has schema {schema}, but this labkit reads up to {SCHEMA_VERSION}"
         raise RunUnreadable(reason, remedy=make_text_remedy("update labkit"))
     record_type = get_run_record_class(experiment if isinstance(experiment, str) else "")
     try:

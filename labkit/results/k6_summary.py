@@ -154,7 +154,7 @@ def _read_metrics(file: Path) -> dict[str, Any]:
             duration_s = _K6Metric(file, "config", _dict_or_empty(content.get("config"))).number("duration")
             checks = _dict_or_empty(results.get("checks")).get("metrics")
             return _convert_metric_list(file, [*listed, *(checks if isinstance(checks, list) else [])], duration_s)
-    raise _make_error(file, "it has neither metrics, a JSON object, nor results.metrics, a list")
+    raise _make_error(file, "it has neither metrics (a JSON object) nor results.metrics (a list)")
 
 
 def _convert_metric_list(file: Path, listed: list[Any], duration_s: float) -> dict[str, Any]:

@@ -80,7 +80,7 @@ def make_run_not_found_error(
         Remedy("run", "makes one", experiment=experiment or SUGGESTED_EXPERIMENT),
     ]
     if not samples:
-        return RunNotFound(f"there is no run {name!r} in {root}, nor any other{of_experiment}", remedy=remedies)
+        return RunNotFound(f"there is no run {name!r} in {root}, nor any other run{of_experiment}", remedy=remedies)
     message = f"there is no run {name!r}; available sample runs{of_experiment}:{format_run_ids(samples)}"
     return RunNotFound(f"{message}\nand {root} has no run{of_experiment}", remedy=remedies)
 

@@ -435,7 +435,7 @@ def read_script(run: Run, name: str) -> str:
     Raises RunDamaged if the saved text is missing or changed, and RunError if the run has no digest of it.
     """
     if name not in run.record.scripts:
-        remedy = Remedy("run", "makes a run that stores one", experiment=run.experiment)
+        remedy = Remedy("run", "makes a run that stores the checksum", experiment=run.experiment)
         raise RunError(f"{run.id} has no checksum of {name}, so the script's text cannot be verified", remedy=remedy)
     file = layout.log_path(run.path, name)
     if digests.hash_file(file) != run.record.scripts[name]:

@@ -58,7 +58,7 @@ _GUESS_BY_KEYWORD: Final = {
     r"escape": ("''", "The ESCAPE character"),
 }
 """Guesses for constants that pg_stat_statements replaces with $n: {regex for preceding SQL: (guess, description)}."""
-_NO_VALUE: Final = "pg_stat_statements hides a constant, and no column suggests a value; capture from a log"
+_NO_VALUE: Final = "pg_stat_statements hides a constant, and no column has a value to use for it; capture from a log"
 _NO_STATISTICS: Final = (
     "pg_stats shows no values of a column: it needs ANALYZE, two rows, and GRANT SELECT on the table"
 )

@@ -336,7 +336,7 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
             sleep(seconds)
     notes = []
     if len(catalogues) > 1 and not seconds:
-        notes.append("Each server counts since its own last reset or crash; --seconds uses the same interval on all.")
+        notes.append("Each server counts calls since its own last reset or crash; --seconds sets one interval for all.")
     for server, (earlier, earlier_evictions) in zip(catalogues, before, strict=True):
         for key, row in server.fetch_statements().items():
             calls, time_ms, rows = row.calls, row.time_ms, row.rows

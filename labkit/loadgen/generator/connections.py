@@ -356,4 +356,4 @@ def _suggest_connection_limit_remedies(pools: Sequence[NodeConnectionPool]) -> l
     if not full_pools:
         return []
     needed = max(len(pool.slots) for pool in full_pools) + 20
-    return [make_text_remedy(f"set max_connections to at least {needed} there"), use_fewer]
+    return [make_text_remedy(f"set max_connections to at least {needed} on that server"), use_fewer]

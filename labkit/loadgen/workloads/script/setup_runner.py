@@ -251,7 +251,7 @@ def _suggest_remedies(step: Statement, error: psycopg.Error) -> list[Remedy]:
     if error.sqlstate in _ALREADY_EXISTS:
         return [
             make_text_remedy("use the existing tables: set `setup` to none"),
-            make_text_remedy("recreate it: begin the file with DROP … IF EXISTS"),
+            make_text_remedy("recreate the object: begin the file with DROP … IF EXISTS"),
         ]
     if error.sqlstate in ("42704", "42501") and re.search(r"\b(?:OWNER TO|GRANT|REVOKE)\b", step.sql):
         return [make_text_remedy("leave roles out of the file: pg_dump does so with --no-owner --no-privileges")]

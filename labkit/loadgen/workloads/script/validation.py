@@ -139,7 +139,7 @@ def _build_replica_lag_hint(replica: Node, primary: Node) -> list[str]:
     """Return a hint if the replica lags behind the primary, because a new table may not have reached it yet."""
     lag_bytes = (primary.lsn().flushed or 0) - (replica.lsn().replayed or 0)
     message = f"{replica.name} is {format_quantity(lag_bytes, 'byte')} of WAL behind {primary.name}"
-    return [f"{message}; if it lacks a new table, let it catch up, or leave it out"] if lag_bytes > 0 else []
+    return [f"{message}; if the replica lacks a new table, let it catch up, or leave it out"] if lag_bytes > 0 else []
 
 
 _Trials = dict[tuple[str, int], tuple[Sequence[bytes | None], bytes]]
@@ -340,7 +340,9 @@ class _ScriptValidator:
                 continue
             types = (*step.types[:index], parameter_types.INT4, *step.types[index + 1 :])
             if self._can_prepare(step.inline_values({index: text}), types):
-                hint = f"write that SQL in its place; for a string, pass it without quotes and write :{name}::text"
+                hint = (
+                    f"replace the variable with that SQL; for a string, pass it without quotes and write :{name}::text"
+                )
                 problems.append(f"pgbench reads the value of :{name} as SQL, and labkit sends it as a string; {hint}")
         return problems
 
@@ -389,7 +391,7 @@ class _ScriptValidator:
         elif sqlstate == _LOCK_NOT_AVAILABLE:
             self.problems.append(f"{location}: the statement waits for a lock that another session holds")
         elif self._replica and may_be_invalid and sqlstate != primary_sqlstate:
-            hint = "measure it on the primary alone, or keep the script there with a comment `-- writes`"
+            hint = "measure on the primary alone, or keep this script on the primary with a comment `-- writes`"
             self.problems.append(f"{location}: {self._error_prefix}{_format_error(result)}; {hint}")
         elif sqlstate.startswith(_STATIC_ERROR_CLASSES) or (may_be_invalid and is_realistic):
             self.problems.append(f"{location}: {_format_error(result)}")
