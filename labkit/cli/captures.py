@@ -119,7 +119,7 @@ def _format_next_steps(
     workload: CapturedWorkload, folder: Path, left_out_file: str, weights_file: str
 ) -> Iterator[str]:
     name = shlex.quote(str(folder))
-    yield f"The scripts in {name} hold your users' data. Only you may read them; each run stores a copy."
+    yield f"The scripts in {name} hold your users' data. Only you can read the files; each run stores a copy."
     yield f"more     {shlex.quote(str(folder / left_out_file))}"
     yield f"labkit   labkit run read-scaling -p provider=attach -p workload={name} --dry-run"
     encoding = "" if all(script.text.isascii() for script in workload.scripts) else "PGCLIENTENCODING=UTF8 "

@@ -181,7 +181,7 @@ def down_command(
     if several and name is not None:
         raise BadInput(f"give --name or {'--all' if every else '--of-runs'}, not both")
     if age is not None and not several:
-        raise BadInput("--older-than filters several clusters; add --of-runs or --all")
+        raise BadInput("--older-than cannot be used on a single cluster; add --of-runs or --all")
     provider = get_provider(provider_name)
     existing = [
         listed for listed in provider.names() if _matches_down_filters(listed, provider.declaration, of_runs, age)

@@ -182,7 +182,7 @@ def _check_submission(task: registry.AnyExercise, submission: Submission) -> tup
         else:
             run, points = task.grade_own_runs(RunStore(paths.runs_folder()), answer)
     except RunNotFound as error:
-        error.add_note("After `labkit lab DIR` runs are in DIR/data: set LABKIT_DATA=DIR/data in other terminals.")
+        error.add_note("`labkit lab DIR` stores runs in DIR/data: set LABKIT_DATA=DIR/data in other terminals.")
         error.add_note("If you cannot make a run, --run latest checks the sample that comes with labkit.")
         raise
     _save_submission(task, replace(submission, run=str(run.path)), points)

@@ -74,7 +74,7 @@ def stop_replicas_command(name: str, provider_name: str) -> None:
 
 
 @replicas_group.command("clean")
-@click.option("--purge", is_flag=True, help="Confirm that their data is to be deleted.")
+@click.option("--purge", is_flag=True, help="Confirm deleting the replicas' data.")
 @add_cluster_options
 def remove_replicas_command(purge: bool, name: str, provider_name: str) -> None:
     """Remove every node but the primary.

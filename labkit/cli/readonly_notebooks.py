@@ -23,7 +23,8 @@ class ReadOnlyOriginalsManager(AsyncLargeFileManager):  # type: ignore[misc]
         """Save a file. Raises HTTPError 403 for an original notebook."""
         if self._is_original_notebook(path):
             raise HTTPError(
-                403, f"{path} is an original: batch runs and reports use it. Work in {paths.USER_NOTEBOOKS}/ instead."
+                403,
+                f"{path} is an original that batch runs and reports use. Work in {paths.USER_NOTEBOOKS}/ instead.",
             )
         saved: dict[str, Any] = await super().save(model, path)
         return saved

@@ -77,8 +77,8 @@ def service_command(
         max_connections = int(node.settings(["max_connections"])["max_connections"])
         if pool_size + SPARE_CONNECTIONS > max_connections:
             raise BadInput(
-                f"connections: {connections} means {pool_size} to {node.name}, which allows {max_connections}; "
-                f"{SPARE_CONNECTIONS} are reserved for other clients",
+                f"connections: {connections} means {pool_size} to {node.name}, whose max_connections is "
+                f"{max_connections}; {SPARE_CONNECTIONS} are reserved for other clients",
                 remedy=Remedy("again", connections=(max_connections - SPARE_CONNECTIONS) * len(nodes)),
             )
     user, search = _prepare_example_requests(cluster, nodes[0][0])

@@ -34,7 +34,7 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
             return
         (names,) = sql.read_settings(connection, ["synchronous_standby_names"]).values()
         raise ClusterError(
-            f"commits hang: each waits for {format_quantity(needed, 'replica')} "
+            f"commits hang: each commit waits for {format_quantity(needed, 'replica')} "
             f"(synchronous_standby_names = '{names}'), "
             f"and the primary has {count_standbys() or 'none'} of them",
             remedy=[

@@ -74,7 +74,7 @@ ATTACH = ProviderDeclaration(
     "attach",
     root=lambda: paths.data_folder() / "attach",
     capabilities=frozenset(),
-    limitation="attached servers are neither killed nor damaged",
+    limitation="labkit never kills or damages attached servers",
 )
 PROVIDER_DECLARATIONS = {declared.name: declared for declared in (EMBEDDED, DOCKER, ATTACH)}
 assert tuple(PROVIDER_DECLARATIONS) == get_args(ProviderName)

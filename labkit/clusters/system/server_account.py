@@ -143,7 +143,7 @@ def choose_server_account() -> ServerAccount:
                 raise ProviderUnavailable(f"LABKIT_PG_USER={name} is root; PostgreSQL refuses to run as root")
             return ServerAccount(name, entry.pw_uid, entry.pw_gid, switch=True)
     raise ProviderUnavailable(
-        f"PostgreSQL cannot run as root, as labkit does, and there is no user {requested or 'postgres or nobody'}",
+        f"labkit runs as root, which PostgreSQL cannot, and there is no user {requested or 'postgres or nobody'}",
         remedy=[
             Remedy("add_account", "lets it run servers", user="postgres"),
             make_env_variable_remedy("LABKIT_PG_USER", "an existing user"),

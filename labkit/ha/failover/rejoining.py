@@ -64,7 +64,7 @@ def rejoin(
     progress = progress_journal.read_rejoin_state(cluster, old.name)
     if keep is not None and progress.kept != str(keep):
         if progress.replacing:
-            remedy = make_text_remedy("do not ask for a copy")
+            remedy = make_text_remedy("rejoin without keeping a copy")
             raise ClusterError("an interrupted rejoin overwrote the old data", node=old.name, remedy=remedy)
         control.copy_to(keep)
     copy_path = str(keep) if keep else progress.kept

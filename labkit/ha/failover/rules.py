@@ -216,7 +216,7 @@ def find_data_loss_refusals(
         survivors, weakest_known, chosen
     ):
         unresponsive = f"{', '.join(missing)} {'does' if len(missing) == 1 else 'do'} not respond"
-        gap = f"{unresponsive} and may have a commit's only copy" if missing else "no replica may have them"
+        gap = f"{unresponsive} and may have a commit's only copy" if missing else "those commits may be on no replica"
         if not missing and (unknown := list_replicas_with_unknown_wal(survivors, chosen)):
             gap = f"a commit's only copy may be on {' or '.join(unknown)}, whose WAL cannot be read after a restart"
         wait_description = (

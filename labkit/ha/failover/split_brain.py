@@ -55,7 +55,7 @@ def find_competing_primaries(cluster: Cluster) -> list[CompetingPrimary]:
 def build_split_brain_error(cluster: Cluster, competing: list[CompetingPrimary]) -> ClusterError:
     """Return, without raising it, an error that describes the split brain. The user must choose the primary to keep."""
     details = "; ".join(
-        f"{p.node} is on timeline {p.timeline} and has {format_commit_count(p.own_commits)} that no other has"
+        f"{p.node} is on timeline {p.timeline} and has {format_commit_count(p.own_commits)} that no other primary has"
         for p in competing
     )
     rejoins = [

@@ -211,7 +211,7 @@ def check_can_create_scratch_table(primary: Node) -> None:
         remedy = make_text_remedy("rename it, or attach another database")
         raise BadInput(f"there is a table {SCRATCH_TABLE} that labkit did not make: it is left alone", remedy=remedy)
     if not row[1]:
-        remedy = make_text_remedy(f'have their owner run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
+        remedy = make_text_remedy(f'have an admin run GRANT CREATE ON SCHEMA "{row[0]}" TO that user on the primary')
         raise BadInput(f"{primary.name}: the user may not create a table there", remedy=remedy)
 
 

@@ -45,7 +45,9 @@ def check_reaches_primary(through: str, primary: Node, table: str) -> None:
             f"through: the URI leads to another server than {primary.name}, the primary of {ATTACH_VARIABLE}"
         )
     if proxy_database != database:
-        raise BadInput(f"through: connects to the database {proxy_database}, and {ATTACH_VARIABLE} to {database}")
+        raise BadInput(
+            f"through: the URI connects to the database {proxy_database}, but {ATTACH_VARIABLE} to {database}"
+        )
     # The run reports the primary's synchronous_commit, so connections through the proxy must use the same value.
     if proxy_level != level:
         raise BadInput(

@@ -218,7 +218,7 @@ def _find_privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec)
         problems.append(f"{name}: the server runs PostgreSQL {server.version}, labkit needs {MIN_MAJOR} or later")
     if not server.may_monitor:
         problems.append(
-            f"{name}: user {server.user} may not see lag and connections; have its owner run GRANT pg_monitor TO "
+            f"{name}: user {server.user} may not see lag and connections; have an admin run GRANT pg_monitor TO "
             f'"{server.user}" on the primary'
         )
     if server.in_recovery or not spec.makes_tables:
@@ -226,16 +226,16 @@ def _find_privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec)
     if spec.seeds and not server.may_checkpoint:
         remedy = f'GRANT pg_checkpoint TO "{server.user}"' if major >= 15 else f'ALTER ROLE "{server.user}" SUPERUSER'
         problems.append(
-            f"{name}: user {server.user} may not run CHECKPOINT, which seeding needs; have its owner run {remedy}"
+            f"{name}: user {server.user} may not run CHECKPOINT, which seeding needs; have an admin run {remedy}"
         )
     if server.schema is None:
         problems.append(
             f"{name}: the search_path of user {server.user} names no schema that exists and that the user may use, so "
-            "tables cannot be created; have its owner grant USAGE and CREATE on one of them"
+            "tables cannot be created; have an admin grant USAGE and CREATE on one of them"
         )
     elif not server.may_create:
         problems.append(
-            f"{name}: user {server.user} may not create tables there; have its owner run GRANT CREATE ON SCHEMA "
+            f"{name}: user {server.user} may not create tables there; have an admin run GRANT CREATE ON SCHEMA "
             f'{server.schema} TO "{server.user}" in that database'
         )
     if spec.seeds and server.labkit_created_users is False:

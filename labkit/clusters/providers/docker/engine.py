@@ -383,7 +383,7 @@ def _find_endpoint() -> _EngineEndpoint:
         name = os.environ.get("DOCKER_CONTEXT") or get_current_context_name()
         context = docker.ContextAPI.get_context(name)
     except (DockerException, ValueError) as error:
-        raise _make_unavailable_error(f"the context in use cannot be read: {error}") from error
+        raise _make_unavailable_error(f"the current Docker context cannot be read: {error}") from error
     if context is not None and context.Host:
         tls = context.TLSConfig
         return _EngineEndpoint(str(context.Host), f"context {name}", tls if isinstance(tls, TLSConfig) else False)

@@ -259,7 +259,7 @@ def _ensure_passwords(name: str, is_new: bool) -> None:
     file = _password_file_path(name)
     if not is_new and not file.exists():
         raise ClusterError(
-            f"the passwords of cluster {name} are gone: {file} does not exist, but its volumes do",
+            f"the passwords of cluster {name} are gone: {file} does not exist, but the cluster's volumes do",
             remedy=_suggest_lost_password_remedies(name),
         )
     script = paths.configs_folder() / "postgresql" / "passwords.sh"

@@ -169,8 +169,8 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, binaries: Post
                 delete = Remedy("down", "deletes it first", name=recorded.name, purge=True)
                 remedies = [make_text_remedy("choose another name"), delete]
             raise ClusterError(
-                f"its data directory is of PostgreSQL {major}, the binaries{with_extension} ({binaries.source}) are "
-                f"{binaries.version}",
+                f"its data directory is of PostgreSQL {major}, but the binaries{with_extension} ({binaries.source}) "
+                f"are {binaries.version}",
                 node=node.name,
                 remedy=remedies,
             )

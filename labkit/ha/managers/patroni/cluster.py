@@ -297,7 +297,9 @@ class PatroniCluster(ManagedCluster):
         if port_owner.is_port_owned_by_other_user(
             (HOST, self.rest[target]), server_account.choose_server_account().uid
         ):
-            raise ClusterError(f"another user listens on port {self.rest[target]} of its Patroni", node=target)
+            raise ClusterError(
+                f"another user listens on port {self.rest[target]}, this node's Patroni port", node=target
+            )
         try:
             request_json(
                 self.rest[target], path, content, method=method, headers=self._auth_header, timeout_s=timeout_s
