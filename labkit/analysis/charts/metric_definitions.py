@@ -78,7 +78,7 @@ METRICS = (
         "service time", "Latency without the wait for a connection", "service_", "Time spent using a connection."
     ),
     Metric("connections", "Open connections", "", _CONNECTION_STATES, "Users wait if they outnumber connections."),
-    Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "The others wait for their client."),
+    Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "Idle ones wait for their client."),
     Metric(
         "pool in use",
         "Connections in use in the service's pools",
@@ -138,7 +138,7 @@ METRICS = (
     _define_byte_metric("cached", "Cached memory of the servers", "cached_bytes", _CACHE_HINT),
     _define_byte_metric("host cached", "Cached memory of the host", "cached_bytes", _CACHE_HINT),
     _define_byte_metric(
-        "data read", "Data read from storage", "read_bytes_per_s", "Reads of cached data need almost none."
+        "data read", "Data read from storage", "read_bytes_per_s", "Near zero while the data is cached."
     ),
     _define_byte_metric(
         "data written",

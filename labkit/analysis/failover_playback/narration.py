@@ -152,7 +152,7 @@ def explain_row_count_precision(views: ServerViewBuilder) -> str:
         note = "WAL positions were sampled 20 times a second, so some row counts are known only within bounds."
     elif record.missing_rows:
         note = "This run did not record WAL positions. While a replica is streaming, its count is a lower bound: "
-        note += "the rows later found missing on it."
+        note += "the number of rows later found missing on that replica."
     else:
         note = "This run did not record WAL positions, so the rows missing on each replica are not known."
     note += " Commits were synchronous, so the most advanced replica has every row." * views.losses.trusts_sync

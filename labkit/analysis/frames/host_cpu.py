@@ -133,7 +133,7 @@ def unaccounted(run: Run) -> list[str]:
         return []
     where = "" if len(unknown) == len(blocks) else f" in {len(unknown)} of {format_quantity(len(blocks), 'block')}"
     why = " (its labkit process was killed)" if run.state == "cut off" else ""
-    return [f"This run has no record of other programs' CPU{where}{why}: whether they disturbed it is unknown."]
+    return [f"This run has no record of other programs' CPU{where}{why}: whether they disturbed the run is unknown."]
 
 
 def uneven_speed(run: Run) -> list[str]:

@@ -36,5 +36,5 @@ def describe_hit_ratio(run: Run) -> list[str]:
         return []
     if hits := get_hit_ratio(run):
         return [f"{100 * hits:g} % of the {SEARCH_USERS} requests find a user; in the original report none did."]
-    hint = "; `hit_ratio=1` measures those" if "hit_ratio" in run.parameters else ""
+    hint = "; `hit_ratio=1` measures such searches" if "hit_ratio" in run.parameters else ""
     return [f"The searches match no rows, as in the original report. Searches with hits cost more{hint}."]

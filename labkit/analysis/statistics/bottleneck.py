@@ -300,7 +300,7 @@ def _identify_bottleneck(
     details = (
         f"no intervention raised throughput significantly, but a gain of {gain} cannot be ruled out"
         if is_inconclusive
-        else f"no intervention raises throughput by {gain}"
+        else f"no intervention raises throughput by as much as {gain}"
     )
     details += f": {', '.join(map(str, changes))}; 95 % intervals"
     if short := [change for change in changes if change.kind == "short"]:

@@ -211,7 +211,7 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
     )
     same = "the plan and the pages are the same"
     if not remaining_low > (_DIFFERENT_FACTOR if evidence else 1):
-        return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. It may get less CPU."}
+        return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. {slow.node} may get less CPU."}
     extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / remaining_ratio)
     # Rule out visibility checks if the extra time is too large for them. Checking one row's visibility costs less than
     # one row of the control query, which only generates and counts rows.

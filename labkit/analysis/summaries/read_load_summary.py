@@ -75,8 +75,8 @@ def build_margin_of_error_question(rows: Sequence[KeyFigure], section: str) -> F
     """Build the summary's question and answer about precision: the number of rounds and the margin of error."""
     n = min((len(row.rounds) for row in rows), default=0)
     widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
-    margin = f"The change is known to about ± {formatting.format_abs_percent(max(widths))} %." if widths else ""
-    precision = margin or f"A confidence interval needs {MIN_ROUNDS} with different results."
+    margin = f"The margin of error is about ± {formatting.format_abs_percent(max(widths))} %." if widths else ""
+    precision = margin or f"A confidence interval needs {MIN_ROUNDS} rounds with different results."
     text = f"{format_quantity(n, 'round')} per arm, interleaved. {precision}"
     if any(row.interleaved for row in rows):
         text = f"The arms alternated in short turns, so the machine's drift cancels out. {margin}".strip()

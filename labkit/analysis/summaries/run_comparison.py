@@ -84,7 +84,9 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
     if is_same_run:
         result = _Conclusion("A and B are the same run.", "Name two different runs.", "the same run")
     elif not all_rows:
-        result = _Conclusion("Nothing was compared.", "No workload and arm is in all runs.", "nothing compared")
+        result = _Conclusion(
+            "Nothing was compared.", "The runs have no workload and arm in common.", "nothing compared"
+        )
     elif n < MIN_SAMPLES_FOR_INTERVAL:
         needed = f"At least {MIN_SAMPLES_FOR_INTERVAL} runs of each are needed."
         result = _Conclusion(f"Inconclusive with {_describe_run_counts(a, b)}.", needed, "cannot tell")

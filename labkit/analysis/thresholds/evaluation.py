@@ -218,7 +218,7 @@ def _build_result(
         # candidate runs were disturbed, and a good result is unreliable if the baseline runs were.
         is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
         if any(map(frames.disturbed_blocks, runs if is_worse else against)):
-            verdict, why = "cannot tell", "other programs slowed baseline or candidate, and may be the cause"
+            verdict, why = "cannot tell", "other programs slowed baseline or candidate, and may explain the result"
     return ThresholdResult(threshold, title, verdict, estimate.value, estimate.low, estimate.high, why or remark)
 
 

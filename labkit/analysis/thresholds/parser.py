@@ -91,7 +91,7 @@ def _parse_threshold(given: object) -> Threshold:
     number, target_names = _parse_number(digits), tuple(filter(None, map(str.strip, names.split(","))))
     if sign:
         if unit != "%":
-            raise BadInput("a limit with a sign is a change, in percent: +20 % or -5 %")
+            raise BadInput("a limit with a sign is a change, and must be in percent: +20 % or -5 %")
         if metric in ("max", "errors", "lost", "losing", "outage"):
             hint = "use mean outage" if metric == "outage" else "specify a limit without a sign"
             raise BadInput(f"a change of {metric_name} has no confidence interval, so it cannot be evaluated; {hint}")
@@ -130,11 +130,11 @@ def _parse_number(digits: str) -> float:
 def _parse_limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tuple[float, Literal["value", "share"]]:
     if unit == "%":
         if metric == "lost":
-            raise BadInput("lost counts rows; the share of trials that lose any is `losing`")
+            raise BadInput("`lost` counts rows; the share of trials that lose any is `losing`")
         if metric not in ("errors", "losing"):
             raise BadInput(f"a change needs its sign: +{number:g} % or -{number:g} %")
         if number > 100:
-            raise BadInput("a share is 100 % at most")
+            raise BadInput("a share cannot exceed 100 %")
         return number / 100, "share" if number else "value"  # `errors = 0 %` means the same as `errors = 0`
     if metric in ("errors", "lost", "losing"):
         if unit not in ("", {"errors": "requests", "lost": "rows", "losing": "trials"}[metric]) or number % 1:
