@@ -108,7 +108,7 @@ class DemoRunner:
         self._pressed: queue.Queue[str | None] = queue.Queue()
         self._stop_reason = ""
         _register_exit_hooks()
-        background_tasks.stop_all_tasks("Stopped, because something else was started.")
+        background_tasks.stop_all_tasks("Stopped, because another demo was started.")
         background_tasks.register_stop_callback(self._stop_and_wait)
         self._thread = threading.Thread(target=self._run_demo, name="labkit-scene")
         self._thread.start()

@@ -74,7 +74,7 @@ class ServerStallDemo(Demo):
         if not any(slow.values()):
             return DemoView("Both tests agree: the server is fast.", "Now freeze it.", chart, buttons)
         status = (
-            f"One test saw {slow[_CLOSED_LOOP]:,} slow requests, the other {slow[_OPEN_LOOP]:,}. Both test one server."
+            f"One test saw {slow[_CLOSED_LOOP]:,} slow requests, the other {slow[_OPEN_LOOP]:,}, on the same server."
         )
         hint = f"A waiting user sends nothing, so with {_USERS} users any freeze causes only {_USERS} slow requests."
         return DemoView(status, hint, chart, buttons)

@@ -59,7 +59,7 @@ class PromotionCrashDemo(Demo):
             repair = Button("Put the file back, and start", self._restore_standby_signal, f"starting {name}")
             return "The log shows the reason.", "The data is unharmed: only an empty file is missing.", [repair]
         if self._replica.role() == "primary":
-            return f"{name} is a primary.", "The promotion has deleted standby.signal itself.", []
+            return f"{name} is a primary.", "The promotion itself has deleted standby.signal.", []
         promote = Button("SELECT pg_promote()", self._promote_replica, f"promoting {name}")
         if not self._has_standby_signal:
             return f"The file is gone, and {name} is still a replica.", "All looks well. Now promote it.", [promote]

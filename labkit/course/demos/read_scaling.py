@@ -86,7 +86,7 @@ class ExplainComparisonDemo(Demo):
 
     def _choose_hint(self, explanation: Explanation) -> str:
         if explanation.cause == "visibility check":
-            test = "" if self._has_index else " If so, an index-only scan should show no difference."
+            test = "" if self._has_index else " If that is the cause, an index-only scan should show no difference."
             return f"Compare the plans, and the lines with Buffers. {explanation.because}{test}"
         if explanation.cause == "no difference" and list_scan_types(explanation.measured.replica) == "Index Only Scan":
             return (

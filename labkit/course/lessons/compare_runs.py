@@ -118,7 +118,7 @@ def _answer_whether_difference_is_significant(a: RunGroup, b: RunGroup) -> Measu
     if all(row.significant_direction == "nothing" for row in comparison.rows):
         rule = "A difference counts only if it stands out from the noise between identical runs."
         return MeasuredAnswer(_NO, f"{comparison.heading} {rule}")
-    false_alarm = " No parameter differs: a 95 % confidence interval misses once in 20, and machines drift."
+    false_alarm = " No parameter differs: a 95 % confidence interval is wrong one time in 20, and machines drift."
     return MeasuredAnswer(_YES, comparison.heading + ("" if _list_changed_parameters(a, b) else false_alarm))
 
 

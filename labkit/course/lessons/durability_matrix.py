@@ -33,7 +33,7 @@ def _answer_which_commits_lose_rows(run: Run) -> MeasuredAnswer:
     if not all(group["judged"].any() for group in kinds.values()):
         return MeasuredAnswer(None, f"{text} The comparison needs trials of synchronous and asynchronous commits.")
     if not results["losing"].any():
-        return MeasuredAnswer(None, f"{text} Asynchronous commits have no such guarantee: try `kill-all-behind`.")
+        return MeasuredAnswer(None, f"{text} Asynchronous commits can still lose rows: try `kill-all-behind`.")
     return MeasuredAnswer(_ONLY_ASYNC, text)
 
 
@@ -47,7 +47,7 @@ def _answer_sync_commit_cost(run: Run) -> MeasuredAnswer:
     return MeasuredAnswer(
         with_ms / without_ms,
         f"{formatting.format_duration(with_ms)} instead of {formatting.format_duration(without_ms)}, "
-        "the medians of the trials. Lesson 10 measures it with a confidence interval.",
+        "the medians of the trials. Lesson 10 measures this cost with a confidence interval.",
     )
 
 

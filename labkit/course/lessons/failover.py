@@ -97,7 +97,7 @@ LESSON = Lesson(
     },
     questions=(
         Question(
-            "How many milliseconds does a failover take, without the time that you need to read?",
+            "How many milliseconds does a failover take, not counting your own reading time?",
             measure_outage,
             unit="ms",
             parameter="expect_outage_ms",

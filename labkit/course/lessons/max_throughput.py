@@ -56,7 +56,7 @@ def _answer_whether_rate_passes_again(run: Run) -> MeasuredAnswer:
     tried = format_quantity(len(repeats), "trial")
     text = f"A rate that had passed was tried again in {tried}, and passed in {int(repeats.sum())}."
     if repeats.all():
-        return MeasuredAnswer(_ALWAYS, f"{text} Still leave headroom: a longer trial hits more rare stalls.")
+        return MeasuredAnswer(_ALWAYS, f"{text} Leave headroom anyway: rare stalls are likelier in a longer trial.")
     return MeasuredAnswer(_NOT_ALWAYS, f"{text} Near the limit one short stall fails a trial, so leave headroom.")
 
 

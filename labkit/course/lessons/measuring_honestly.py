@@ -37,7 +37,7 @@ def _answer_false_positive_rate(run: Run) -> MeasuredAnswer:
     if false_positives > binomial_upper_quantile(len(comparisons)):
         text += " That is more than chance explains. Was the machine steady?"
     else:
-        text += " A 95 % confidence interval misses once in 20: many comparisons yield false positives."
+        text += " A 95 % confidence interval is wrong one time in 20: among many comparisons, expect false positives."
     return MeasuredAnswer(100 * false_positives / len(comparisons), text)
 
 

@@ -51,7 +51,7 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
     spent = f"With the primary alone, {format_percent(share)} of a read's time was spent in the queue."
     sharing = (
         f" {format_quantity(users, 'user')} share {format_quantity(connections, 'connection')}, "
-        "and each carries one read at a time."
+        "and each connection carries one read at a time."
     )
     return MeasuredAnswer(_WORKING if share < 0.5 else _WAITING, spent + sharing * (users > connections))
 

@@ -23,7 +23,7 @@ def _answer_stale_read_share(run: Run) -> MeasuredAnswer:
     text = f"At the level `{level}`, {missed:,} of {reads:,} reads missed the row"
     if not missed:
         return MeasuredAnswer(
-            0, f"{text}. Only `{_APPLY}` guarantees that, and only on the replica that commits wait for."
+            0, f"{text}. Only `{_APPLY}` guarantees this result, and only on the replica that commits wait for."
         )
     return MeasuredAnswer(100 * missed / reads, f"{text}, for {format_duration(float(rows['max_ms'].max()))} at most.")
 

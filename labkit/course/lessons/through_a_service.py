@@ -48,7 +48,7 @@ def _answer_slowdown_explained_by_lock(run: Run) -> MeasuredAnswer:
     needed_ns = mutex_cost.read_reference_report_rates().implied_overhead_ns
     pick = formatting.format_number(pick_ns / 1e3, 2, math.ceil)
     needed = formatting.format_two_significant_digits(needed_ns / 1e3)
-    text = f"This is an upper bound: the lock takes up to {pick} µs per request, and the loss equals {needed} µs."
+    text = f"This is an upper bound: the lock takes up to {pick} µs per request, and the slowdown equals {needed} µs."
     return MeasuredAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Measure a suspected cause before you blame it.")
 
 

@@ -69,7 +69,7 @@ def _answer_whether_commit_order_agrees(run: Run) -> MeasuredAnswer:
         _NO,
         f"Readers looked {reads:,} times at two rows that were being written. In {forks:,} of these reads, one reader "
         "saw only the first change, and another only the second. A replica shows commits in the order in which the "
-        "primary logged them, the primary in the order in which they finish.",
+        "primary logged them; the primary shows them in the order in which they finish.",
     )
 
 

@@ -73,7 +73,7 @@ def _answer_which_budget_leaves_cpu_idle(run: Run) -> MeasuredAnswer:
     if shared is None or limited is None:
         return MeasuredAnswer(None, "The run did not record the machine's CPU use.")
     idle = [format_percent(cpu.idle / cpu.cores) for cpu in (shared, limited)]
-    text = f"With the primary alone, {idle[0]} of the CPU was idle when it was shared, and {idle[1]} under a budget."
+    text = f"With the primary alone, {idle[0]} of the CPU was idle without a budget, and {idle[1]} under a budget."
     if abs(limited.idle - shared.idle) < 0.05 * shared.cores:
         return MeasuredAnswer(None, f"{text} The difference is too close to call.")
     if limited.idle < shared.idle:

@@ -24,7 +24,7 @@ def _answer_relative_throughput(run: Run) -> MeasuredAnswer:
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
     if row.change is None or paired_changes.assess_gain([row]).outcome == "nothing":
         return MeasuredAnswer(None, "The rounds vary too much.")
-    rates = f"The primary alone served {formatting.format_number(row.before)} a second, the replicas"
+    rates = f"The primary alone served {formatting.format_number(row.before)} requests a second, the replicas"
     rates += "" if row.interleaved else f" {formatting.format_number(row.value)}"
     change = f"{formatting.format_relative_change(row.change)} (95 % CI: {formatting.format_row_interval(row)} %)"
     return MeasuredAnswer(100 * (1 + row.change), f"{rates}: {change}.")

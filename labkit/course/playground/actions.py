@@ -84,7 +84,7 @@ def _explain_unfenced_promote_refusal(state: ClusterState, server: ServerState) 
 
 def _explain_rejoin_refusal(state: ClusterState, server: ServerState) -> str:
     if state.manager:
-        return f"{state.manager} rejoins it as a replica."
+        return f"{state.manager} rejoins this server as a replica."
     if not [primary for primary in state.reachable_primaries if primary != server]:
         is_primary = server in state.reachable_primaries
         return "{} is the only primary." if is_primary else "There is no primary for {} to follow."

@@ -28,7 +28,7 @@ def describe_state(state: ClusterState) -> RichText:
     """Describe the cluster's state in one or two sentences."""
     primary = state.primary
     if state.is_table_full:
-        return failure_span("The shop has closed."), " It opens when all three servers have every order."
+        return failure_span("The shop has closed."), " It reopens when all three servers have every order."
     if state.is_split_brain:
         return _describe_split_brain(state)
     if primary.state != "up":

@@ -152,9 +152,9 @@ EXERCISES = (
             minutes=3,
             hint="Latency is the wait until a request is sent, plus the query. Find the lowest rate that failed above "
             "the sustainable one, and compare the two times there.",
-            explanation="Requests that arrive at a rate do not slow down when the server does. Once they come about "
+            explanation="Requests sent at a set rate keep coming when the server slows down. Once they come about "
             "as fast as they are served, they queue for a connection, and that wait can grow without limit while "
-            "each query takes as long as before. If the query itself grew, the queue is inside the server, where too "
+            "each query takes as long as before. If the query time grew, the queue is inside the server, where too "
             "many connections share the CPU or a lock.",
             solution="Just above the sustainable rate, divide the p99 of the query by the p99 of the whole latency. "
             "Above 0.5 the answer is query; below 0.5 it is connection.",

@@ -162,8 +162,8 @@ EXERCISES = (
             "yet, and can two reads of one session reach different servers?",
             explanation="Every replica shows a true state of the past, and anomalies come from reading a state that "
             "is too old, or from moving between servers that are at different points. Staying on one replica keeps "
-            "time from running backwards, and a token with the session's WAL position also makes it see its own "
-            "writes. Neither makes it see the newest writes of others: for that, read from the primary, or have "
+            "time from running backwards, and a token with the session's WAL position also shows the session its "
+            "own writes. Neither guarantees the newest writes of others: for that, read from the primary, or have "
             "commits wait until every replica has replayed them.",
             solution="Name every policy that does not rule the anomaly out. primary-only rules out all five. "
             "sticky-replica rules out older than before, reply without original, and long fork. token-wait and "

@@ -215,7 +215,7 @@ EXERCISES = (
         name="predict-the-cost",
         repeats_lesson_question=True,
         task="By what factor does commit latency rise when the commit waits for a replica? Predict it before the run "
-        "(`expect_times`). The increase may be off by a factor of two: for a result of 1.4, 1.2 to 1.8 are right.",
+        "(`expect_times`). The increase may be off by a factor of two: for a measured 1.4, you pass with 1.2 to 1.8.",
         experiment="quorum-commit",
         check=build_prediction_check(
             "expect_times",
@@ -235,7 +235,7 @@ EXERCISES = (
             "flush too. On one machine the round trip is tiny; between regions it is tens of milliseconds, and every "
             "commit pays it.",
             solution="Time with a replica = local commit + round trip + the replica's write. On one machine the "
-            "last two together take about half as long as the first, or as long: predict 1.5 to 2.",
+            "last two together take 50 to 100 % of the local commit's time: predict 1.5 to 2.",
         ),
     ),
     RecordedRunExercise(

@@ -178,7 +178,7 @@ def build_prediction_check(
 def require_parameter_digest(run: Run) -> None:
     """Raise RunError if the run has no hash of its parameters, which proves that a prediction was not edited later."""
     if run.record.seal is None:
-        remedy = Remedy("run", "makes a run that records this", experiment=run.experiment)
+        remedy = Remedy("run", "makes a run that records this proof", experiment=run.experiment)
         raise RunError(f"{run.id} does not prove when its parameters were set", remedy=remedy)
 
 

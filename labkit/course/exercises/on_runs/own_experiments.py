@@ -251,7 +251,7 @@ EXERCISES = (
         guide=TeachingNotes(
             difficulty="easy",
             minutes=4,
-            hint="Make the run twice without changing anything. Divide the later figure by the earlier one.",
+            hint="Run the experiment twice, unchanged. Divide the later figure by the earlier one.",
             explanation="Nothing was changed, so all of this difference is noise: other programs, caches, the clock "
             "rate of the CPU. A difference of that size between two other runs shows nothing. One pair gives only a "
             "rough idea of the noise, which is why a comparison needs several baseline and candidate runs.",

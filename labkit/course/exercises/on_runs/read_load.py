@@ -163,7 +163,7 @@ EXERCISES = (
     RecordedRunExercise(
         name="more-or-not",
         task="Did the replicas serve more requests per second than the primary alone, or fewer? Answer unknown if this "
-        "run is inconclusive. If it has several queries, the first counts.",
+        "run is inconclusive. If it has several queries, use the first.",
         experiment="read-scaling",
         check=build_choice_check(
             "the answer is `{}`",
@@ -188,7 +188,7 @@ EXERCISES = (
     RecordedRunExercise(
         name="find-the-queue",
         task="There are more users than connections. On the primary alone, for what percentage of its time "
-        "does a request wait for a connection? If the run has several queries, the first counts.",
+        "does a request wait for a connection? If the run has several queries, use the first.",
         experiment="read-scaling",
         check=build_number_check(
             "a request waits for {} % of its latency",
@@ -227,8 +227,8 @@ EXERCISES = (
             minutes=2,
             hint="A ratio of 1 means no change. For each budget, look at the row with the most nodes.",
             explanation="A replica adds a server process, not a processor. Where all nodes share the same cores they "
-            "divide what the primary had alone, and they can gain only if it left some idle. With a CPU budget for "
-            "each node, as with a machine for each, every replica brings capacity of its own.",
+            "divide what the primary had alone, and they can gain only if the primary left cores idle. With a CPU "
+            "budget for each node, as with a machine for each, every replica brings capacity of its own.",
             solution="For each budget take the row with the most nodes. That budget helped if the lower end of "
             "its interval is above 1.",
         ),

@@ -235,7 +235,7 @@ SURVIVE_A_PAUSE = LiveClusterExercise(
     lesson="09_who_chooses_the_replica.ipynb",
     task="Readers find the replicas with one libpq connection string. Write it: both replicas get work, the primary "
     f"gets none, and while either replica hangs a new connection succeeds within {CONNECT_LIMIT_S:g} s. User, password "
-    "and database are known. This needs libpq 16 or later.",
+    "and database are added for you. This needs libpq 16 or later.",
     prepare=lambda cluster: cluster.wait_for_catchup(20),
     check=_check_reader_conninfo,
     caution="connect_timeout applies only to new connections: an open connection hangs if its server hangs.",
@@ -258,7 +258,7 @@ FOLLOW_THE_PRIMARY = LiveClusterExercise(
     lesson="14_who_should_promote.ipynb",
     task="Writers must find the new primary. One server was lost and another one was promoted. Write a libpq "
     "connection string that leads writers to the primary now, and after the next failovers too, even if another "
-    "server hangs. User, password and database are known.",
+    "server hangs. User, password and database are added for you.",
     prepare=_fail_over,
     check=_check_writer_conninfo,
     caution="An open connection still hangs if its server hangs, and an unfenced old primary is read-write too.",

@@ -136,7 +136,7 @@ PROMOTE_BY_HAND = LiveClusterExercise(
         explanation="WAL is one sequence, so the replica that has received the most WAL has everything that the other "
         "one has, and a promotion replays all of it first. The promoted server begins a new timeline, which the other "
         "replica can follow because it has not replayed past the fork point. Neither the replica's "
-        "`primary_conninfo` nor its slot moves with a promotion, so you change the one and create the other.",
+        "`primary_conninfo` nor its slot moves with a promotion, so you change the setting and create the slot.",
         solution="-- On both replicas:\n"
         "SELECT pg_last_wal_receive_lsn();\n"
         "-- On the one with the higher position:\n"

@@ -38,8 +38,8 @@ def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint
         RubricPoint(
             "while either replica hangs, commits are acknowledged",
             commits_continue,
-            "A commit waited for the replica that hangs, which is still connected. How many have to acknowledge a "
-            "commit, and does it matter which?",
+            "A commit waited for the replica that hangs, which is still connected. How many replicas have to "
+            "acknowledge a commit, and does it matter which?",
             "while one replica hangs, a commit waits for it",
         ),
         RubricPoint(
@@ -242,7 +242,7 @@ HAVE_COMMITS_END = LiveClusterExercise(
     name="have-commits-end",
     lesson="13_the_promotion_that_crashed.ipynb",
     task="The primary was killed, and a replica was promoted at once, without a crash. Reads work, but no "
-    "commit ever returns. Make commits work again, each of them on two servers.",
+    "commit ever returns. Make commits work again, with each commit on two servers.",
     prepare=_promote_without_standby,
     check=_check_commits_return,
     caution="With one replica left, no commit returns while it is down.",

@@ -209,7 +209,7 @@ def _describe_workspace(workspace: ClusterWorkspace | RunWorkspace) -> str:
             return "You can safely break these servers. They are deleted when the kernel ends."
         replaced = workspace.exercise_to_be_replaced
         other = f" It deletes the servers of {replaced}." if replaced else ""
-        return f"Start creates three servers for this task, in about 5 s.{other}"
+        return f"The Start button creates three servers for this task, in about 5 s.{other}"
     if workspace.run is not None:
         is_sample = workspace.run.path.is_relative_to(paths.sample_runs_folder())
         return f"From {'the recorded sample' if is_sample else 'your run'} {workspace.run.id}."
