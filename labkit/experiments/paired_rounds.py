@@ -62,8 +62,8 @@ class PairedRoundsParameters(RepeatDisturbedParameters):
         if self.block_s < MIN_ROUND_S:
             problems.append(
                 f"rounds: {format_quantity(self.rounds, 'round')} of {self.block_s:.2g} "
-                "s: too short to measure; at least "
-                f"{MIN_ROUND_S:g} s per round, so raise duration_s to {self.rounds * MIN_ROUND_S:g} or lower rounds"
+                "s: too short to measure; a round needs at least "
+                f"{MIN_ROUND_S:g} s, so raise duration_s to {self.rounds * MIN_ROUND_S:g} or lower rounds"
             )
         return problems
 
@@ -123,5 +123,7 @@ class InterleavingParameters(PairedRoundsParameters):
     def list_adjustment_notices(self) -> list[str]:
         notices = super().list_adjustment_notices()
         if self.comparison == "rounds" and self.turns_s and self.rounds < _MIN_ROUNDS:
-            notices.append(f"comparison: rounds, but a confidence interval needs {_MIN_ROUNDS} rounds; raise rounds")
+            notices.append(
+                f"comparison: set to rounds, but a confidence interval needs {_MIN_ROUNDS} rounds; raise rounds"
+            )
         return notices

@@ -196,6 +196,6 @@ def _build_more_nodes_follow_up(run: Run) -> FollowUp:
         )
         text = (
             f"Not measured. Extrapolated, {estimate.nodes[-1]:.0f} nodes would give "
-            f"{' to '.join(limits)} requests/s at best, if they share resources as these do."
+            f"{' to '.join(limits)} requests/s at best, if they share resources like those measured."
         )
     return FollowUp(question="What would more nodes give?", answer=text, section="What would more replicas give?")

@@ -143,9 +143,8 @@ def _build_confidence_follow_up(results: pd.DataFrame) -> FollowUp:
         min_trials = int(lossless["judged"].min())
         bound = formatting.format_percent(proportion_upper_bound(0, min_trials), math.ceil)
         text = (
-            f"Rows were looked up by key. But no loss in {format_quantity(min_trials, 'trial')} "
-            "of a setting only shows that at most "
-            f"{bound} of its failovers lose rows (95 % confidence)."
+            f"Rows were looked up by key. But a setting with no loss in {format_quantity(min_trials, 'trial')} "
+            f"may still lose rows, in at most {bound} of its failovers (95 % confidence)."
         )
     elif unknown := int(results["unknown"].sum()):
         text = f"{format_quantity(unknown, 'trial has', 'trials have')} no verdict, so more rows may be lost."

@@ -96,7 +96,7 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
         audit_scope = f"All {acknowledged} were looked up by key on {trial.new}."
         caveat = "" if required_acks else " No commit waited for a replica, so another kill may lose some."
         return FollowUp(question="How sure is this?", answer=audit_scope + caveat, section=_LOSS_SECTION)
-    reason = f"Commits had to wait for {format_quantity(required_acks, 'replica')}, yet {trial.new} lacks them"
+    reason = f"Commits had to wait for {format_quantity(required_acks, 'replica')}, yet {trial.new} lacks the rows"
     reason = reason if required_acks else "No commit waited for a replica"
     if better_replica := findings.find_skipped_better_replica(trial):
         reason += f": {better_replica} had received more WAL but was not promoted"

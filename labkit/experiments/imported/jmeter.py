@@ -177,4 +177,4 @@ class _XmlJtlReader:
         self._open_tags.pop()
 
     def _on_doctype(self, *_: object) -> None:
-        raise log_parsing.NotALog(f"{self._file} is not a JMeter JTL: it has a DOCTYPE; `jmeter -l FILE` writes one")
+        raise log_parsing.NotALog(f"{self._file} is not a JMeter JTL: it has a DOCTYPE; `jmeter -l FILE` writes a JTL")

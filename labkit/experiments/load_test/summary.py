@@ -36,7 +36,7 @@ def _summarize_single_target(run: Run) -> Answer:
     says = f"{rate}, with a median latency of {formatting.format_duration(load.p50_ms)} and a p99 of {p99}."
     errors_text = f"{format_quantity(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
     if load.dropped:
-        errors_text += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` were already waiting."
+        errors_text += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` was reached."
     operations = [f"{row.what} at {row.second:.1f} s" for row in iter_rows(frames.faults(run))]
     more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
     operations_text = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
