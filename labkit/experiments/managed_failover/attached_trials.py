@@ -258,8 +258,8 @@ class UserCommandTrial:
             observer.keep_writing(_POLL_INTERVAL_S)
         if last_disruption is None:
             raise ClusterError(
-                f"fault_command had no visible effect: for {p.command_s:g} s after it {observer.old.name} stayed the "
-                "only primary, and no write failed or stalled",
+                f"fault_command had no visible effect: for {p.command_s:g} s after it ran, {observer.old.name} "
+                "stayed the only primary, and no write failed or stalled",
                 remedy=[
                     make_text_remedy("check the command"),
                     make_text_remedy("set watch_s for a fault that may have no visible effect"),

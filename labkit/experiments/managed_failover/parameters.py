@@ -132,9 +132,9 @@ class ManagedFailover(ServerParameters):
         problems = super().find_conflicts()
         if EXTERNAL_MANAGER in self.manager:
             if len(self.manager) > 1:
-                problems.append("manager: external is tested alone, on existing servers")
+                problems.append("manager: external is tested alone, on existing servers; omit the other managers")
             if self.at_once > 1:
-                problems.append("at_once: attached servers are a single cluster")
+                problems.append("at_once: attached servers are a single cluster; set at_once to 1")
             if self.provider != "attach":
                 problems.append(f"manager: external needs provider attach, not {self.provider}")
             return problems + self._find_external_manager_conflicts()

@@ -59,7 +59,7 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     resumed = open_interrupted_run(p.resume, p.experiment) if p.resume else None
     if resumed is not None:
         if resumed.parameters.get("manager") == EXTERNAL_MANAGER:
-            raise BadInput(f"resume: {resumed.id} watched attached servers, and their fault cannot be resumed")
+            raise BadInput(f"resume: {resumed.id} is a run on attached servers, which cannot be resumed")
         p = ManagedFailover.build(resumed.parameters)
     elif EXTERNAL_MANAGER in p.manager:
         return run_attached_trials(p)

@@ -294,7 +294,7 @@ def _build_fastest_manager_follow_up(run: Run) -> FollowUp:
         outage_range = " to ".join(f"{format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(extremes))
         lacks_intervals = timed["net_low_ms"].isna().any()
         reason = "there are too few trials to rank them" if lacks_intervals else "their confidence intervals overlap"
-        text = f"No clear winner: {reason}. Their worst faults took from {outage_range}."
+        text = f"No clear winner: {reason}. Their worst faults stopped writes for {outage_range}."
     return FollowUp(question=question, answer=text, section="Which one to choose?")
 
 

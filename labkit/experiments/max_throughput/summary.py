@@ -154,7 +154,7 @@ def _describe_unsuccessful_search(run: Run, trials: pd.DataFrame) -> tuple[str, 
     lowest = formatting.format_number(run.parameter("rate_low", float))
     if not len(passed_rates):
         return f"Not even {lowest} requests/s passed.", "No lower rate was tried.", f"not even {lowest}/s passed"
-    return "No rate passed reliably.", f"From {lowest} requests/s up, all failed on repetition.", "no rate confirmed"
+    return "No rate passed reliably.", f"From {lowest} requests/s up, all rates failed a retest.", "no rate confirmed"
 
 
 def _build_failed_rate_follow_up(failed: Any) -> FollowUp:

@@ -78,7 +78,7 @@ def _build_preflight_follow_up(tried: list[PromotionAttemptBlock]) -> FollowUp:
     )
     return FollowUp(
         question="Can I know beforehand?",
-        answer=text if failed else "No promotion failed here, so this run does not show it.",
+        answer=text if failed else "No promotion failed here, so there was nothing to predict.",
         section="How to know beforehand",
     )
 

@@ -151,7 +151,7 @@ def _build_prediction_note(run: Run) -> tuple[str, ...]:
         return ()
     guess, measured = formatting.format_number(expected), formatting.format_value_interval(*limits)
     return (
-        f"You expected waiting for a replica to take {guess} times as long; at its first level it took {measured}.",
+        f"You expected waiting commits to take {guess} times as long; at each mode's first level they took {measured}.",
     )
 
 

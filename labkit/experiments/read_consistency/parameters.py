@@ -125,7 +125,7 @@ class ReadConsistency(ScriptParameters):
                 "primary-after-write would never read from the primary; raise it, or omit that policy"
             )
         if self.delay_s and "failover" in self.scenarios:
-            problems.append("delay_s: a failover would change which nodes are delayed; omit one of the two")
+            problems.append("delay_s: a failover would change which nodes are delayed; omit delay_s or that scenario")
         if self.delay_s >= self.block_s:
             problems.append(
                 f"delay_s: replicas delayed by {self.delay_s:g} s replay nothing within block_s, {self.block_s:g} s"

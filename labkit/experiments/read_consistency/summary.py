@@ -153,7 +153,7 @@ def _describe_read_your_writes_result(run: Run, own_write_rows: Sequence[Any]) -
         # Name the policies, or the sentence would suggest that replicas never serve stale reads.
         names = [row.policy for row in same_level]
         policies = join_with_and(names) if len(names) < 3 else f"these {len(names)} policies"
-        sentence = f"With {policies}, none of {sum(row.chances for row in same_level):,} reads missed them"
+        sentence = f"With {policies}, none of {sum(row.chances for row in same_level):,} reads missed the user's write"
         setting = f"synchronous_commit = {clean[0].levels}"
         unknown = (
             "" if clean == rows else f"Unknown for {format_quantity(len(rows) - len(clean), 'policy', 'policies')}."
@@ -295,7 +295,7 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     )
     if remote_apply and any(len(set(block.levels)) > 1 for block in scenario_blocks):
         return [
-            f"{_REMOTE_APPLY} cannot be compared with the other policies: they mix commit levels, whereas it uses one."
+            f"{_REMOTE_APPLY} cannot be compared with the other policies: it uses one commit level, they use several."
         ]
     pairs = [(round_robin[r], remote_apply[r]) for r in remote_apply if r in round_robin]
     if not any(sum_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):

@@ -25,7 +25,7 @@ _MAX_CAUSES = 2
 """The maximum number of causes described in a summary. The report's table lists all of them."""
 _CAUSE_PHRASES: dict[Cause, str] = {
     "visibility check": "in a table scan, a replica checks each row's visibility even on all-visible pages",
-    "colder cache": "fewer of its pages are in shared_buffers there",
+    "colder cache": "that server has fewer of the pages in shared_buffers",
     "another plan": "that server chooses a different plan",
     "less CPU": "that server gets less CPU",
 }
@@ -167,7 +167,7 @@ def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
     near_ms, far_ms = near.round_trip_ms or 0.0, far.round_trip_ms or 0.0
     if far_ms - near_ms > max(_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE * (near_ms + min(near.took_ms))):
         far_text, near_text = formatting.format_duration(far_ms), formatting.format_duration(near_ms)
-        takes = f"a round trip takes {far_text}, to {near.node} {near_text}"
+        takes = f"a round trip takes {far_text}, against {near_text} to {near.node}"
         yield SlowdownCause("longer round trip", far is first.replica, f"{far.node} has a higher RTT: {takes}.")
 
 

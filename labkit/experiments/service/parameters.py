@@ -98,7 +98,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
     def _explain_multi_process_unavailable(self) -> str:
         """Return why a multi-process service cannot be measured, or "" if it can."""
         if self.generator == "k6":
-            return "k6 sends to a single address"
+            return "k6 sends requests to a single address"
         if self.connections < (minimum := self.service_processes * self.replicas):
             return f"each process needs a connection to each replica, {minimum} connections in all"
         if self.vus < (minimum := self.service_processes * self.processes):

@@ -147,7 +147,7 @@ def _describe_direct_speedup(run: Run) -> str:
     times = formatting.format_min_to_max(
         (1 + (row.change or 0.0) for row in rows), formatting.format_two_significant_digits
     )
-    return f"Without the service, the replicas serve {times} times as many."
+    return f"Without the service, the replicas serve {times} times as many requests."
 
 
 def _build_pool_wait_follow_up(run: Run) -> list[FollowUp]:

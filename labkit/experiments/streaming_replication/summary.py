@@ -158,7 +158,7 @@ def _build_commit_level_row(level: _ReadsAtCommitLevel) -> KeyFigure:
 
 
 def _build_remote_apply_follow_up(run: Run) -> list[FollowUp]:
-    question = "Which level guarantees the row?"
+    question = "Which level guarantees the row is visible?"
     guarantee = f"Only `{_REMOTE_APPLY}`, on the synchronous replica."
     waited_for = {commits.synchronous for commits in run.events_of(CommitLatencies) if commits.level == _REMOTE_APPLY}
     for visibility in run.events_of(CommitVisibilityDelays):
