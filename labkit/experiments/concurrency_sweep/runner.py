@@ -30,7 +30,7 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
         open_run_and_cluster(p) as (run, cluster),
         prepare_read_load(p, run, cluster, seconds, executor, doing=doing) as reads,
     ):
-        levels = [functools.partial(dataclasses.replace, when=ClosedLoop(users)) for users in p.levels]
+        levels = [functools.partial(dataclasses.replace, arrivals=ClosedLoop(users)) for users in p.levels]
         plan = plan_rounds(reads, p.rounds, ClosedLoop(1), p.step_s, levels)
         measure_rounds(reads, plan, p.repeat_disturbed)
         run_interventions(reads, plan, p)
