@@ -62,17 +62,18 @@ def _build_figure_record(row: KeyFigure, arm_names: tuple[str, str]) -> dict[str
 def collect(folder: str | Path) -> pd.DataFrame:
     """Collect the results of all executed notebooks below a folder, one row per value. The runs are not needed.
 
-    Columns:
-        notebook, run, experiment: str.
-        valid, disturbed: bool, None if unknown.
-        problem: str, why the run is invalid or the notebook did not finish. A notebook without results gets one row
-            with the reason.
-        label, measure, unit: str, the quantity measured.
-        value, low, high: float, the value and its 95 % confidence interval.
-        of, against: str, in a comparison the names of the candidate and the baseline.
-        before: float, in a comparison the baseline's value; `value` is the candidate's.
-        change, change_low, change_high: float, in a comparison value ÷ before − 1 and its confidence interval, which
-            replaces low and high.
+    The columns are:
+
+    - notebook, run, experiment (str).
+    - valid, disturbed (bool): None if unknown.
+    - problem (str): why the run is invalid or the notebook did not finish. A notebook without results gets one row
+      with the reason.
+    - label, measure, unit (str): the quantity measured.
+    - value, low, high (float): the value and its 95 % confidence interval.
+    - of, against (str): in a comparison, the names of the candidate and the baseline.
+    - before (float): in a comparison, the baseline's value; `value` is the candidate's.
+    - change, change_low, change_high (float): in a comparison, value ÷ before − 1 and its confidence interval, which
+      replaces low and high.
 
     These are followed by one column for each parameter that any notebook set.
 
