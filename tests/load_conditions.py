@@ -134,9 +134,14 @@ def watch_until_written(monkeypatch: pytest.MonkeyPatch, find: Callable[[], Clus
         def rows() -> list[int]:
             return [int(node.sql(f"SELECT count(*) FROM {seen._table}").iloc[0, 0]) for node in nodes]
 
+        def wait_for_more_rows() -> None:
+            enough = [count + 2 * seen.p.writers for count in rows()]  # more than can be in flight
+            wait_until(lambda: all(map(operator.ge, rows(), enough)), WATCH_S, "writes on each primary", interval_s=0.2)
+
         wait_until(has_failed_over, WATCH_S, "a new primary")
         nodes = list(map(find().node, seen.claims.current_primaries()))
-        enough = [count + 2 * seen.p.writers for count in rows()]  # more than can be in flight
-        wait_until(lambda: all(map(operator.ge, rows(), enough)), WATCH_S, "writes on each primary", interval_s=0.2)
+        # With two primaries, wait twice. Only the second wait proves that their commits overlap in time.
+        for _ in range(primaries):
+            wait_for_more_rows()
 
     monkeypatch.setattr(TrialObserver, "keep_writing", until_written)
