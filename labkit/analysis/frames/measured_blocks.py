@@ -130,7 +130,7 @@ class MeasuredBlock:
     fastest_ms: float = np.inf  # the lowest latency of a successful request
     slowest_ms: float = -np.inf
     counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # latency histograms for exact percentiles
-    _chunks: list[_RequestChunk] = field(default_factory=list)
+    _pieces: list[_RequestChunk] = field(default_factory=list)  # released constructor argument; keep its name
 
     @property
     def measured_s(self) -> float:
@@ -159,7 +159,7 @@ class MeasuredBlock:
 
     def iter_request_chunks(self) -> Iterator[RequestArrays]:
         """Yield the block's requests in chunks, in the order they were written. Raises RunUnreadable."""
-        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._chunks)
+        return ((rows := self._read_chunk(chunk)).select(rows.due) for chunk in self._pieces)
 
     def iter_time_bins(
         self, width_s: float, count: int | None = None, *, asked: bool = False
@@ -174,7 +174,7 @@ class MeasuredBlock:
         """
         last_bin = np.inf if count is None else count - 1
         edges, buffered_rows = [0.0], 0
-        for chunk in sorted(self._chunks, key=lambda chunk: chunk.begins_s(asked=asked)):
+        for chunk in sorted(self._pieces, key=lambda chunk: chunk.begins_s(asked=asked)):
             span = min(chunk.begins_s(asked=asked) // width_s, last_bin)
             if buffered_rows + chunk.count > ROWS_PER_PASS and span > edges[-1]:
                 edges, buffered_rows = [*edges, span], 0
@@ -184,7 +184,7 @@ class MeasuredBlock:
             # end times have float32 rounding errors. The loop below selects the exact requests.
             overlapping_chunks = [
                 chunk
-                for chunk in self._chunks
+                for chunk in self._pieces
                 if chunk.last_done_s >= (first - 1) * width_s and chunk.begins_s(asked=asked) <= (end + 1) * width_s
             ]
             parts = []
@@ -218,7 +218,7 @@ class MeasuredBlock:
         first_due_s = float(rows.due_s.min())
         first_done_s = float(rows.done_s.min())
         last_done_s = float(rows.done_s.max())
-        self._chunks.append(
+        self._pieces.append(
             _RequestChunk(location, len(rows.ok), first_due_s, first_done_s, last_done_s, rows if keep else None)
         )
         rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
@@ -249,7 +249,7 @@ class MeasuredBlock:
 
     def _drop_cached_rows(self) -> None:
         """Free the cached requests; they are read from disk again when needed."""
-        for chunk in self._chunks:
+        for chunk in self._pieces:
             chunk.rows = None
 
 
