@@ -186,7 +186,7 @@ class FailoverDrill:
             return
         stopped_at = f"after {self._completed[-1]}()" if self._completed else "before its first step"
         cause = self._failure or why
-        abort_error = RunError(f"the drill was left unfinished {stopped_at}" + (f"; {cause}" if cause else ""))
+        abort_error = RunError(f"the drill was left {stopped_at}, unfinished" + (f"; {cause}" if cause else ""))
         if failover_steps.LOSE_PRIMARY in self._completed and failover_steps.REJOIN not in self._completed:
             assert self.cluster is not None
             remedy = self.cluster.remedy("down", "removes it", purge=True)
