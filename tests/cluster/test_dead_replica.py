@@ -97,6 +97,7 @@ def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
             time.sleep(max(0, from_ns - time.monotonic_ns()) / 1e9)
             killed.append(pg3.control.kill())
             wait_for_outage(reads.run, pg3)
+            time.sleep(2)  # if no request fails, only a gap of two seconds counts as an outage
             steady.hold_blocks.unlink()
 
         is_due = not killed and any(pg3.name in (each.name, *each.behind) for each in planned.target_provider.targets)
