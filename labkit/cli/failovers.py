@@ -112,7 +112,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
         click.echo(f"the lost commits may have been acknowledged: {decision.unproven}")
     if unacknowledged := decision.unconfirmed:
         click.echo(
-            f"only {unacknowledged.node} has {unacknowledged}: no such commit was acknowledged, "
+            f"only {unacknowledged.node} has {unacknowledged}: none was acknowledged, "
             "unless its session had a lower synchronous_commit or its wait was cancelled"
         )
     if steps.weakened:
