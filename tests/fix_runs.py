@@ -70,6 +70,7 @@ class Recipe:
     # intervention -> factor on the rate, or one factor for each short round
     changes: Mapping[Intervention, float | tuple[float, ...]] = field(default_factory=dict)
     short_rounds: int = 4
+    sample_interval_s: float = 0.5  # the actual interval, which may be longer than the recorded one
     status: str = "complete"
     seed: int = 1
 
@@ -259,7 +260,7 @@ def _requests(recipe: Recipe, block: LoadBlock, rng: np.random.Generator) -> dic
 
 
 def _samples(recipe: Recipe, end: int) -> dict[str, Any]:
-    times = np.arange(0, end, SECOND // 2)
+    times = np.arange(0, end, int(SECOND * recipe.sample_interval_s))
     rows: list[tuple[int, str, str, float]] = []
     for t in times.tolist():
         elapsed = t / SECOND

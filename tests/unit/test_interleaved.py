@@ -78,6 +78,14 @@ def test_metric_unmeasured_because_of_short_blocks_has_a_reason():
     assert "has no values" not in build_overview_chart(run).html()
 
 
+@pytest.mark.parametrize(("interval_s", "missing"), [(1.0, []), (4.5, ["cpu_percent", "read_bytes_per_s"])])
+def test_rate_unmeasured_because_docker_stats_were_slow_has_a_reason(make_run, interval_s, missing):
+    run = make_run(rounds=1, block_s=3.0, sample_interval_s=interval_s)
+    run.update(provider="docker")
+    unmeasured = frames.not_measured(labkit.open_run(run.path)).query("node == 'pg1'")
+    assert unmeasured.loc[unmeasured["reason"].str.contains("docker stats"), "metric"].tolist() == missing
+
+
 @pytest.mark.parametrize(("length_s", "spans"), [(0.3, 1), (1.4, 1), (9.0, 9)])
 def test_a_block_is_sampled_at_both_boundaries_however_short_it_is(length_s, spans):
     schedule, times = TickSchedule(1.0, start=100.0), []

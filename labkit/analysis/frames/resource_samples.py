@@ -13,6 +13,7 @@ from labkit.analysis.frames.measured_blocks import (
     compute_block_offsets,
     list_result_blocks,
 )
+from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
@@ -40,6 +41,8 @@ _MIN_SAMPLES_PER_BLOCK = 20  # Downsampling keeps at least this many samples of 
 # A sample taken after a block's end may still be used, if it is late by at most this fraction of the block's duration.
 _MAX_LATENESS = 0.25
 _DOCKER_STATS_INTERVAL_S = 1.0
+# Before version 25, Docker reads all containers in one loop, so one slow container delays the statistics of all others.
+_SLOW_DOCKER_STATS_INTERVAL_S = 5.0
 _INTERVALS_FOR_A_RATE = 2.2  # the block length, in sampling intervals, that ensures the two samples that a rate needs
 _DISK_SPACE_METRICS = ["data_directory_bytes", "pg_wal_bytes"]
 _MAX_BUFFERED_BATCHES = 32  # row groups that are held in memory before they are downsampled
@@ -183,25 +186,56 @@ def not_measured(run: Run) -> pd.DataFrame:
         for node, reasons in run.record.not_measured.items()
         for metric, reason in reasons.items()
     ]
-    return pd.DataFrame([*rows, *_list_metrics_missing_in_short_blocks(run)], columns=["node", "metric", "reason"])
+    rows += [*_list_metrics_missing_in_short_blocks(run), *_list_rates_missing_from_slow_docker_stats(run)]
+    return pd.DataFrame(rows, columns=["node", "metric", "reason"])
 
 
 @cache_per_run
 def _list_metrics_missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
     """List the sampled metrics that an arm lacks because its blocks were shorter than about two sampling intervals."""
-    if run.record.sampler is None or not run.has("samples") or not any(isinstance(b, LoadBlock) for b in run.blocks):
+    if run.record.sampler is None:
         return []
     in_docker = run.record.provider == "docker"
     interval_s = max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S * in_docker)
     min_block_s = _INTERVALS_FOR_A_RATE * interval_s
-    short_blocks = {(b.workload, b.arm): b.measured_s for b in list_result_blocks(run) if b.measured_s < min_block_s}
-    if not short_blocks:
+    if not (blocks := _select_sampled_blocks(run, 0, min_block_s)):
         return []
     source = "samples were taken every"
     if in_docker and interval_s == _DOCKER_STATS_INTERVAL_S:
         source = "this container engine updates `docker stats` only every"
-    reason = f"{source} {interval_s:g} s, but blocks lasted {max(short_blocks.values()):.2g} s"
+    reason = f"{source} {interval_s:g} s, but blocks lasted {max(block.measured_s for block in blocks):.2g} s"
     reason += f"; a rate needs blocks of at least {min_block_s:.2g} s"
+    return [{"node": node, "metric": metric, "reason": reason} for node, metric in _find_missing_metrics(run, blocks)]
+
+
+@cache_per_run
+def _list_rates_missing_from_slow_docker_stats(run: Run) -> list[dict[str, str]]:
+    """List the rates that a running container lacks in an arm, although the blocks are usually long enough."""
+    if run.record.sampler is None or run.record.provider != "docker":
+        return []
+    usual_s = _INTERVALS_FOR_A_RATE * max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S)
+    safe_s = _INTERVALS_FOR_A_RATE * _SLOW_DOCKER_STATS_INTERVAL_S
+    if not (blocks := _select_sampled_blocks(run, usual_s, safe_s)):
+        return []
+    running = {node.name for node in run.record.nodes} - {outage.node for outage in find_outages(run)}
+    rates = {rate for rate, _ in _RATES.values()}
+    reason = f"the container engine was slow to update `docker stats`; use blocks of at least {safe_s:.2g} s"
+    return [
+        {"node": node, "metric": metric, "reason": reason}
+        for node, metric in _find_missing_metrics(run, blocks)
+        if node in running and metric in rates
+    ]
+
+
+def _select_sampled_blocks(run: Run, min_s: float, below_s: float) -> list[LoadBlock]:
+    """Return the result blocks that lasted at least `min_s` and less than `below_s`; none if nothing was sampled."""
+    if not run.has("samples") or not any(isinstance(block, LoadBlock) for block in run.blocks):
+        return []
+    return [block for block in list_result_blocks(run) if min_s <= block.measured_s < below_s]
+
+
+def _find_missing_metrics(run: Run, blocks: Sequence[LoadBlock]) -> list[tuple[str, str]]:
+    """Return each (node, metric) that was sampled, but has no value in `resources` for the arm of one of `blocks`."""
     sampled = dict.fromkeys(
         (node, _RATES.get(metric, (metric, 1.0))[0])
         for batch in run.batches("samples", ["node", "metric"])
@@ -209,8 +243,9 @@ def _list_metrics_missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
         if metric not in _DISK_SPACE_METRICS
     )
     available = set(resources(run)[["workload", "arm", "node", "metric"]].drop_duplicates().itertuples(index=False))
+    arms = {(block.workload, block.arm) for block in blocks}
     return [
-        {"node": node, "metric": metric, "reason": reason}
+        (node, metric)
         for node, metric in sampled
-        if metric not in _CPU_LIMIT_METRICS and any((*cell, node, metric) not in available for cell in short_blocks)
+        if metric not in _CPU_LIMIT_METRICS and any((*arm, node, metric) not in available for arm in arms)
     ]
