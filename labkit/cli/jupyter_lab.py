@@ -50,8 +50,8 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
         )
     if copy_only:
         return
-    # Set LABKIT_DATA for the kernels. Each runs in its notebook's folder, where an installed labkit would otherwise
-    # write its data.
+    # Set LABKIT_DATA for the kernels. Otherwise an installed labkit would write its data below the current folder,
+    # which for a kernel is its notebook's folder.
     os.environ["LABKIT_DATA"] = str(
         work_folder / "data" if requested_folder and "LABKIT_DATA" not in os.environ else paths.data_folder()
     )

@@ -9,7 +9,7 @@ from typing import Any
 
 from jupyter_server.services.kernels.kernelmanager import ServerKernelManager
 
-# The longest temporary folder that leaves room for a socket's path, which is limited to 103 bytes (107 on Linux).
+# The maximum length of the temporary folder's path. A socket's whole path is limited to 103 bytes (107 on Linux).
 _MAX_FOLDER_BYTES = 60
 
 

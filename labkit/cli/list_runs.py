@@ -27,7 +27,7 @@ from labkit.clusters import private_folders
 from labkit.results import cleanup, layout, run_names
 
 _SHORT_EXPERIMENT_WIDTH = 17  # experiment names are cut to this width if the table is too wide
-_MAX_NAME_WIDTH = 22  # a longer run name overflows its column, so that it can still be copied
+_MAX_NAME_WIDTH = 22  # a longer run name overflows its column; if truncated, it could not be copied
 RunListRow = dict[str, Any]
 """A run's entry in the list, as JSON values. Always includes `state`."""
 

@@ -116,7 +116,8 @@ def logs_command(node: str, lines: int, name: str, provider_name: str) -> None:
 def psql_command(context: click.Context, node: str, arguments: tuple[str, ...], name: str, provider_name: str) -> None:
     """Open psql on NODE as its administrator; ARGUMENTS go to psql, such as -c 'SELECT 1'."""
     cluster = require_cluster(name, provider_name)
-    # Prefer psql 16 or later, which can refuse to send its password to a process that took a dead server's port.
+    # Prefer psql 16 or later, which supports require_auth. Without it, psql could send the password in clear text to a
+    # process that has taken a dead server's port.
     owns_servers = PROVIDER_DECLARATIONS[cluster.provider].owns_servers
     program = binaries.find_psql_at_least(16) if owns_servers else binaries.find_psql()
     keywords = conninfo_to_dict(cluster.node(node).conninfo("admin", application_name="psql"))

@@ -178,7 +178,7 @@ def _validate_arguments(
         values |= read_yaml(paths.resolve_in_project(file)) if file else {}
     with _collect_input_problems(problems):
         parse_assignments(pairs)
-    # Keep the well-formed pairs even if others are malformed, so that their values are validated too.
+    # Even if some name=value pairs are malformed, keep the others, so that their values are validated too.
     values |= dict(pair.split("=", 1) for pair in pairs if "=" in pair)
     with _collect_input_problems(problems):
         experiment = catalogue.get_experiment(name)

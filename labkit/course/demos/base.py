@@ -99,8 +99,8 @@ class DemoListener(Protocol):
 class DemoRunner:
     """Runs a demo in a background thread, so that the notebook stays usable, until it is stopped or times out.
 
-    Creating a runner stops any other demo or playground in this process. This demo in turn is stopped when an
-    experiment starts, so that it does not disturb the measurement.
+    Creating a runner stops any other demo or playground in this process. Starting an experiment stops this demo, so
+    that the demo's load does not affect the measurement.
     """
 
     def __init__(self, demo: Demo, listener: DemoListener, idle_s: float = IDLE_TIMEOUT_S) -> None:

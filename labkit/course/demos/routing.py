@@ -61,7 +61,7 @@ class ReplicaFailureDemo(Demo):
                 finally:
                     if self._replica.is_frozen():
                         self._replica.resume()
-                    # Stop the read load first: it routes by a file that the health check writes.
+                    # Stop the readers before the health check, which writes the file that tells them where to read.
                     self._readers.stop()
 
     def _set_replica_state(self, state: _ReplicaState) -> None:

@@ -12,7 +12,8 @@ Difficulty = Literal["easy", "medium", "hard"]
 class RubricPoint:
     """One graded requirement of an exercise, and whether the student's solution meets it.
 
-    Both feedback texts must be true at the moment they are shown, or a student may mistake one for the correct answer.
+    Word each feedback text as a statement that is true when it is shown. If a failure were reported as "Not yet: pg2 is
+    the primary", a student could mistake that for the correct answer.
 
     Attributes:
         success_text: the feedback if the requirement is met, such as "pg2 is the primary".

@@ -19,7 +19,7 @@ from labkit.results.store import Run
 
 
 def _read_first_arm_results(run: Run) -> pd.DataFrame:
-    """Return the first arm's results, indexed by the number of users."""
+    """Return the results of the first arm (configuration under test), indexed by the number of users."""
     levels = findings.compute_stats_by_user_count(run)
     first_arm: pd.DataFrame = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")
     if len(first_arm) < 2 or not (first_arm["requests_per_s"] > 0).all():

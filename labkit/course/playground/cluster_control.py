@@ -24,7 +24,7 @@ from labkit.ha.temporary import factory
 from labkit.ha.temporary.cluster import TemporaryCluster
 
 SERVER_SETTINGS = {
-    # Do not lower this interval: a replica may keep reconnecting to a dead primary for an hour, and logs each attempt.
+    # A shorter interval would flood the log: a replica logs each attempt to reach a dead primary, possibly for an hour.
     "wal_retrieve_retry_interval": "250ms",
     "wal_keep_size": "64MB",
     "min_wal_size": "32MB",
@@ -78,11 +78,12 @@ class ClusterControl:
 
     def unplug(self, node: Node) -> None:
         """Simulate a power failure: kill the server and drop the WAL that is in flight on its links."""
-        # WAL is still in the delayed network links. Partition first, or it would reach the replicas during the kill.
+        # With a network delay, some WAL is still in flight. Partition first, or that WAL would reach the replicas while
+        # the server is being killed.
         if any(self._delay_ms.values()):
             self.cut(node)
             self.kill(node)
-        else:  # Kill first. Once partitioned, a running server would acknowledge orders that no replica gets.
+        else:  # Without a delay, kill first. A partitioned server would acknowledge orders that no replica gets.
             self.kill(node)
             self.cut(node)
 

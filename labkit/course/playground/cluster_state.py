@@ -1,4 +1,4 @@
-"""A snapshot of the playground's cluster, from which actions, narration and quests are derived. Does no I/O."""
+"""A snapshot of the playground's cluster, which determines the buttons, status text and hints. Does no I/O."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 with PlaygroundEngine() as engine:
     engine.start_action("unplug", "pg1")
-    since, frames = engine.frames(0, wait_s=1.0)
+    since, frames = engine.get_frames_since(0, wait_s=1.0)
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from labkit.errors import ClusterError, LabkitError
 FRAME_INTERVAL_S = 0.1
 KEPT_FRAMES = 3000
 """The number of animation frames (cluster snapshots) kept as history: five minutes' worth."""
-# Limit each clock step, so that the playground's clock skips the time during which a laptop was suspended.
+# The playground's clock advances by at most this much per frame, so it does not jump after a laptop was suspended.
 _MAX_CLOCK_STEP_S = 1.0
 _SHOW_REFUSAL_S = 5.0
 _POLL_AFTER_ACTION_TIMEOUT_S = 2.0
@@ -193,12 +193,12 @@ class PlaygroundEngine:
         def on_replica_promoted(new: Node) -> None:
             nonlocal primary
             primary = new.name
-            # The failover relaxes synchronous_standby_names if the new primary has no replica. Restore the setting that
-            # the user chose.
+            # If the new primary has no replica, the failover relaxes synchronous_standby_names so that commits do not
+            # hang. Restore the setting that the user chose.
             self._apply_sync_replication(self._switches)
-            # The failover relaxes that setting again if the other replica fails to follow the new primary. So with
-            # synchronous replication, keep the writers paused until the failover ends. They lose no time, because their
-            # commits would have to wait for that replica anyway.
+            # The failover relaxes synchronous_standby_names again if the other replica fails to follow the new primary.
+            # Orders could then be acknowledged without a replica, so with synchronous replication, pause the writers
+            # until the failover ends. The pause costs nothing: their commits would wait for that replica anyway.
             self._pause_writers = state.is_synchronous
             self._wake.set()
 

@@ -36,7 +36,7 @@ _TOOLTIPS = {
     ("readers", "primary"): "Each reader queries the primary for the last acknowledged order.",
 }
 _cached_button = cache(ActionButton)
-"""Cached so that the thousands of stored frames share their button objects."""
+"""A cached `ActionButton` constructor, so that the thousands of stored frames share their button objects."""
 
 
 def build_frame(state: ClusterState, step: SuggestedStep, *, is_safe: bool = False) -> Frame:

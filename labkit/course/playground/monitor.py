@@ -45,8 +45,8 @@ this size in half an hour.
 """
 _POLL_TIMEOUT_S = 0.06
 _MAX_LATE_KEYS = 30
-# How long a replica may go without streaming before it counts as needing a rejoin. A replica on another continent needs
-# seven round trips to connect.
+# How long a replica may go without streaming before it counts as needing a rejoin. This must be long enough to connect,
+# which takes seven round trips even at the longest network delay.
 _CONNECT_GRACE_S = 4.0
 _READ_WINDOW_S = 1.5
 _MAX_LISTED_ORDERS = 40
@@ -143,8 +143,8 @@ class NodeProbe:
         received, deadline = int(wal or 0), time.monotonic() + _REPLAY_TIMEOUT_S
         while replayed and int(replayed) < received != self._torn_lsn:
             if time.monotonic() > deadline:
-                # Assume that the received WAL ends in a partial record, which cannot be replayed and may never be
-                # completed. Remember its LSN, so that later polls do not wait for it again.
+                # Replay did not catch up, so assume that the received WAL ends in a partial record. That record may
+                # never be completed. Remember its LSN, so that later polls do not wait for its replay again.
                 self._torn_lsn = received
                 break
             time.sleep(0.002)
@@ -242,7 +242,7 @@ class _PolledServer:
     polled_at_s: float = 0.0
     """The start time of the last completed poll."""
     last_streaming_s: float = 0.0
-    """When the server last streamed WAL. Time in which a fault or a user's action prevents streaming also counts."""
+    """The last time at which the server streamed WAL, or was not expected to because of a fault or a user's action."""
 
 
 class ClusterMonitor:

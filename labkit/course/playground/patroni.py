@@ -114,7 +114,7 @@ class PatroniClusterControl(ClusterControl):
                 "Patroni to apply the synchronous replication setting",
             )
             if replication.mode != "off" and 0 < len(reachable_primaries) < len(reachable):
-                # Patroni records the synchronous replica one cycle later, and cannot fail over until then.
+                # Patroni records the synchronous replica in etcd one HA loop later. It cannot fail over until then.
                 wait_until(
                     self._deployment.has_sync_standby,
                     _APPLY_TIMEOUT_S,

@@ -25,7 +25,8 @@ class QuestHistory:
     is_safe: bool = False
     """Whether every acknowledged order is on a replica.
 
-    This becomes true when replication is synchronous and a replica has also received the earlier, asynchronous orders.
+    Turning on synchronous replication is not enough. A replica must also have received the orders that were
+    acknowledged while replication was still asynchronous.
     """
     stale_at_s: float | None = None
 

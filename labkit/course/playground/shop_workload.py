@@ -101,8 +101,8 @@ class OrderWriters:
             part=folder,
             ledger=ledger,
             ledger_transactions=_LEDGER_ORDERS,
-            # In a split brain, commits may hang on one of the two primaries. This policy then sends new orders to the
-            # other primary, so that some writers keep working.
+            # In a split brain, commits may hang on one of the two primaries. `least-in-flight` then sends new orders to
+            # the other primary, so that some writers keep working.
             policy="least-in-flight",
             route=self._route,
         )

@@ -58,7 +58,7 @@ def build_guess_widget(questions: Sequence[Question], guesses: dict[int, str], o
 
 @dataclass(frozen=True)
 class GuessResult:
-    """A question with the student's guess, the run's answer and, if that is inconclusive, the sample run's answer."""
+    """A question, the student's guess and the measured answer. An inconclusive run adds the sample run's answer."""
 
     question: Question
     guess: str

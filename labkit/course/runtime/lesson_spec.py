@@ -39,7 +39,7 @@ class Question:
     neutral_value: float | None = None
     """The value that means "no difference", such as 1 for a ratio.
 
-    If the result is clearly above or below this value, a guess counts as close only if it is on the same side.
+    If the result is clearly above this value, a guess counts as close only if it is above too. The same holds below.
     """
 
 

@@ -36,7 +36,7 @@ def copy_pages(source: Path) -> list[str]:
             links = _LINK.findall(original.read_text(encoding="utf-8"))
             linked = [target for link in links if "://" not in link and (target := _resolve_link(original, link))]
             # Keep `pages` in reading order. The README links to the first lesson, which lists the other lessons in
-            # course order. So follow links from outside docs/ at once, and queue links from docs/ at the end.
+            # course order. So visit a page's links next, except for a page in docs/, whose links are visited last.
             pending = [*pending, *linked] if original.parent.name == "docs" else [*linked, *pending]
         if original.suffix == ".ipynb":
             continue

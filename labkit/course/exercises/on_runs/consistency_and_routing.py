@@ -93,7 +93,7 @@ def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
 
 
 def _read_latency_breakdown(run: Run) -> pd.DataFrame:
-    """Return the latency breakdown of the first workload on the first arm."""
+    """Return the latency breakdown of the first workload on the first arm (configuration under test)."""
     shares = request_breakdown.compute_latency_breakdown(run)
     if shares.empty:
         raise build_missing_data_error(run, "where the time went", "with a `checked_share` above 0 measures it")

@@ -80,9 +80,9 @@ class RecordedRunExercise:
     def grade_own_runs(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[RubricPoint]]:
         """Grade the exercise against one of the student's runs, and return that run and the result of each requirement.
 
-        A typed answer is graded against the newest suitable run. In an exercise without a typed answer, the run itself
-        is the solution. The run that meets the most requirements is then used, because the newest run may belong to the
-        lesson and not to this exercise. Raises RunError if no run is suitable.
+        A typed answer is graded against the newest suitable run. If the exercise has no typed answer, its task is to
+        record a run. In that case, use the run that meets the most requirements: the newest run may have been recorded
+        for the lesson instead. Raises RunError if no run is suitable.
         """
         graded: list[tuple[Run, list[RubricPoint]]] = []
         errors: list[RunError] = []
@@ -176,7 +176,7 @@ def build_prediction_check(
 
 
 def require_parameter_digest(run: Run) -> None:
-    """Raise RunError if the run has no hash of its parameters, which proves that a prediction was not edited later."""
+    """Raise RunError if the run has no hash of its parameters. The hash proves that a prediction was not edited."""
     if run.record.seal is None:
         remedy = Remedy("run", "makes a run that records this proof", experiment=run.experiment)
         raise RunError(f"{run.id} does not prove when its parameters were set", remedy=remedy)

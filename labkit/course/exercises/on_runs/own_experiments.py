@@ -97,8 +97,8 @@ def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
 
 def _list_own_script_names(run: Run) -> list[str]:
     """Return the file names of the student's own scripts in the run's `workload` parameter."""
-    # If the run has a dataset (labkit's users table), the workloads that it measured are built-in ones, because only
-    # they use that table. Exclude them.
+    # Exclude built-in workloads. Only those use labkit's users table, so a run that recorded this table as its dataset
+    # measured built-in workloads.
     measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
     requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
     return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]

@@ -94,7 +94,7 @@ def _pause_replay_temporarily(replica: Node) -> Iterator[None]:
 
 
 def _promote_without_standby(cluster: Cluster) -> None:
-    """Promote a replica so that its commits hang: its only synchronous standby still follows the old primary."""
+    """Promote a replica but leave its only synchronous standby following the old primary, so that commits hang."""
     cluster.synchronous("ANY", 1)
     kill_primary_and_promote(cluster)
 

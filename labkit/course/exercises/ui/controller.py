@@ -77,8 +77,8 @@ class ExerciseCardController:
     def click(self, click: ButtonClick) -> None:
         """Handle a click, and return when its action has finished.
 
-        While another action is running, all clicks except Hint and Stop are ignored. If that action is only opening an
-        exercise's tab, the click waits for it instead.
+        While another action is running, all clicks except Hint and Stop are ignored. The exception is while an
+        exercise's tab is opening: a click then waits until the tab is open, and is handled afterwards.
         """
         state = self._states[self._name]
         if click.verb == "hint":

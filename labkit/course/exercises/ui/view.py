@@ -1,4 +1,4 @@
-"""The view model of the exercise card. card.js renders it and contains no exercise logic."""
+"""The view model of the exercise card, a lesson's exercise widget. card.js renders it and has no exercise logic."""
 
 from __future__ import annotations
 

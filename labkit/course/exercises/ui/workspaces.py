@@ -35,7 +35,8 @@ class _ActiveCluster:
 class ClusterWorkspace:
     """The temporary cluster of an exercise on live servers.
 
-    A process has one such cluster at a time. It outlives the widget, because the widget's cell may be run again.
+    A process has one such cluster at a time. The cluster is stored on the class, so that it survives when the student
+    reruns the cell and thereby replaces the widget.
     """
 
     _active: ClassVar[_ActiveCluster | None] = None

@@ -1,4 +1,4 @@
-"""Stand-ins for lesson notebooks: without Jupyter, the playground links to the report of a lesson's sample run.
+"""The pages behind the playground's lesson links when there is no Jupyter: the report of each lesson's sample run.
 
 A separate process renders each page, so that the playground's own process stays responsive:
 

@@ -80,7 +80,7 @@ class PlaygroundSession:
                 on_end()
 
     def submit_action(self, verb: object, argument: object) -> str:
-        """Pass a click to the engine. Return the reason if it is refused, otherwise an empty string."""
+        """Pass a click to the `PlaygroundEngine`. Return the reason if it is refused, otherwise an empty string."""
         if not isinstance(verb, str) or not isinstance(argument, str):
             return "A click needs a verb and an argument, both strings."
         if self.ended or self.engine is None:
