@@ -117,8 +117,8 @@ def explain_on_primary_and_replica(
                 order = sessions[:: -1 if on_replica.execution_count % 2 else 1]
                 measurements = [session.measure_execution(statement, repeats) for session in order]
             except ReplayConflict as error:
-                # Rule out a lock that is held on the primary too. In that case this plain EXPLAIN raises a lock
-                # timeout, and the error is not blamed on WAL replay.
+                # Before blaming WAL replay, check whether the table is locked on the primary too. If so, this plain
+                # EXPLAIN raises StatementLockTimeout, which is reported instead of the conflict.
                 on_primary.explain(statement, "COSTS OFF")
                 on_replica.cancelled += 1
                 if is_late and on_replica.cancelled >= _MIN_ATTEMPTS:
@@ -147,8 +147,8 @@ def time_concurrent_cpu_query(
             return statistics.fmean(threads.map(lambda session: session.time_control_query(repeats), group))
 
         repeats, times = 1, [list[float]() for _ in nodes]
-        # Choose `repeats` so that a sample lasts _CONCURRENT_SAMPLE_MS. Estimate it twice, because the first
-        # measurement, of one repetition, is too short for the sessions to overlap.
+        # Calibrate `repeats` so that one timing sample lasts _CONCURRENT_SAMPLE_MS. Use two passes: the first runs the
+        # query only once, which is too short for the sessions to overlap, and so gives only a rough estimate.
         for share in (0.2, 1.0):
             slowest_ms = max(measure_mean_ms(group, repeats) for group in groups)
             repeats = math.ceil(share * _CONCURRENT_SAMPLE_MS / slowest_ms)

@@ -124,8 +124,9 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
                     skipped[NOT_POSTGRESQL_FORMAT] += bool(item.strip())
                 continue
             if label := _LABEL.search(item) or (None if has_two_spaces else _COLLAPSED_LABEL.search(item)):
-                # A continuation line begins with a tab, but a log collector's prefix may precede that tab. So a line
-                # with more tabs before its severity (such as "LOG:") than earlier lines had is not a new entry.
+                # A continuation line may itself contain a severity such as "LOG:", and a log collector's prefix may
+                # precede its leading tab. Recognise such a line by its extra tab: it has more tabs before the severity
+                # than the first line of an entry has.
                 before = item[: label.start()]
                 tabs = before.count("\t") + before.count("#011")
                 min_tabs = min(min_tabs, tabs)

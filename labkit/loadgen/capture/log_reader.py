@@ -114,7 +114,8 @@ class LogReader:
     def _count_call(self, call: LoggedCall) -> None:
         database = call.database
         self.untimed_calls += not (call.is_timed or call.time_ms)
-        # log_min_duration_statement logs a call together with its duration, so the fastest one hints at that setting.
+        # Track the shortest logged duration to estimate log_min_duration_statement: faster statements are not logged.
+        # Only calls with the duration in the same entry count, because that is how this setting logs them.
         if call.is_timed:
             self.fastest_ms = min(self.fastest_ms, call.time_ms)
         with contextlib.suppress(UnicodeError, LookupError):

@@ -180,8 +180,8 @@ def peek_text_lines(items: Iterator[LogItem]) -> tuple[list[str], Iterator[LogIt
 def strip_terminal_formatting(line: str) -> str:
     """Remove ANSI colour codes and no-break spaces from a line that was copied from a terminal or web console.
 
-    Inside quotation marks, they may be part of a value. So they are removed only if some also occur before the line's
-    first quotation mark.
+    Inside quotation marks, these characters may be part of a value. So each kind is removed only if it also occurs
+    before the line's first quotation mark, where it can only be formatting.
     """
     if ("\xa0" not in line and "\x1b" not in line) or "LOG:" not in line or line.startswith("\t"):
         return line

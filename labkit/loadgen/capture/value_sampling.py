@@ -445,7 +445,7 @@ class ScriptBodyBuilder:
         if use.kind in ("equal", "element") and len(values) <= MAX_BRANCHES:
             self._body.guesses.append(f"The script uses common values of {column}; yours may match far fewer rows.")
         if len(values) == 1 or not _allows_array_lookup(use, len(values)):
-            # Rotate the values differently for each element of an IN list, or all its elements would be equal.
+            # Start each element of an IN list at a different value. Otherwise a branch would have `IN (7, 7, 7)`.
             rotation = len(self._choices) % len(values) if use.kind == "element" else 0
             return self._add_per_branch_values(values[rotation:] + values[:rotation], column)
         variable = self._add_variable(f"nth_{column.name}", f"random(1, {len(values)})")

@@ -130,8 +130,8 @@ def _seed_primary(
             bar.update(2)
     index_s = stopwatch.lap()
     with progress("settling the dataset", 3, "steps") as bar:
-        # Vacuum now, so that autovacuum does not start during a measurement. First flush this session's count of
-        # inserted rows: if the count arrived after VACUUM had reset it, it would still trigger autovacuum.
+        # Vacuum now, so that autovacuum does not start during a measurement. First flush this session's statistics:
+        # inserts that are reported after the VACUUM would count as not yet vacuumed, and trigger autovacuum.
         if connection.info.server_version >= 150000:
             connection.execute("SELECT pg_stat_force_next_flush()")
         connection.execute("VACUUM (ANALYZE) users")

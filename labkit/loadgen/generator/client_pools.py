@@ -125,8 +125,8 @@ class _RotatingIdleList(list[ConnectionSlot]):
 
     Reusing a single connection would be faster, but round-robin keeps the results comparable with pgbench's.
 
-    The warm-up has enough requests to warm only `active` connections. Using more would add their backends' initial
-    query planning to the measurement.
+    The rotation is limited to `active` connections, because the warm-up has too few requests to warm more. A backend
+    that is not warm still replans the prepared statement, which would add to the measured latency.
     """
 
     def __init__(self, active: int) -> None:

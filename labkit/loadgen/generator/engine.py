@@ -374,8 +374,8 @@ class LoadEngine:
         Such requests fail instantly, so without a pause the loop would spin. The pause is 1 ms times the number of
         users, clamped to `_REFUSAL_BACKOFF_NS`.
 
-        Users must not be slowed down while other nodes are healthy, however. So for each request that does reach a
-        node, a few refused requests skip the pause.
+        A pause would also lower the load on the nodes that are still healthy. So each request that does reach a node
+        exempts a few refused requests from the pause, and users pause only while hardly any request gets through.
         """
         sent = self._recorder.count - self._sqlstates[records.CANNOT_CONNECT]
         new_exemptions, self._last_sent_count = 2 * len(self._pools) * (sent - self._last_sent_count), sent
@@ -387,7 +387,7 @@ class LoadEngine:
         return min(max(self._users * 1_000_000, shortest), longest)
 
     def _handle_suspect_response(self, slot: ConnectionSlot, result: Any, now: int) -> bool:
-        """Diagnose a response that may be an error or a wrong result. If it is, record that and return True."""
+        """Examine a response that may be an error or a wrong result. If so, record the failure and return True."""
         failure = slot.classify_failure(result, now)
         if failure is None:
             return False

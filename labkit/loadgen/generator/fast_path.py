@@ -1,8 +1,11 @@
-"""The engine's fast path for closed-loop loads of short reads: read a response, record it, send the next request.
+"""`LoadEngine`'s fast path for closed-loop loads of short reads: read a response, record it, send the next request.
 
-This module is a copy of the engine's loop with every call inlined. Sending a request wakes a backend, which evicts the
-Python interpreter from the CPU caches. The fast path therefore reads all available responses first, and then sends the
-next requests with no Python function call in between. Errors, long results and all other events are left to the engine.
+This module is a copy of `LoadEngine`'s event loop with every call inlined. Errors, long results and all other events
+are left to the regular loop.
+
+Sending a request wakes a backend, which evicts the Python interpreter from the CPU caches, so Python code runs slowly
+right after a send. The fast path therefore reads all available responses first, and then sends the next requests with
+no Python function call in between.
 """
 
 from __future__ import annotations

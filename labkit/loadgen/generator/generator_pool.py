@@ -86,8 +86,8 @@ class GeneratorPool:
         processes: the number of shards. Without an `executor`, this many workers are started on this machine.
         executor: runs the shards instead, possibly on other machines. Their records come back as bytes, and their
             timestamps are converted to this machine's clock. `close` leaves the executor open.
-        run: replaces labkit's engine with an external generator such as k6, which runs the whole load in one local
-            process.
+        run: a function to use instead of labkit's own load generator. It runs the whole load in one local process, with
+            an external generator such as k6.
         wait: if false, the constructor returns while the workers are still starting; call `wait_ready` later.
     """
 

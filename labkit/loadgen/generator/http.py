@@ -1,6 +1,6 @@
 """The HTTP/1.1 transport of the load generator: keep-alive connections with one request at a time.
 
-A connection mimics libpq's nonblocking calls, so the engine has one loop for both protocols. A request costs one `send`
+A connection mimics libpq's nonblocking calls, so one event loop serves both protocols. A request costs one `send`
 and, if the response arrives in one piece, one `recv`. Responses are parsed by llhttp, through httptools. Headers are
 collected only for the sample of responses that is verified in full.
 """

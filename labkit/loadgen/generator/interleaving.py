@@ -28,7 +28,10 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import ArmTimeSlices, InterleavedResult
 
 BATCHES_PER_ARM = 10
-"""Each arm's time slices are summed into this many batches. Adjacent slices are correlated, but batches hardly are."""
+"""Each arm's time slices are summed into this many batches.
+
+Adjacent slices are correlated, but batches are nearly independent, as a confidence interval requires.
+"""
 MIN_TIME_SLICE_S, MAX_TIME_SLICE_S = 0.02, 0.2
 _REQUESTS_PER_TURN = 8
 """A time slice lasts at least this many mean service times, so that ramp-up and drain are a small part of it."""
@@ -161,8 +164,9 @@ def run_interleaved_loads(spec: InterleavedSpec) -> InterleavedResult:
         if slice_s > min(MAX_TIME_SLICE_S, spec.duration_s / BATCHES_PER_ARM):
             return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
         if spec.node_cpus is not None:
-            # A server that was idle still has its full CPU quota, so the load first runs unmeasured to use it up.
-            # A time slice lasts a whole number of quota periods, so that it gets the same CPU time whenever it starts.
+            # An idle server has its full CPU quota left, which would inflate its throughput at the start of a slice.
+            # So each slice begins with one unmeasured quota period. The measured part lasts a whole number of periods,
+            # so that the server gets the same CPU time wherever in a period the slice starts.
             slice_s, lead_in_s = math.ceil(slice_s / PERIOD_S) * PERIOD_S, PERIOD_S
         slices: dict[str, list[tuple[int, float]]] = {arm: [] for arm in engines}
         rng, until = random.Random(spec.seed), time.monotonic() + spec.duration_s * len(engines)

@@ -1,4 +1,4 @@
-"""Per-second statistics of a running load: the engine appends them to a file, and a notebook's kernel reads them.
+"""Per-second statistics of a running load: the load generator appends them to a file, and a notebook reads them.
 
 Latencies are sent as histograms with buckets 2 % wide, so that shards can be pooled without averaging percentiles.
 """

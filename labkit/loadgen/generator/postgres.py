@@ -33,7 +33,7 @@ from labkit.loadgen.workloads.base import ExpectedKeysFunction, Parameters, Work
 STATEMENT_NAME = b"labkit"
 BINARY_FORMAT = 1
 _MAX_ABANDONED_PER_HOST = 2
-"""The limit on a connection's abandoned queries that still run on a host. At the limit, reconnecting there fails."""
+"""A client does not reconnect to a host while this many of its abandoned queries are still running there."""
 
 
 class PostgresTransport:

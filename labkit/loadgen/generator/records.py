@@ -39,7 +39,7 @@ OK, FAIL, UNKNOWN = range(len(OUTCOMES))
 SUCCESS_CODE = 0
 """The value of a record's field `ended` if the request succeeded.
 
-A recorder assigns a further code to each (SQLSTATE, outcome) pair that it sees.
+For other requests, `ended` holds a code that the recorder assigns to each distinct (SQLSTATE, outcome) pair.
 """
 
 _FORMAT = struct.Struct("<qqqihBB")

@@ -1,7 +1,7 @@
 """A connection that runs pgbench-style scripts, one script per request.
 
-To the engine, a script is a request that takes several round trips. The connection stays busy until the last statement
-completes, so the engine uses the same loop for scripts and for single statements.
+`LoadEngine` treats a script as one request that takes several round trips. The connection stays busy until the last
+statement completes, so the same event loop serves both scripts and single statements.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 _SYNC: Final = int(pq.ExecStatus.PIPELINE_SYNC)
 TUPLES_OK: Final = int(pq.ExecStatus.TUPLES_OK)
 _FATAL_ERROR: Final = int(pq.ExecStatus.FATAL_ERROR)
-# Stand-ins for libpq's `busy` and `get` that return a constant. The engine calls them for every response, and these
+# Stand-ins for libpq's `busy` and `get` that return a constant. LoadEngine calls them for every response, and these
 # C-level callables are cheaper than Python functions.
 _BUSY: Final = itertools.repeat(1).__next__
 _DONE: Final = itertools.repeat(0).__next__
@@ -71,7 +71,7 @@ class SleepAwarePoller:
 
 
 class _ScriptResult:
-    """The result of a finished script, as the engine sees it: the total row count and a status."""
+    """The result that a finished script returns to `LoadEngine`: the total row count and a status."""
 
     __slots__ = ("ntuples", "status")
 
@@ -154,7 +154,7 @@ class ScriptConnection(PostgresConnection):
             return not self._ready_pgconn.is_busy() and self._is_usable
         return False
 
-    # -- called by the engine ---------------------------------------------------------------------------------
+    # -- methods that LoadEngine calls ------------------------------------------------------------------------
 
     def _start_script(self, _request: tuple[()]) -> int:
         self._compiled = compiled = self.next_script()
@@ -230,7 +230,7 @@ class ScriptConnection(PostgresConnection):
         """Ask the poller to report when the socket can take the rest of a partly sent statement."""
         self.pool.set_write_polling(self, True)
 
-    # -- called by script steps -------------------------------------------------------------------------------
+    # -- methods that script steps call -----------------------------------------------------------------------
 
     def sleep(self, seconds: float) -> None:
         self.wakes_ns = time.monotonic_ns() + int(seconds * 1e9)

@@ -81,7 +81,7 @@ class ScriptTransport:
         return itertools.repeat(())
 
     def checker(self) -> Callable[[Any, Any], bool]:
-        """Return the function with which the engine checks a result.
+        """Return the function with which `LoadEngine` checks a result.
 
         It checks only single-statement scripts. Longer scripts check each statement's result themselves.
         """

@@ -1,6 +1,6 @@
 """A fast path for lookups: scripts that only set variables and then run one statement, as most read scripts do.
 
-The engine reads a lookup's response directly, so a lookup costs little more than a request of a built-in workload. If
+`LoadEngine` reads a lookup's response directly, so a lookup costs little more than a request of a built-in workload. If
 every variable is a random integer from a fixed range, the values are sampled in advance, in batches.
 """
 

@@ -44,7 +44,7 @@ class ClientSpec:
     target_session_attrs: Literal["read-write", "prefer-standby", "primary"] = "read-write"
     balancer_conninfo: str = ""
     name: str = "primary"
-    """The name of the node that the clients search for, as the error message shows it if they find none."""
+    """What the clients search for, such as "primary". The error message shows this name if they find no such node."""
 
 
 @dataclass(frozen=True)

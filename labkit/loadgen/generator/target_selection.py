@@ -54,7 +54,7 @@ def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPoo
     """Return a function that takes connection pools and builds a picker, which chooses the pool for each request.
 
     The picker follows the load's routing policy, and is seeded for reproducibility. If the workload has a `writer`
-    node, the picker sends the share of requests that write to that node, and applies the policy to the rest.
+    node, that node gets the fraction `write_share` of the requests, and the policy spreads the rest over the `readers`.
     """
     rng, load = random.Random(spec.seed), spec.workload
     if not isinstance(load, ScriptWorkload) or not load.writer:
@@ -70,7 +70,10 @@ def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPoo
 
 
 def add_latency_tracking(pack: Callable[..., None], pools: Sequence[NodeConnectionPool]) -> Callable[..., None]:
-    """Wrap a recorder's `pack_into`, so that recording a request also updates its node's average latency."""
+    """Wrap `pack`, which writes a request's record to a buffer, so that it also tracks each node's latency.
+
+    Each successful request updates the moving average `latency_ns` of its node's pool.
+    """
 
     def pack_record_and_track_latency(
         buffer: bytearray, at: int, start: int, wait: int, latency: int, rows: int, ended: int, node: int, script: int

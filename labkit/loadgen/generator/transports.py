@@ -1,4 +1,4 @@
-"""The interface between the engine and a protocol, and the choice of its implementation for a load."""
+"""The interface between `LoadEngine` and a protocol (PostgreSQL or HTTP), and the choice of a load's transport."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ MAX_READ_BYTES: Final = 8000
 _MAX_TEMPLATES: Final = 4096
 _ENCODE_BATCH_SIZE: Final = 128  # Encoding a batch of this many requests takes about 0.1 ms.
 # If this module cannot parse a response, it hands the request back to libpq, which costs as much as five requests. So
-# after one such response, this many requests use libpq from the start.
+# after one such response, this many of the following requests are sent through libpq instead of bypassing it.
 _LIBPQ_FALLBACK_REQUESTS: Final = 100
 
 

@@ -1,4 +1,4 @@
-"""A background write load: writers append rows, and every transaction is logged in a client-side file, the ledger.
+"""A background write load: writers append rows, and every transaction is logged in a client-side file.
 
 Either labkit routes the writers to the primary, or they find the primary themselves as an application's clients do.
 """

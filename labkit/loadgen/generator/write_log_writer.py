@@ -1,4 +1,4 @@
-"""Writes the intent and the outcome of each write transaction to the ledger, the client's log of its writes.
+"""Logs each write transaction in a client-side file: once before it is sent (the intent), then with its outcome.
 
 A connection has at most one transaction in flight, and the transaction's key is the request's first parameter.
 """

@@ -61,7 +61,7 @@ class SessionState:
     last_write_s: float = float("-inf")
     """The time at which the session's last write was acknowledged, on the monotonic clock."""
     last_replica: int | None = None
-    """The replica that the session last read from; None at first; reset to None to make it pick another one."""
+    """The replica that the session last read from, if any. Set it to None to make the session pick another replica."""
     highest_replay_lsn: int = 0
     """The highest replay LSN that the session has seen on a replica."""
 
@@ -153,8 +153,8 @@ class _ReadPolicyRouters:
     async def pick_caught_up_replica(self, session: SessionState) -> int:
         """Pick a replica that has replayed up to the LSN that the session requires, or else the primary.
 
-        The session's current replica is tried first, because every switch costs a query: the next replica may lack
-        rows that the last one returned.
+        The session's current replica is tried first, because switching costs a query. Another replica may lack rows
+        that the session has already read, so its replay LSN must be checked.
         """
         replicas = self._servers.replicas
         for replica in (

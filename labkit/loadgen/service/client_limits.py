@@ -82,8 +82,8 @@ def make_http_protocol_with_limits(spec: ServiceSpec) -> type[HttpToolsProtocol]
         def _abandon_response(self) -> None:
             """Mark the request in progress as disconnected.
 
-            With pipelined requests, uvicorn marks only the last one. Responding to an earlier one on the closed
-            connection would then log a traceback.
+            If a client has pipelined several requests, uvicorn marks only the last as disconnected. Responding to an
+            earlier request on the closed connection would then log a traceback.
             """
             if self._active_cycle is not None:
                 self._active_cycle.disconnected = True

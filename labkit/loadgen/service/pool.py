@@ -160,7 +160,7 @@ class AsyncpgNodePool:
                 reset=_skip_reset,
             )
         elif self.down_reason:
-            # Connections to a server that hung or was partitioned still appear to be open.
+            # Replace the old connections: after a hang or a partition, they may be broken but still appear to be open.
             await self._pool.expire_connections()
         if self.down_reason:
             logger.info("%s is up", self.name)

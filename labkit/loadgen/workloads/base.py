@@ -96,7 +96,7 @@ class HttpResponse:
         self.code = 0
         """The HTTP status."""
         self.status = 0
-        """The status as a libpq ExecStatus, so that the engine can treat HTTP and SQL results alike."""
+        """The status as a libpq ExecStatus, so that `LoadEngine` can treat HTTP and SQL results alike."""
 
 
 HttpRequest = Sequence[Any]

@@ -122,9 +122,9 @@ class NodeConnections:
     async def wait_for_lsn(self, replica: int, lsn: int, timeout_s: float) -> bool:
         if self._nodes.replay_lsns[replica] >= lsn:
             return True
-        # WAIT FOR takes no parameters, so its text differs on every call. Its NO_THROW option would report a timeout in
-        # a result row, but to fetch a row, asyncpg prepares the statement, which costs a second round trip. So let a
-        # timeout raise an error instead.
+        # Let a timeout raise an error, instead of using NO_THROW, which reports it in a result row. To fetch that row,
+        # asyncpg would prepare the statement, at the cost of a second round trip. It would do so on every call, because
+        # WAIT FOR takes no parameters and so its text always differs.
         statement = f"WAIT FOR LSN '{format_lsn(lsn)}' WITH (TIMEOUT '{max(1, round(timeout_s * 1000))}ms')"
         try:
             await self.open(replica)

@@ -18,7 +18,7 @@ _LSN_EXPRESSION = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() E
 WRITE = f"UPDATE {TABLE} SET version = $2 WHERE key = $1"
 READ = f"SELECT version FROM {TABLE} WHERE key = $1"
 READ_WITH_LSN = f"SELECT version, {_LSN_EXPRESSION} FROM {TABLE} WHERE key = $1"
-"""Also returns the node's LSN. The LSN is read after the snapshot is taken, so no visible commit lies beyond it."""
+"""Returns the version and the node's LSN. The LSN is read after the snapshot, so no visible commit lies beyond it."""
 SELECT_CURRENT_LSN = f"SELECT {_LSN_EXPRESSION}"
 READ_SHARED = f"SELECT array_agg(version ORDER BY key) FROM {TABLE} WHERE key < $1"
 SELECT_WAL_INSERT_LSN = "SELECT pg_current_wal_insert_lsn()"

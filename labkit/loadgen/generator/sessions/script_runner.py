@@ -166,7 +166,7 @@ class ScriptRunner:
 
 
 class _AsyncScriptConnection(ScriptConnection):
-    """A script connection for asyncio: the session, instead of a poller, waits for its socket and its sleeps."""
+    """A script connection without a poller: `ScriptRunner` awaits the socket and the script's sleeps with asyncio."""
 
     __slots__ = ()
 

@@ -135,7 +135,7 @@ class RunningBalancer:
         name, version, mode: the balancer's name, installed version and mode.
         log: the log file, which is kept after the balancer stops.
         folder: the working directory, which is always removed when the balancer stops.
-        pids: the balancer's process IDs, for the sampler.
+        pids: the balancer's process IDs, for measuring its resource usage.
         prepares: whether clients may use prepared statements.
     """
 

@@ -13,7 +13,7 @@ from typing import Literal
 
 READ, WRITE = "read", "write"
 ADMIN_SOCKET = "admin.sock"
-"""The name of the admin socket in a balancer's folder. It must stay private: any client of Envoy's can stop Envoy."""
+"""The name of the admin socket in a balancer's folder. Keep it private: anyone who can connect to it can stop Envoy."""
 _ADMIN_TIMEOUT_S = 2.0
 
 
@@ -116,8 +116,8 @@ class BalancerConfig:
     """The values that go into a balancer's configuration files, and helpers to query the running balancer.
 
     `connections` is the client limit of each endpoint. `health` maps each node to the port of its health check.
-    `ask(*statements, **keywords)` connects to the read endpoint as the admin user, runs the statements, and returns the
-    rows of each. The `keywords` override connection keywords such as `dbname`.
+    `run_admin_statements(*statements, **keywords)` connects to the read endpoint as the admin user, runs the
+    statements, and returns the rows of each. The `keywords` override connection keywords such as `dbname`.
     """
 
     version: str

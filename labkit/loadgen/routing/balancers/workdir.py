@@ -151,8 +151,8 @@ def run_sidecar(directory: BalancerWorkdir, health: Mapping[int, str]) -> Iterat
         settings = {"folder": str(directory.folder), "ended_by": directory.balancer.stop_signal, "health": health}
         process.stdin.write(f"{json.dumps(settings)}\n".encode())
         process.stdin.flush()
-        # Wait for the sidecar only if it serves health checks. It can stop the balancer even if labkit exits while
-        # the sidecar is still starting.
+        # Wait for the sidecar only if the balancer needs its health checks. The sidecar's other job, stopping the
+        # balancer, needs no wait: it works even if labkit exits while the sidecar is still starting.
         if health:
             _wait_for_sidecar(process.stdout, directory)
         yield

@@ -76,7 +76,7 @@ SELECT classid, objid, objsubid, pg_describe_object(classid, objid, objsubid)
 FROM (({_DROPPABLE_OBJECTS}) EXCEPT TABLE labkit_setup.made) AS parts (classid, objid, objsubid)
 ORDER BY objid, objsubid"""
 _DROP_OR_SEARCH_PATH: Final = re.compile(r"\bdrop\b|\bset\s+search_path\b", re.IGNORECASE)
-"""Matches DROP and SET search_path. Past either, labkit cannot predict which objects a setup file will replace."""
+"""Matches DROP and SET search_path, after which labkit cannot predict the objects that a setup file will replace."""
 _TABLES_NOT_ALL_VISIBLE: Final = """
 SELECT oid::regclass::text FROM pg_class
 WHERE oid >= 16384 AND relkind IN ('r', 'm') AND relpages > 100 AND relallvisible < relpages / 2"""

@@ -123,8 +123,8 @@ def validate_scripts(
 def _find_problems_by_reparsing(scripts: Sequence[Script], names: set[str]) -> list[str]:
     """Parse the scripts again to find variables that are never set, and return the errors.
 
-    Only validation reveals all variable `names`: those that \\gset sets, and those that a connection keeps from an
-    earlier run of a script.
+    The first parse cannot know all variables. `names` is the full set, found by validation: it includes the variables
+    that \\gset sets, and those that a connection keeps from an earlier run of a script.
     """
     problems = []
     for script in scripts:
@@ -154,7 +154,8 @@ class _ScriptValidator:
     ) -> None:
         """Prepare the connection. `replica` is the server's name, or "" if the server is the primary.
 
-        The validator on the primary fills `trials`, and those on the replicas reuse its parameter values.
+        The primary's validator stores each statement's parameter values and SQLSTATE in `trials`. The replicas'
+        validators reuse those values.
         """
         self._connection, self._pgconn, self._timeout_s = connection, connection.pgconn, timeout_s
         self._trials, self._replica = trials, replica
@@ -381,8 +382,8 @@ class _ScriptValidator:
         if not self._replica:
             self._trials[key] = parameters, sqlstate
         may_be_invalid = sqlstate and not sqlstate.startswith(_UNRELATED_ERROR_CLASSES)
-        # A statement may fail only in the dry run: if it gets sample values, or if it needs an earlier write or SET,
-        # which the dry run has rejected or rolled back.
+        # A valid statement can still fail in this dry run: its parameters are only sample values, or it depends on an
+        # earlier write or SET that the dry run has rejected or rolled back.
         is_realistic = not (step.variables or self.writes or self._settings_lost)
         if sqlstate == _QUERY_CANCELED:
             self.problems.append(
