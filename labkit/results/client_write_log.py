@@ -1,4 +1,4 @@
-"""The writers' ledger: a client-side log of each transaction before it is sent, and of its outcome.
+"""The client-side write log (the *ledger*): a record of each transaction before it is sent, and of its outcome.
 
 The load generator appends to a file outside the database: one fixed-size record before each transaction and one after.
 Each record is written unbuffered, so killing labkit loses none. The file is fsynced once a second, so a machine crash
@@ -94,7 +94,7 @@ class Ledger:
 
 
 class LedgerEntry(NamedTuple):
-    """One record of a ledger. `kind` is INTENT or the transaction's outcome."""
+    """One record of the client-side write log. `kind` is INTENT or the transaction's outcome."""
 
     key: int
     t_ns: int
@@ -104,7 +104,7 @@ class LedgerEntry(NamedTuple):
 
 
 class LedgerTail:
-    """A reader that follows a ledger while any process writes it, like `tail -F`. The file need not exist yet."""
+    """Follows the client-side write log as any process appends to it, like `tail -F`. The file need not exist yet."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._unread = path, b""
@@ -149,7 +149,7 @@ class LedgerTail:
 
 
 def read_ledger_columns(path: Path) -> tuple[dict[str, Any], int]:
-    """Convert a ledger to columns for the `writes` table. Also return the number of transactions with no outcome.
+    """Convert a write log to columns for the `writes` table. Also return the number of transactions with no outcome.
 
     The column `block` is not included. Each transaction has two records: an intent before it is sent, and an outcome.
     An outcome is matched to the first unmatched intent with its key. An outcome without an intent still becomes a row,
@@ -217,7 +217,7 @@ def count_records(path: Path) -> int:
 def count_acknowledged(path: Path, node: str | None, since: int = 0) -> int:
     """Count the transactions that `node` acknowledged, or that any node did if it is None.
 
-    The first `since` records of the ledger are skipped. A ledger that does not exist yet gives 0.
+    The first `since` records of the write log are skipped. Returns 0 if the file does not exist yet.
     """
     try:
         records, nodes = _read_records(path, since)
@@ -228,7 +228,7 @@ def count_acknowledged(path: Path, node: str | None, since: int = 0) -> int:
 
 
 def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], list[str]]:
-    """Return a ledger's complete records, skipping the first `since` of them, and the node names in its header.
+    """Return a write log's complete records, skipping the first `since` of them, and the node names in its header.
 
     Raises RunUnreadable, FileNotFoundError.
     """
@@ -242,7 +242,7 @@ def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], lis
 
 
 def move_ledger_to_table(path: Path, run: Run, block: int) -> int:
-    """Move a finished ledger into the run's `writes` table. Return the number of transactions with no outcome."""
+    """Move a finished write log into the run's `writes` table. Return the number of transactions with no outcome."""
     columns, without_outcome = read_ledger_columns(path)
     with run.writer("writes", block) as writer:
         writer.write({"block": np.full(len(columns["key"]), block, np.int32), **columns})
@@ -251,14 +251,14 @@ def move_ledger_to_table(path: Path, run: Run, block: int) -> int:
 
 
 def has_writes(run: Run) -> bool:
-    """Return whether the run has a record of its writes, in the `writes` table or in a leftover ledger."""
+    """Return whether the run has a record of its writes, in the `writes` table or in a leftover write log file."""
     return run.has("writes") or bool(layout.list_ledgers(run.path))
 
 
 def read_writes(run: Run, block: int | None = None) -> pd.DataFrame:
-    """Return the `writes` table, or one block of it, including ledgers left behind when labkit was killed.
+    """Return the `writes` table, or one block of it, including write logs left behind when labkit was killed.
 
-    Raises RunUnreadable if there is neither a table nor a ledger.
+    Raises RunUnreadable if there is neither a table nor a write log.
     """
     import pandas as pd  # imported late: load generators do not need it
 

@@ -44,7 +44,7 @@ def block_prefix(block: int, view: View | None = None) -> str:
 
 
 def optional_block_prefix(block: int | str | None, view: View | None = None) -> str:
-    """Return `block_prefix` for a block number, and "" (which matches all blocks) for None. A string is kept as is."""
+    """Return the file name prefix of a block number, or "" (all blocks) for None. A string is returned unchanged."""
     return "" if block is None else block if isinstance(block, str) else block_prefix(block, view)
 
 

@@ -163,7 +163,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
 
 @dataclass(frozen=True)
 class RowGroupLocation:
-    """The location of a row group: its part and its index there."""
+    """The location of a row group: its Parquet file, and its index in that file."""
 
     part: Path
     group: int
@@ -178,14 +178,14 @@ class Tables:
 
     def __init__(self, folder: Path, record: RunRecord[Any] | None = None) -> None:
         self._folder, self._record = folder, record
-        self._verified: set[str] = set()  # parts that match their digests
-        self._created: set[Path] = set()  # parts that this process writes; they get digests when their block ends
+        self._verified: set[str] = set()  # files that match their digests
+        self._created: set[Path] = set()  # files that this process writes; they get digests when their block ends
 
     def new(self, table: Table, part: int | str | None = None, view: View | None = None) -> Path:
         """Return the path for a new Parquet file of `table`.
 
         `part` is a block number, a file name, or None for the next number. `view` is the node that rows were read from.
-        Raises RunUnreadable if the part already exists.
+        Raises RunUnreadable if the file already exists.
         """
         if part is None:
             part = f"{len(layout.list_parts(self._folder, table)):05d}"
@@ -213,7 +213,7 @@ class Tables:
     ) -> pd.DataFrame:
         """Read a table, or one block of it, into one frame. Text columns are categories.
 
-        Raises RunUnreadable if there are no parts, and RunDamaged if one differs from what was recorded.
+        Raises RunUnreadable if the table has no files, and RunDamaged if one differs from what was recorded.
         """
         arrow_tables = []
         for part in self._list_verified_parts(table, block, view):
@@ -228,7 +228,7 @@ class Tables:
     def batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
         """Read a table, or one block of it, one row group at a time, to limit memory use.
 
-        Raises RunUnreadable if there are no parts, and RunDamaged if one differs from what was recorded.
+        Raises RunUnreadable if the table has no files, and RunDamaged if one differs from what was recorded.
         """
         return (rows for _, rows in self.iter_batches_with_location(table, columns, block))
 
@@ -263,7 +263,7 @@ class Tables:
         return by_part
 
     def damaged(self) -> list[RunDamaged]:
-        """Return an error for each part that fails its digest, or that should have a digest and has none."""
+        """Return an error for each Parquet file that does not match its digest, or that lacks a required digest."""
         errors = []
         for name in self._digests:
             try:
@@ -277,7 +277,7 @@ class Tables:
         ]
 
     def list_unfinished_parts(self) -> list[Path]:
-        """Return the parts that have no digest because their block did not finish. They are never read."""
+        """Return the Parquet files that have no digest because their block did not finish. They are never read."""
         return [part for part in self._filter_parts_without_digest(self._list_all_parts()) if self._is_unfinished(part)]
 
     def _list_all_parts(self) -> list[Path]:
@@ -291,14 +291,14 @@ class Tables:
         return part.relative_to(self._folder).as_posix()
 
     def _list_parts_with_digest(self, table: Table, prefix: str) -> list[str]:
-        """Return the table's parts that have a digest in run.json and whose names start with `prefix`."""
-        path_prefix = f"{table}/{prefix}"  # built once: this runs for each block, over thousands of parts
+        """Return the table's files that have a digest in run.json and whose names start with `prefix`."""
+        path_prefix = f"{table}/{prefix}"  # built once: this runs for each block, over thousands of files
         return [name for name in self._digests if name.startswith(path_prefix)]
 
     def _filter_parts_without_digest(self, parts: Sequence[Path]) -> list[Path]:
-        """Return the parts of unknown origin: they have no digest, and this object did not create them.
+        """Return the Parquet files that have no checksum in run.json and that this object did not write.
 
-        The result is empty for a run that predates digests.
+        Returns [] for a run that was recorded before labkit stored checksums.
         """
         if self._record is None or self._record.digests is None:
             return []
@@ -334,7 +334,7 @@ class Tables:
         return parts
 
     def _verify_part_digest(self, name: str) -> None:
-        """Raise RunDamaged if a part is missing or does not match its recorded digest."""
+        """Raise RunDamaged if a Parquet file is missing or does not match its recorded digest."""
         part = self._folder / name
         if not part.exists():
             if part.parent.exists():
@@ -355,7 +355,7 @@ def _read_row_group(file: pq.ParquetFile, group: int, columns: Sequence[str]) ->
 
 @contextlib.contextmanager
 def _open_part(part: Path) -> Iterator[pq.ParquetFile]:
-    """Open a part for reading. Raises RunDamaged if it is unreadable or a page fails its checksum."""
+    """Open a Parquet file for reading. Raises RunDamaged if it is unreadable or a page fails its checksum."""
     try:
         with pq.ParquetFile(part, page_checksum_verification=True) as file:
             yield file
@@ -419,7 +419,7 @@ def _make_unlisted_part_error(part: Path) -> RunDamaged:
 
 
 def _check_columns(part: Path, table: Table, file: pq.ParquetFile) -> None:
-    """Raise RunDamaged if a part lacks a column of its table, or has one of the wrong type."""
+    """Raise RunDamaged if a Parquet file lacks a column of its table, or has one of the wrong type."""
     actual = {column.name: _get_value_type(column.type) for column in file.schema_arrow}
     problems = [
         f"column {column.name} is {actual[column.name]}, not {_get_value_type(column.type)}"
@@ -438,9 +438,9 @@ def _get_value_type(kind: pa.DataType) -> pa.DataType:
 
 
 class PartWriter:
-    """One Parquet part of a table, written row group by row group; a context manager.
+    """A context manager that writes one Parquet file of a table, row group by row group.
 
-    The part appears under its final name only when closed, so a reader never sees a file without a footer.
+    The file appears under its final name only when closed, so a reader never sees a file without a footer.
     """
 
     def __init__(self, path: Path, table: Table) -> None:
@@ -476,7 +476,7 @@ class PartWriter:
         self.rows += batch.num_rows
 
     def close(self) -> None:
-        """Write the footer and rename the part to its final name. A part that cannot be finished is deleted."""
+        """Write the footer and rename the file to its final name. A file that cannot be finished is deleted."""
         try:
             self._writer.close()
             if self._write_error is None:

@@ -180,7 +180,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         log.info("%s: %s%s", self.experiment, status, f": {self.record.problem}" if self.record.problem else "")
 
     def _update_digests(self) -> None:
-        """Compute the digests of newly finished files. This reads them, so it is done only between loads."""
+        """Compute the digests of newly finished files. Hashing reads the files, so do it only between loads."""
         with self._lock:
             if self.record.digests is not None:
                 self.record.digests = self.tables.collect_digests()

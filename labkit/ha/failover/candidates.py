@@ -258,7 +258,7 @@ def _choose_by_patroni_rule(
     if primary_lsn is not None:
         eligible = [s for s in eligible if primary_lsn - s.highest_lsn <= PATRONI_MAX_LAG_BYTES]
     if replication.mode == "FIRST":
-        # The synchronous standbys are the first k in the list, and promotable replicas are listed first.
+        # With FIRST k, the first k in synchronous_standby_names are synchronous. Promotable replicas are listed first.
         listed = sorted(survivors, key=lambda s: (s.priority <= 0, s.name))
         eligible = [s for s in eligible if s in listed[: replication.k]]
     if replication.mode == "ANY" and sum(not s.answers for s in promotable) >= replication.k:

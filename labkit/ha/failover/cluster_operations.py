@@ -30,8 +30,8 @@ def fail_over(
         frozen.enter_context(_freeze_partitioned_nodes(cluster))
 
         def handle_promotion(new: Node) -> None:
-            # Unfreeze the partitioned nodes now. The steps after the promotion query only nodes that have responded
-            # before, so they will not contact these.
+            # Unfreeze the partitioned nodes now. The failover still will not contact them: they did not respond while
+            # frozen, and the steps after the promotion query only nodes that did.
             frozen.close()
             if on_promoted is not None:
                 on_promoted(new)

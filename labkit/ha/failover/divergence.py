@@ -50,8 +50,8 @@ def find_diverged_nodes(
         name for name, other in others.items() if other.timeline > reference.timeline and name not in successors
     }
     undetermined = {name for name, other in others.items() if reference.conflicts_with(other) is None}
-    # If `primary` is itself recorded as diverged, it was promoted by hand. Its history is now the reference, so the
-    # other nodes become the diverged ones.
+    # If `primary` is itself recorded as diverged, it was promoted by hand, and its history is now the correct one. So
+    # invert the record: of the nodes whose timelines are inconclusive, the unrecorded ones count as diverged.
     if primary.name in recorded:
         recorded = undetermined - recorded
     # A second primary on the same timeline has diverged, and so have its replicas. These replicas are found through its

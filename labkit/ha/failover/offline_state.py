@@ -72,11 +72,11 @@ class SyncReplicationHistory:
     external_standbys: set[str] = field(default_factory=set)
 
     def explain_unproven_quorum(self, missing_since: float | None, replayed_until: float | None) -> str:
-        """Explain why clients may have seen commits acknowledged that no replica has; "" if the log rules that out.
+        """Explain why unreplicated commits may have been acknowledged to clients; "" if they cannot have been.
 
-        The log rules it out if synchronous replication was already in force when the first such commit was made.
-        `missing_since` is the earliest possible time of that commit. `replayed_until` is the time up to which a replica
-        has replayed all commits.
+        They cannot have been if the log shows that synchronous replication was in force before the first of them.
+        `missing_since` is the earliest possible time of the first unreplicated commit. `replayed_until` is the time up
+        to which a replica has replayed all commits.
         """
         if reason := self.find_evidence_of_acknowledged_loss(missing_since):
             return reason

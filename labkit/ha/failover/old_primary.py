@@ -140,8 +140,8 @@ class OldPrimary:
     def list_diverged_after_promoting(self, new: Node, survivors: Sequence[SurveyedReplica]) -> set[str]:
         """Return the names of the nodes that count as diverged once `new` is the primary.
 
-        If `new` has itself diverged, its history becomes the reference. The old primary, and the other replicas that
-        are beyond timeline 1, are then the diverged nodes.
+        If `new` has itself diverged, its promotion makes its history the correct one. The old primary then counts as
+        diverged instead, and so does every other replica that is beyond timeline 1.
         """
         if new.name not in self.diverged:
             return self.diverged
@@ -306,8 +306,8 @@ def _explain_unproven_quorum(
 ) -> str:
     """Explain why the commits in `loss` may have been acknowledged despite synchronous replication; "" if none was."""
     # Normally the primary's log must prove that commits waited for replicas. But if the primary's WAL is unreadable,
-    # its log was probably lost with the same disk, and demanding proof would block the failover. No commit is known to
-    # be missing then, so report a problem only if the log shows a sign of one.
+    # its log was probably lost with the same disk, and demanding proof would block the failover. Without the WAL, no
+    # commit is known to be missing, so object only if the log suggests that commits did not wait.
     if not wal_was_read:
         return log.find_evidence_of_acknowledged_loss(replayed_until)
     if loss is None or loss.commits == 0:

@@ -106,9 +106,10 @@ def record_rows(run: Run, block: int, view: View, node: str, keys: Int64Array, x
 class FailoverTrialRecorder:
     """The recorder of one failover trial: its events, the rows read from the nodes, and the audit's verdict.
 
-    `views` holds the rows that were read, as (node name, keys, transaction ids). Its keys are `promoted` (the new
-    primary), `other` (another replica) and `old` (the old primary). `record_fault` sets `fault_timing`, and
-    `audit_trial` sets `writes` and `audited`.
+    `views` maps a node's role to the rows read from that node, as (node name, row keys, transaction ids). The roles are
+    `promoted` (the new primary), `other` (another replica) and `old` (the old primary).
+
+    `record_fault` sets `fault_timing`, and `audit_trial` sets `writes` and `audited`.
     """
 
     def __init__(self, run: Run, block: int, replication: Replication, fault: str, seed: int) -> None:

@@ -366,8 +366,8 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
     old.control.stop("immediate")
     control.clear()
     with new.session() as connection:
-        # Recreate the node's slot if it was invalidated. That can happen when the node asks for WAL that is already
-        # removed, because the request moves the slot back to that LSN.
+        # Recreate the node's slot if it was invalidated. The node itself can cause this by requesting WAL that is
+        # already removed: the request moves the slot back to an LSN that the primary no longer has.
         sql.create_slot(connection, old.name)
         if isinstance(control, SupportsBaseBackup) and not control.has_program("pg_basebackup"):
             control.take_base_backup(connection, old.build_replication_settings(new))

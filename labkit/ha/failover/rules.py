@@ -128,7 +128,7 @@ def pick_best_candidate(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica
 
 
 def rank_candidate(survivor: SurveyedReplica) -> tuple[int, ...]:
-    """Return a sort key that is highest for the best candidate. It ignores replay progress, so it stays constant."""
+    """Return a sort key that is highest for the best candidate, and does not change while the replica replays WAL."""
     return not survivor.stray, survivor.timeline or 0, survivor.highest_lsn, survivor.priority, not survivor.delayed
 
 

@@ -122,7 +122,8 @@ def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[
         replay_paused=paused,
         priority=priority,
         on_disk=on_disk,
-        # A replica that reports a received LSN has no unknown WAL on disk: it replays all of that before it streams.
+        # A replica replays all WAL in pg_wal before it streams. So if it reports a received LSN, which shows that it
+        # has streamed, its pg_wal holds no unreported WAL.
         may_have_more=position.received is None and on_disk is None,
         delayed=has_apply_delay(session),
         lacks=replay_blockers.find_settings_lower_than_pg_control(node.control, session) if paused else {},

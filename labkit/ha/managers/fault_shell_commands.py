@@ -53,7 +53,9 @@ class UserShellCommand:
         print_to_stderr(f"{self.name}: {mask_secrets(self.text)}")
 
     def run(self, variables: Mapping[str, str], *, finish: bool = False) -> None:
-        """Run the command. Raises ClusterError if it fails or times out. With `finish`, only a second Ctrl-C stops it.
+        """Run the command. Raises ClusterError if it fails or times out.
+
+        With `finish`, the command keeps running after the first Ctrl-C, and stops only at the second.
 
         Background processes that the command leaves behind, such as a server that it started, keep running.
         """

@@ -21,8 +21,8 @@ class FaultType:
         server, agent, store, links: what the fault does to PostgreSQL, to the manager's process on the node, to the
             DCS, and to the network. Empty if it leaves that component alone.
         to: the role of the node that the fault targets, or that is observed during the fault.
-        unit: the unit of the fault's amount, such as `ms` for a delay; empty if the fault has no amount.
-        default_amount, max_amount: the amount if the user gives none, and the largest allowed amount, in `unit`.
+        unit: the unit of the fault's size, such as `ms` for a delay; empty if the fault has no size.
+        default_amount, max_amount: the size if the user gives none, and the largest allowed size, in `unit`.
     """
 
     description: str
@@ -98,7 +98,10 @@ _FAULT_PATTERN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
 
 @dataclass(frozen=True)
 class ManagedFault:
-    """A fault type and its `amount`, written like `agent-paused-30s`, or `node-killed` if it has no amount."""
+    """A fault type and its size (`amount`), such as a duration or a delay, written like `agent-paused-30s`.
+
+    Some faults, like `node-killed`, have no size.
+    """
 
     name: str
     amount: float = 0

@@ -37,7 +37,7 @@ CLOSED_LOOP, OPEN_LOOP = "closed loop", "open, constant rate"
 SELF_COMPARISON = ("A", "A again")  # the arm names of the A/A test, which compares a server with itself
 ACCESS_PATH_LABEL, POLICY, ROUTE = "way to them", "policy", "route"
 ROUND_ROBIN: Policy = "round-robin"  # the default policy; a load generator also uses it to query nodes directly
-_RELATIVE_TOLERANCE = 0.01  # user counts and rates this close count as equal, as a ramped load's means vary
+_RELATIVE_TOLERANCE = 0.01  # loads within 1 % count as equal, because a ramped load's mean users and rate vary
 
 
 def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:

@@ -141,7 +141,7 @@ def make_unknown_audit(reason: str) -> Audit:
 def audit_run(run: Run, block: int | None = None) -> Audit:
     """Repeat the audit of a recorded run, or of one block, against the rows saved from the new primary.
 
-    Raises RunUnreadable if the run has no ledger, and RunDamaged if the ledger or the saved rows were modified.
+    Raises RunUnreadable if the run has no write log, and RunDamaged if that log or the saved rows were modified.
     """
     trials, writes = _select_trials(run, block), client_write_log.read_writes(run, block)
     present = read_present_keys(run, "promoted", block)
@@ -166,7 +166,7 @@ def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | 
         return None
     survivors = run.table("survivors", ["view", "key"], block, view)
     in_view = survivors[survivors["view"] == view]
-    # No rows can mean an empty table, or a node that was never read. Each trial's `views` lists the nodes that were.
+    # If there are no rows, either the table was empty or the node was never read. `trial.views` lists the nodes read.
     was_read = any(view in trial.views for trial in _select_trials(run, block))
     return in_view["key"].to_numpy(dtype=np.int64) if was_read or len(in_view) else None
 

@@ -1,15 +1,17 @@
 """Detection of reads that violate session guarantees or miss acknowledged writes.
 
-A *register* is a test row that holds a version number, which grows with every write. A version is *due* (a read must
-return it, or a newer one) once its write is acknowledged, or once the session has read it. A read that starts after
-that and returns an older version has missed it. Operations that overlap in time make nothing due for each other, as
-either may have come first. A write whose outcome is unknown makes nothing due either.
+A *register* is a test row that holds a version number, which grows with every write. A read is stale if it returns an
+older version than one that was *due* when the read began. A version becomes due once its write is acknowledged, or once
+the session has read it.
+
+So a read need not see an operation that overlaps it in time, because either may have come first. Nor need it see a
+write whose outcome is unknown.
 
 The guarantees are those of D. B. Terry, A. J. Demers, K. Petersen, M. J. Spreitzer, M. M. Theimer, B. B. Welch,
 "Session Guarantees for Weakly Consistent Replicated Data", PDIS 1994, as a client sees them: read your writes, and
 monotonic reads. To test causal consistency, a session reads one register (the *original*) and then writes another (the
-*reply*). Nobody may see a reply without its original. Each server guarantees it, but a client of several servers may
-read the reply on one and afterwards miss the original on another.
+*reply*). Nobody may see a reply without its original. A single server guarantees this, but a client of several servers
+may read the reply on one and afterwards miss the original on another.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ class StaleReads:
 
     chances: int  # the number of reads that could have been stale
     reads: Int64Array  # the row numbers of the stale reads
-    first: Int64Array  # for each stale read, the row of the earliest write or read whose version it missed
+    first: Int64Array  # for each stale read, the row number of the first operation to write or read a newer version
     versions: Int64Array  # for each stale read, the number of versions by which it was behind
     stale_for_ns: Int64Array  # for each stale read, the time from the end of operation `first` to the read's start
 
@@ -63,7 +65,7 @@ class SessionOperations:
 
         If `key` is given, it replaces the register keys of these rows.
         """
-        # Reserve one extra id per session for the key -1, which the causality check derives from register 0.
+        # Reserve one extra id per session: the causality check looks up `key - 1`, which is -1 for register 0.
         registers = int(self.key.max(initial=0)) + 2
         ids: Int64Array = self.session[rows] * registers + (self.key[rows] if key is None else key)
         return ids
@@ -111,8 +113,8 @@ def find_causality_violations(ops: SessionOperations) -> StaleReads:
 def find_bounded_staleness_violations(ops: SessionOperations, bound_ns: int = 0) -> StaleReads:
     """Find reads, by any session, that miss a write acknowledged at least `bound_ns` before they began.
 
-    With a bound this is delta-atomicity: W. Golab, X. Li, M. A. Shah, "Analyzing Consistency Properties for Fun and
-    Profit", PODC 2011. Without one, it measures the staleness of reads.
+    This checks delta-atomicity: W. Golab, X. Li, M. A. Shah, "Analyzing Consistency Properties for Fun and Profit",
+    PODC 2011. With `bound_ns` = 0, it finds every read that misses an acknowledged write, to measure staleness.
     """
     due = TimedVersions(ops.key[ops.writes], ops.end_ns[ops.writes] + bound_ns, ops.version[ops.writes], ops.writes)
     reads = ops.reads
@@ -150,5 +152,5 @@ def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
 
 
 def _compute_dense_ranks(numbers: Int64Array) -> Int64Array:
-    """Replace each value by its rank among the distinct values, which is small enough to multiply safely."""
+    """Replace each value by its rank among the distinct values. Ranks are small, so their products do not overflow."""
     return np.unique(numbers, return_inverse=True)[1]

@@ -18,7 +18,7 @@ class KeyFigure(StoredModel):
     measure: str  # the metric and its unit: `requests/s`, `p99, ms`
     value: int | float | None
     before: int | float | None = None  # the baseline's value
-    # The relative change, value / before - 1. Like `value` and `before`, it describes a typical round.
+    # The relative change, value / before - 1. Both values are geometric means over the rounds, or over compared runs.
     change: float | None = None
     low: float | None = None  # `low` and `high` bound the 95 % CI of `change`, or of `value` if there is no `before`.
     high: float | None = None
@@ -60,10 +60,10 @@ class Answer(StoredModel):
 
     Attributes:
         question: what the experiment asks.
-        says: the answer, in one short sentence.
+        says: the conclusion, in one short sentence.
         adds: an optional second sentence.
-        short: the answer in a few words.
-        rows: the figures behind the answer.
+        short: the conclusion in a few words.
+        rows: the measured values that support the conclusion.
         doubts: warnings, the most serious first.
         problems: why the run is not valid. A valid run has none.
         next: follow-up questions with their answers.
@@ -76,7 +76,7 @@ class Answer(StoredModel):
     setup: str = ""  # the experimental setup, in a phrase
     rows: tuple[KeyFigure, ...] = ()
     sides: tuple[str, str] = ("", "")  # the names of the baseline (`before`) and the candidate (`value`)
-    doubts: tuple[Caveat, ...] = ()  # most serious first; the first is shown next to the answer
+    doubts: tuple[Caveat, ...] = ()  # warnings, most serious first; the first appears beside the run's conclusion
     next: tuple[FollowUp, ...] = ()
     notes: tuple[str, ...] = ()  # further details that are in no table, as sentences
     problems: tuple[str, ...] = ()

@@ -33,7 +33,7 @@ VERDICT_DESCRIPTIONS: Mapping[Verdict, str] = {
     "false": "found lost or wrong rows",
     "unknown": "has no verdict",
 }
-"""The wording of each audit verdict. `false` is not called a failure, because asynchronous commits may be lost."""
+"""The display text of each audit verdict. That of `false` avoids "failed": asynchronous replication may lose rows."""
 
 OUTCOMES = ("ok", "fail", "unknown")
 """A request's outcome for its client. unknown: the connection died or the deadline passed before the response."""

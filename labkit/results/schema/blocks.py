@@ -40,7 +40,10 @@ class HostCpu(StoredModel):
 
     @property
     def is_disturbed_and_saturated(self) -> bool | None:
-        """Whether the host was disturbed and also had less than 10 % of its cores idle; None if unknown."""
+        """Whether other programs and the hypervisor took over 10 % of the cores and under 10 % were idle.
+
+        None if unknown.
+        """
         return None if self.disturbed is None else self.disturbed and self.is_saturated
 
     @property
@@ -84,7 +87,7 @@ class Block(StoredModel):
     def is_wait_bound(self) -> bool:
         """Whether the result depends on timeouts rather than on CPU speed.
 
-        Other programs disturb such a block only if they leave the CPU saturated.
+        Other programs can affect such a block's result only if the CPU is saturated.
         """
         return False
 
@@ -95,12 +98,12 @@ class Block(StoredModel):
 
     @property
     def has_results(self) -> bool:
-        """Whether the block contributes to the results, which an interrupted load can if it got past its warm-up."""
+        """Whether the block contributes to the results. Even an interrupted load can, if it got past its warm-up."""
         return self.is_complete
 
 
 Intervention = Literal["nothing", "connections doubled", "users halved", "one load generator more", "CPU limit doubled"]
-"""The change made in a short diagnostic round that looks for the bottleneck; `nothing` in its control rounds."""
+"""The factor that a short diagnostic round changes to find the bottleneck; `nothing` in an unchanged control round."""
 
 
 class BlockSchedulePosition(StoredModel):
@@ -191,7 +194,8 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     nodes: list[str]  # the nodes that served the load, directly or behind the service
     connections: dict[str, int]  # connections opened to each node, or to the service
     shards: list[LoadStats] = []  # the statistics of each process, if the load ran in several
-    # Whether the block was discarded and rerun. That happens if other programs disturbed it or a block compared to it.
+    # Whether the block was discarded and rerun. That happens if other programs took too much CPU during this block, or
+    # during a block that it is compared with.
     replaced: bool = False
     # Confidence intervals are widened by this factor. It exceeds 1 in two cases: the run was allowed to stop early, or
     # the rounds are time windows of one imported recording and so are not independent.

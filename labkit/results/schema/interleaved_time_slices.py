@@ -42,7 +42,7 @@ class ArmTimeSlices(StoredModel):
 
 
 class InterleavedResult(StoredModel):
-    """The throughput of one workload on several arms, which took turns in short time slices. Only totals are kept."""
+    """The throughput of one workload on several arms, loaded alternately in short time slices. Only totals are kept."""
 
     workload: str
     node_cpus: _Positive | None = None  # the CPU quota of each node; None: the nodes shared the machine's cores

@@ -19,7 +19,7 @@ class FaultImpact(StoredModel):
     requests: int  # the requests scheduled between the fault and the end of the trial
     errors: int  # how many of the `requests` failed
     hanging: int  # requests that took longer than a second, whether or not they succeeded
-    # How long requests failed or hung. Time is cut into 0.1 s bins, and a bin counts if such a request was due in it.
+    # How long requests failed or hung: the total length of the 0.1 s intervals in which such a request was scheduled.
     bad_s: float
     longest_s: float
     misled: float | None

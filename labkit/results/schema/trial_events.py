@@ -21,7 +21,7 @@ class StepEvent(TrialEvent):
 
     caption: ClassVar[str] = ""  # the default result of `label()`
     mark: ClassVar[str] = ""  # the event's label in the outage chart; empty if the chart omits the event
-    # Some events are not in events.jsonl. Their time is in a field of the trial's block, and this is that field's name.
+    # For an event that is not stored in events.jsonl: the name of the field of the trial's block that holds its time.
     time_field: ClassVar[str] = ""
 
     def label(self) -> str:

@@ -45,7 +45,7 @@ class BuiltinCluster(ManagedCluster):
         """The same nodes as a plain Cluster. The failover steps need one: a ManagedCluster refuses to fail over."""
 
     def check_owned(self, verb: str) -> None:
-        """Raise nothing: the user may fail over or rejoin by hand, because that takes the same lock as the watcher."""
+        """Allow a manual failover or rejoin: it takes the same lock as the watcher, so the two cannot conflict."""
 
     def start_watcher(self) -> None:
         """Start the watcher unless it is already running. Raises ClusterError."""

@@ -127,7 +127,7 @@ class FailoverWatcher:
         """
         others = [node for node in self.cluster.nodes if node.name not in self._nodes_with_commits]
         # `_nodes_with_commits` may be out of date: since the last check, a node may have come back, acknowledged
-        # commits and become unresponsive again. The files of such a node show the current timeline, so it is kept.
+        # commits and become unresponsive again. Its files then show the current timeline, so it is not excluded.
         return [node.name for node in others if (offline_state.read_timeline(node) or 0) < timeline]
 
     def _run_failover(self, failover: FailoverSteps) -> Node:

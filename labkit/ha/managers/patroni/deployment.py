@@ -25,7 +25,7 @@ from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.etcd import Etcd
 
 PASSWORD_NAMES = [configuration.REST_USER, "etcd"]
-# Timings while the cluster starts: the fastest ones, except that the primary gets 300 s to start before a failover.
+# While the cluster starts, use the `fastest` preset, but give the primary 300 s to start before Patroni fails over.
 _STARTUP_TIMINGS = {**PATRONI.presets[FASTEST_PRESET].timings, "primary_start_timeout": 300}
 _LEADER_KEY_TTL_S, _HEALTHY_TIMEOUT_S = 60, 180.0
 # Give Patroni a dummy `ctl` login for its requests to other members, which are read-only and need no password. Without
@@ -92,7 +92,7 @@ class PatroniDeployment:
         return bool(json.loads(self.etcd.get(self._build_etcd_key("sync")) or "{}").get("sync_standby"))
 
     def configure(self, changes: Mapping[str, object]) -> None:
-        """Change the dynamic configuration directly in etcd, which works without any Patroni. Raises ClusterError."""
+        """Change the dynamic configuration directly in etcd, so Patroni need not be running. Raises ClusterError."""
         config = json.loads(self.etcd.get(self._build_etcd_key("config")) or "{}")
         self.etcd.put(self._build_etcd_key("config"), json.dumps(configuration.merge_config(config, changes)))
 
@@ -131,9 +131,10 @@ class PatroniDeployment:
         """Start each Patroni that is not running, and wait until the cluster is healthy.
 
         If the whole cluster is stopped and exactly one data directory is a primary's, that node is written to etcd as
-        the leader, because a replica with equal WAL could otherwise win the election. The fastest timings are then set
-        too, to speed up the start; the caller applies the requested ones with `set_timings`. Raises ClusterError,
-        WaitTimeout.
+        the leader, because a replica with equal WAL could otherwise win the election. Such a start also uses the
+        timings of the `fastest` preset, so the caller must apply the requested timings afterwards with `set_timings`.
+
+        Raises ClusterError, WaitTimeout.
         """
         self._check_system_identifier()
         without_agent = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
@@ -149,7 +150,7 @@ class PatroniDeployment:
             exited = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
             if not exited or any(node in without_agent for node in exited):
                 raise
-            for node in exited:  # these Patronis were not started above, because they had not quite exited yet
+            for node in exited:  # the first loop skipped these agents, because they were still shutting down
                 self._start_agent(node)
             self.cluster.wait_healthy(_HEALTHY_TIMEOUT_S)
 

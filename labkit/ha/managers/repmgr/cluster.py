@@ -54,7 +54,7 @@ def parse_repmgr_failover_logs(
     that gave up on it; `elected` and `promoted` name the new primary.
 
     repmgrd logs only whole seconds, so a `detected` entry is dated to the end of the logged second. If a promote
-    request falls within that second, it is dated to that request instead, because detection comes first.
+    request falls within that second, the entry gets the request's time: detection must precede promotion.
     """
     entries = [
         FailoverLogEntry(at_s, node, phase, text.strip())
