@@ -16,9 +16,9 @@ def _get_freezegun_ignore_lists() -> list[tuple[str, ...]]:
 def is_time_frozen() -> bool:
     """Return whether freezegun has frozen time.
 
-    Lazy imports are unsafe while a freeze starts. freezegun replaces `datetime` with a fake class, and then reads every
-    attribute that `dir` lists in every module. If that triggers a lazy import, the imported module keeps the fake
-    class. In the case of pandas, this crashes the interpreter.
+    Callers use this to hide lazily imported names from `dir`. When a freeze starts, freezegun replaces `datetime` with
+    a fake class, and then reads every attribute that `dir` lists in every module. If that triggers a lazy import, the
+    imported module keeps the fake class. In the case of pandas, this crashes the interpreter.
     """
     return bool(_get_freezegun_ignore_lists())
 

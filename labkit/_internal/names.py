@@ -96,7 +96,7 @@ Anomaly = Literal["stale-own-write", "older-than-before", "reply-before-original
 
 
 def expectation_parameter_name(anomaly: Anomaly) -> str:
-    """Return the name of the parameter, such as `expect_long_fork`, for a student's prediction about an anomaly.
+    """Return the name of the parameter in which a student predicts an anomaly, such as `expect_long_fork`.
 
     The student sets it to the read policies that they expect to show the anomaly.
     """

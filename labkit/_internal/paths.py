@@ -57,7 +57,8 @@ def is_accessible(path: Path) -> bool:
 def working_folder() -> Path:
     """Return the root folder for JupyterLab: the checkout, with its README and docs, or else the current folder.
 
-    A notebook runs in the folder that contains it, so from a user's copy this returns the parent of `my_notebooks`.
+    A notebook's current folder is the one that contains it. If that is `my_notebooks`, which holds the user's copies,
+    or its subfolder for labs, this returns the parent of `my_notebooks`.
     """
     if project_folder() == PACKAGE.parent:
         return project_folder()

@@ -128,9 +128,9 @@ class Replication(str):
 def choose_strictest_setting(settings: Sequence[Replication]) -> Replication:
     """Return the most durable of these synchronous replication settings, or `off` if the list is empty.
 
-    Settings rank by `guaranteed_replicas`, then by the number of replicas that synchronous_standby_names requires, then
-    by synchronous_commit. The first of equal settings wins. The required number matters even if synchronous_commit
-    waits for no replica, because a session may raise synchronous_commit for itself.
+    Settings rank by `guaranteed_replicas`, then by `k` (the number in synchronous_standby_names), then by
+    synchronous_commit. The first of equal settings wins. `k` matters even if synchronous_commit is `off` or `local`,
+    because a session may raise synchronous_commit for itself, and its commits then wait for `k` replicas.
     """
 
     def rank_by_durability(setting: Replication) -> tuple[int, int, int]:

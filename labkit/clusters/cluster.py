@@ -116,7 +116,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         return Cluster(self.name, self.provider, others, binaries=self.binaries, version=self.version)
 
     def find_rebuild_source(self, name: str) -> Node:
-        """Return the primary whose base backup would rebuild the node `name`.
+        """Return the primary from which to take the base backup for rebuilding the node `name`.
 
         Raises ClusterError if no other node is a primary.
         """
@@ -207,8 +207,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
 
         Sets synchronous_standby_names and reloads every running node. A node that is down gets the new setting
         when it rejoins. Waits until earlier commits have reached k replicas too, then returns each replica's
-        sync_state from pg_stat_replication. Raises BadInput if k exceeds the number of running replicas, ClusterError,
-        or WaitTimeout; after a timeout the previous settings are restored.
+        sync_state from pg_stat_replication. Raises BadInput if k exceeds the number of running replicas, and
+        ClusterError if a server fails. On a timeout, it restores the previous settings and raises WaitTimeout.
 
         With `wait=False` it returns {} at once. The setting is applied even with too few replicas; commits then hang.
         """
@@ -392,19 +392,21 @@ class Cluster(deprecation.LegacyAttributeSupport):
             cluster.primary().kill()
             new = cluster.failover()
 
-        The replica with the most WAL is promoted, or `to`. The old primary is fenced first: it is killed, and
-        configured to restart as a replica. A replica that is down, frozen or partitioned is not repointed until its
-        `rejoin`. `old` names the old primary if a replica was promoted by hand.
+        `to` is promoted; by default, the replica with the most WAL is. The old primary is fenced first: it is killed,
+        and configured to restart as a replica. A replica that is down, frozen or partitioned follows the new primary
+        only after you call `rejoin` for it. If you have already promoted a replica by hand, pass the old primary as
+        `old`.
 
         Commits that waited for no replica may be lost, as in production: `lost_commits` counts them. Raises Refused,
         with nothing changed, if synchronous commits may be lost, another replica has more WAL than `to`, or more than
         16 MiB of WAL are missing; `accept_data_loss` promotes anyway.
 
-        If too few replicas remain for synchronous_standby_names, its required number of replicas is lowered until
-        `rejoin`, with a warning.
+        If fewer replicas remain than synchronous_standby_names requires, labkit lowers the required number and logs a
+        warning. `rejoin` raises the number again.
 
-        With `fence=False` the old primary is left as it is: once it responds there are two primaries, until one
-        rejoins. `on_promoted` is called with the new primary as soon as it accepts writes, before replicas follow it.
+        With `fence=False` the old primary is left as it is. If it comes back, the cluster has two primaries until you
+        call `rejoin` for one of them. `on_promoted` is called with the new primary as soon as it accepts writes, before
+        replicas follow it.
         """
         from labkit.ha.failover import Policy, cluster_operations, switchover
 
@@ -424,7 +426,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
             new = cluster.switchover("pg2")
 
         Connections to the old primary end. Commits stay synchronous throughout. Raises ClusterError, with nothing
-        changed, if a node is frozen or partitioned, or if fewer replicas stream than commits wait for.
+        changed, if a node is frozen or partitioned, or if fewer replicas are streaming than synchronous replication
+        requires.
         """
         from labkit.ha.failover import cluster_operations
 

@@ -97,9 +97,10 @@ class Node:
     def upstream(self) -> tuple[str, int]:
         """The host and port that replicas, pg_basebackup and pg_rewind use to connect to this node.
 
-        This is normally `peer`. Before PostgreSQL 16, the host is the folder of the server's Unix socket instead. The
-        reason is that an older libpq sends its password to any process that takes the TCP port, whereas no other user
-        can listen on the socket. If `peer` is a TCP relay, as under an HA manager, the relay is used in every version.
+        This is normally `peer`. Before PostgreSQL 16, the host is the folder of the server's Unix socket instead, to
+        protect the password. If the server dies, another user can listen on its TCP port, and an older libpq would send
+        that user the password. No other user can listen on the socket. If `peer` is a TCP relay, as under an HA
+        manager, the relay is used in every version.
         """
         return self._socket.get(self.peer, self.peer)
 
@@ -192,8 +193,8 @@ class Node:
         """Return the connection string that labkit itself connects with: `conninfo()` plus two safeguards.
 
         First, it requires SCRAM, so that a process which has taken a dead server's port gets no password. Second, it
-        overrides the PG* environment variables. Only PGOPTIONS still applies, and only to the user `app`, which runs
-        load tests.
+        overrides the PG* environment variables. The exception is PGOPTIONS, which still applies to `app`, the database
+        user of load tests.
         """
         conninfo, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.build_pg_env_overrides()
         if user == "app":
@@ -383,8 +384,8 @@ class Node:
     def source(self, primary: Node) -> str:
         """Return the primary_conninfo with which this node streams from `primary`.
 
-        PostgreSQL logs the value whenever it changes, so it refers to the node's passfile, if there is one, instead of
-        containing the password.
+        PostgreSQL logs primary_conninfo whenever it changes. To keep the password out of the log, the value names the
+        node's passfile instead, if the node has one.
         """
         host, port = primary.upstream
         keywords = conninfo_to_dict(primary.conninfo("replication", application_name=self.name, host=host, port=port))

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 OperationListener = Callable[[str, int], None]
 """A callback that receives an operation's description, such as `kill pg1`, and its monotonic start time."""
 
-# Maps each listener to the (host, port) of the servers that it watches. Node objects cannot be compared, because
-# every `labkit.up()` returns new ones.
+# Maps each listener to the (host, port) of the servers that it watches. Servers are matched by address, because every
+# `labkit.up()` returns new Node objects for the same servers.
 _listeners: dict[OperationListener, set[tuple[str, int]]] = {}
 _is_nested = ContextVar("is_nested", default=False)
 

@@ -1,4 +1,7 @@
-"""Permissions of labkit's data folders. They are private, because any user who can open a lock file can hold it."""
+"""Permissions that keep other users out of labkit's data folders.
+
+Any user who can open one of labkit's lock files could hold the lock, and so block labkit.
+"""
 
 from __future__ import annotations
 

@@ -77,7 +77,7 @@ def skip_used_timeline_ids(connection: sql.Connection, newest: int) -> None:
 
 
 def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 30.0) -> None:
-    """Call pg_promote and wait until the node has left recovery. Succeed if recovery has just ended anyway.
+    """Call pg_promote and wait until the node has left recovery. It is no error if recovery has already ended.
 
     This polls every millisecond, whereas pg_promote's own wait polls every 100 ms. Raises ClusterError with the log's
     last lines, or WaitTimeout, after which the promotion may still complete.
@@ -85,7 +85,8 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
     try:
         # Ignore the error "recovery is not in progress": it means that an earlier pg_promote has just completed.
         with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
-            # pg_promote cannot resume replay that paused because a setting, such as max_connections, is too low.
+            # Refuse if replay is paused. The cause may be a setting, such as max_connections, that is lower than on the
+            # primary, and pg_promote cannot end such a pause.
             if sql.is_replay_paused(connection):
                 required = replay_blockers.find_settings_lower_than_pg_control(node.control, connection)
                 remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")

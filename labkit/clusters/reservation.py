@@ -31,7 +31,7 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 TEMPORARY_PREFIX = "tmp-of-"
 _MIN_LOCK_WAIT_S = 0.2
-"""The minimum wait for a lock. Another process may hold the lock for a moment, just to test whether it is free."""
+"""The minimum wait for a lock, because another process may hold it briefly just to test whether it is free."""
 _GUARD_TIMEOUT_S = 300.0
 # The guard process waits for a line on its standard input, which the run sends when it ends. If the input closes
 # without that line, the run has died, and the guard executes the teardown command. The guard is a shell script, to save

@@ -34,7 +34,7 @@ Connection = psycopg.Connection[Any]
 
 SERVICE_VARIABLE = "PGSERVICE"
 _UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "max_protocol_version": "3.0"}
-"""The libpq defaults that PQconndefaults() does not report. An empty value would not reset these keywords."""
+"""Defaults of libpq keywords that PQconndefaults() does not report, and that an empty value does not restore."""
 
 
 def build_pg_env_overrides() -> dict[str, str]:

@@ -26,7 +26,7 @@ def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> No
     with primary.session() as connection:
         needed = sync_replication.read_sync_setting(connection).guaranteed_replicas
 
-        def count_standbys() -> int:  # a replica whose sync_state is hidden from this user counts too
+        def count_standbys() -> int:  # assume that a replica is synchronous if this user cannot see its sync_state
             return sum(row["sync_state"] != ASYNC for row in sql.read_pg_stat_replication(connection))
 
         with contextlib.suppress(WaitTimeout):

@@ -39,8 +39,8 @@ class StreamingCheck:
 
     def explain_failure(self, source: str) -> str:
         """Return why the replica can never stream from the upstream named `source`; empty if no reason is known."""
-        # Read the LSN before the timeline. If the replica switched timelines in between, the opposite order would pair
-        # a new LSN with the old timeline, which looks like divergence.
+        # Read the LSN before the timeline, because the replica may switch timelines between the two reads. Reading the
+        # timeline first could pair the old timeline with a new LSN, which looks like divergence.
         position = sql.read_wal_position(self._replica)
         if divergence := describe_divergence(position.replayed or 0, self._find_common_wal_end(), source):
             return divergence

@@ -53,10 +53,10 @@ def apply_sync_setting(
     with primary.session() as connection, restore_sync_settings_on_timeout(running) as previous:
         states_before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
         flushed_lsn = sql.read_wal_position(connection).flushed or 0
-        # The order matters. When the primary is dead, a failover reads synchronous_standby_names on the replicas to
-        # learn on how many replicas every acknowledged commit is stored. So a replica's value must never require more
-        # replicas than the primary's. To lower the number, change the replicas first. To raise it, change the primary
-        # first.
+        # The order of the changes matters. A failover cannot query a dead primary, so it reads
+        # synchronous_standby_names on the replicas, and assumes that every acknowledged commit is on that many
+        # replicas. A replica's value must therefore never require more replicas than the primary's. To lower the
+        # number, change the replicas first. To raise it, change the primary first.
         weaker = min(wanted, previous[primary.name], key=lambda setting: setting.guaranteed_replicas)
         for node in replicas:
             if previous[node.name].guaranteed_replicas > weaker.guaranteed_replicas:
@@ -114,9 +114,9 @@ def _warn_if_statements_keep_old_level(primary: Node, connection: sql.Connection
 def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str]:
     """Apply `wanted` to every reachable primary, even with too few replicas. Return the names of the changed nodes.
 
-    A replica gets the new setting only if that setting requires no more synchronous replicas than its old one. A
-    failover trusts the number on a replica to rule out data loss, and this function does not verify that the primary
-    enforces a higher one. Raises BadInput, ClusterError.
+    A replica gets the new setting only if that does not raise the required number of synchronous replicas. A failover
+    reads this number on the replicas to rule out data loss. It may therefore rise there only once the primary enforces
+    it, which this function does not wait for. Raises BadInput, ClusterError.
     """
     wanted.check(len(nodes) - 1)
     roles, configured = {node: query_role_or_none(node) for node in nodes}, set()

@@ -4,8 +4,8 @@ labkit marks each table that it creates with a comment, and never drops a table 
 
 A job, such as an experiment, reserves a table with an advisory lock. A lock file would not do, because jobs on the same
 attached servers may run on different machines. The lock's two keys are hashes of the table's name and of a description
-of the rows that the job needs. Advisory locks are not replicated, but they survive a promotion, so the job takes the
-lock on every server that may become the primary.
+of the rows that the job needs. Advisory locks are not replicated, so the job takes the lock on every server that may
+become the primary. A lock on a replica survives that replica's promotion.
 """
 
 from __future__ import annotations

@@ -33,8 +33,8 @@ def wait_until(
     """Poll until `condition` returns a true value, and return that value.
 
     The pause between polls starts at `interval_s` and grows to a tenth of the time waited so far, because a poll often
-    opens new connections to every node. An `interval_s` below the default stays constant, for callers that must time
-    the end of the wait precisely.
+    opens new connections to every node. If `interval_s` is below the default, the pause does not grow, so that the
+    caller can time the end of the wait precisely.
 
     Raises WaitTimeout after `deadline_s`. The error names the awaited event and the node, and includes the time waited
     and the last lines of the node's log.

@@ -2,7 +2,8 @@
 
 The thread runs an event loop, so an unresponsive server blocks only its own probe.
 
-The schedule has ticks at a fixed interval, and at the boundaries of each measured block.
+Samples are due at a fixed interval, and at the start and end of each block (one measured period of load). These due
+times are called ticks.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ class TickSchedule:
     def advance(self, began: float, ended: float) -> None:
         """Advance the schedule after a sample that lasted from `began` to `ended`.
 
-        If the next tick became due during that sample, it is skipped, unless `align` scheduled it: then it runs late.
+        A regular tick that became due during that sample is skipped. A tick that `align` scheduled runs late instead.
         """
         was_due, elapsed_ticks = self.next_due <= began, 0
         while self._in_block and self._in_block[0] <= began:
@@ -207,7 +208,10 @@ class Sampler:
         self._wake_sampler_thread()
 
     def sample_between_loads(self) -> None:
-        """Take an extra sample between two loads, so that no interval spans both. Skip it if one was just taken."""
+        """Take an extra sample between two loads, so that no sampling interval covers parts of both.
+
+        Do nothing if a sample was just taken.
+        """
         if time.monotonic() - self._ticked_at > self.interval_s / 4:
             self.sample_now()
 

@@ -104,10 +104,12 @@ def explain_unmeasurable_metrics(node: Node) -> dict[str, str]:
 class ServerStatisticsProbe(Probe):
     """A probe of a server's role, its client connections by state (excluding the sampler's), and its replicas' lag.
 
-    lag_bytes is the WAL that the primary has written and the replica has not replayed, as the primary sees both at one
-    moment. lag_s is `replay_lag` on the primary. That column becomes NULL once a replica has been caught up and idle
-    for a while, which is recorded as 0. now() - pg_last_xact_replay_timestamp() on the replica is no substitute,
-    because it grows while the primary is idle.
+    lag_bytes is the WAL that the primary has written and the replica has not replayed. Both LSNs are read on the
+    primary, in one query.
+
+    lag_s is pg_stat_replication.replay_lag on the primary. That column becomes NULL once a replica has been caught up
+    and idle for a while; the probe then records 0. The common alternative, now() - pg_last_xact_replay_timestamp() on
+    the replica, would keep growing while the primary is idle.
     """
 
     name = "server"

@@ -31,9 +31,10 @@ _RECONNECT_DELAY_S = 0.5  # Wait between logins, because each one costs the serv
 _ROWS_PER_WRITE = 4096
 _STATEMENT_NAME = b"labkit_positions"
 _PERMANENT_ERRORS = (b"42", b"0A")  # These SQLSTATE classes mean "access rule violation" and "feature not supported".
-# A promotion during this query is harmless: the pg_last_wal_*() functions also work on a primary. The reverse cannot
-# happen, as a running primary never enters recovery. Without pg_read_all_stats, the WAL receiver's `status` is NULL,
-# and a receiver that exists counts as streaming.
+# The query checks the server's role, and then calls the LSN functions for that role. A promotion in between is
+# harmless, because the pg_last_wal_*() functions also work on a primary, and a running primary never becomes a replica.
+# A user without pg_read_all_stats sees NULL as the WAL receiver's `status`; any existing receiver then counts as
+# streaming.
 _POSITIONS_QUERY = b"""
 SELECT recovers,
        CASE WHEN recovers THEN CASE WHEN status = 'streaming' THEN to_hex(received_tli) END

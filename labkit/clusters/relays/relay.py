@@ -166,7 +166,8 @@ class ForwardingStream:
     def _forward_available_data(self) -> None:
         """Forward all available data.
 
-        Also check SO_ERROR: if a reset directly follows the last data, uvloop reports both in a single callback.
+        Afterwards, check SO_ERROR for a TCP reset. If a reset directly follows the last data, uvloop reports both in a
+        single callback, so no later callback would report the reset.
         """
         for _ in range(_MAX_READS_PER_CALLBACK):
             if self._frozen or self._reading_done or self._pending_bytes > _MAX_BUFFERED_BYTES:
@@ -285,7 +286,8 @@ class RelayedConnection:
             self._connecting = asyncio.create_task(self._connect())
         self._set_blackhole(self.is_client_identified and not passes)
         if not self._connected:
-            # Leave the streams frozen. Calling freeze() again would remove the callback that sock_connect waits for.
+            # The streams are frozen until the target socket has connected. Do not call freeze() again: it would
+            # unregister the socket's write callback, which the pending sock_connect needs.
             return
         for stream in self._streams:
             if self._closed:  # resuming one direction may have found the connection broken and closed it

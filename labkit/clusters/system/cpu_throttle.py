@@ -74,8 +74,8 @@ class _ProcessTree:
         for pid in (self._pid, *self._update_children()):
             with contextlib.suppress(OSError):  # the process has just exited; cutime will include its CPU time
                 used_s += time.clock_gettime(~pid << 3 | 2)  # the process's CPU clock: clock_getcpuclockid(3)
-        # Keep the maximum. The sum drops briefly while a backend is being reaped, and the rise that follows must not
-        # count as CPU use.
+        # Never let the total decrease. While a backend is being reaped, its CPU time is briefly missing from the sum.
+        # When that time reappears in cutime, it must not count as new CPU use.
         self._cpu_s = max(self._cpu_s, used_s)
         return self._cpu_s
 

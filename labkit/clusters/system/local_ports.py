@@ -16,8 +16,8 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import BadInput, ClusterError
 
 HOST = "127.0.0.1"
-# Stay below the ephemeral ports (from 32768 on Linux, 49152 on macOS). An outgoing connection could take such a
-# port while its server is stopped.
+# Stay below the ephemeral ports (from 32768 on Linux, 49152 on macOS). The kernel could give an ephemeral port to an
+# outgoing connection while the server that uses that port is stopped.
 DEFAULT_PORT_RANGE = range(20_000, 32_000)
 
 

@@ -52,8 +52,8 @@ class ServerAccount:
         """Return the `subprocess` arguments that run `argv` as this user.
 
         The user is switched with setpriv(1) if possible, because subprocess's own `user=` needs a fork, which is slow
-        in a large process. `user=` is still used for a program that might not be executable: a failure then raises
-        OSError, whereas setpriv would only return an exit status.
+        in a large process. If the program might not be executable, `user=` is used anyway, so that a failure to start
+        it raises OSError; setpriv would only return an exit status.
         """
         # Avoid setpriv if LD_LIBRARY_PATH is set. An empty or relative entry in it refers to the working directory,
         # which the server's user can write to. setpriv starts as root, so it would load that user's libraries as root.

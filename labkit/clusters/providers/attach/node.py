@@ -39,7 +39,8 @@ class AttachedNode(Node):
         keywords: dict[str, str | int] = {"application_name": "labkit", "connect_timeout": 5}
         keywords |= {name: value for name, value in options.items() if name != "dbname"}
         if "options" in keywords:
-            # Disable target_session_attrs: if `options` makes the session read-only, libpq would reject a primary.
+            # Disable target_session_attrs. `options` may make the session read-only, and libpq would then reject even a
+            # primary if the connection string asks for a read-write session.
             keywords |= {"options": self._append_options(keywords["options"]), "target_session_attrs": "any"}
         return make_conninfo(self._dsn, **keywords)
 

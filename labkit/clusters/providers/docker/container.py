@@ -244,8 +244,8 @@ class ContainerServer:
         """Call `fetch`, or return its cached result if `path` is unchanged. A failover rereads the same files often.
 
         `path` counts as unchanged if its size and modification time are the same as just before the last fetch. Two
-        writes within one tick of the kernel's clock get the same modification time, but that cannot make the cache
-        stale. Docker takes longer than a tick to start a fetch, so the fetched data includes both writes.
+        writes within one tick of the kernel's clock get the same modification time, so the second would go unnoticed.
+        That is harmless: Docker takes longer than a tick to start a fetch, so the fetched data includes both writes.
         """
         key, fingerprint = (path, span), engine.read_stat_signature(container, path)
         if fingerprint is None:

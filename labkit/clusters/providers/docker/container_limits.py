@@ -1,4 +1,4 @@
-"""Validation of the container limits in LABKIT_NODE_CPUS and LABKIT_NODE_MEMORY against the engine's capacity."""
+"""Validation of the container limits in LABKIT_NODE_CPUS and LABKIT_NODE_MEMORY against the Docker host's capacity."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class EngineCapacity:
 
 
 def check_container_limits(environment: Mapping[str, str], capacity: EngineCapacity) -> None:
-    """Raise BadInput, with all problems, if the requested limits are invalid or the engine cannot enforce them."""
+    """Raise BadInput, with all problems, if the requested limits are invalid or Docker cannot enforce them."""
     results = [
         _find_cpu_limit_problem(environment.get(CPUS_VARIABLE, ""), capacity),
         _find_memory_limit_problem(environment.get(MEMORY_VARIABLE, ""), capacity),

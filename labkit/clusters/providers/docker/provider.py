@@ -1,7 +1,7 @@
 """The provider for servers in containers: Compose creates and removes them, and the Engine API does the rest.
 
-The engine is the source of truth: containers and volumes have the cluster's name in their label `labkit`. The only
-state on disk is the password file, data/docker/<cluster>/passwords.
+labkit finds a cluster by querying Docker: containers and volumes have the cluster's name in their label `labkit`. The
+only state on disk is the password file, data/docker/<cluster>/passwords.
 """
 
 from __future__ import annotations

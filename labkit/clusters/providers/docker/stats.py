@@ -13,7 +13,7 @@ from labkit.errors import ClusterError
 
 StatsReading = Mapping[str, Any]
 STALE_AFTER_S = 5.0
-"""The age at which a reading is stale. The engine sends one reading per second."""
+"""The age at which a reading is stale. Docker sends one reading per second."""
 NO_BLOCK_IO_REASON = (
     "the engine's kernel has counted no block I/O for this container; with cgroup v1 newer kernels count none until "
     "some container has an I/O limit"
@@ -113,5 +113,5 @@ class StatsStream:
 
 
 def _is_running(reading: StatsReading) -> bool:
-    # For a container that has exited, the engine sends the same structure with empty values.
+    # For a container that has exited, Docker still sends readings, but their values are empty.
     return bool(reading.get("cpu_stats", {}).get("cpu_usage", {}).get("total_usage"))

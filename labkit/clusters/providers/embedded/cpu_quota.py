@@ -46,7 +46,7 @@ class CpuQuota:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             pass_fds=[self._throttled_time_fd],
-            start_new_session=True,  # or Ctrl-Z could suspend cpu_throttle, and leave the backends stopped
+            start_new_session=True,  # otherwise Ctrl-Z could suspend cpu_throttle, and leave the backends stopped
         )
         assert throttle.stdout is not None
         try:

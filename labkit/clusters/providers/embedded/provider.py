@@ -123,8 +123,8 @@ class EmbeddedProvider:
             with primary.session() as connection:
                 target.check_base_backup(connection)
             target.stop("immediate")
-            # Delete the node's data, but keep `ready` set in cluster.json, because the next `up` deletes nodes that are
-            # not ready. If the rebuild is interrupted, this node may already stream, and hold the only copy of a
+            # Delete the node's data, but keep `ready` set in cluster.json. If the rebuild were interrupted with `ready`
+            # cleared, the next `up` would delete the node, which by then may be streaming and hold the only copy of a
             # commit.
             target.clear()
             pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target.state])
@@ -256,9 +256,9 @@ class EmbeddedProvider:
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = postgres.folder, postgres.version
         OnDemandRelays(recorded.servers, self._build_cluster(recorded, recorded.nodes).nodes).remove()
-        # If another process has taken a node's port, give the node a new one. Do this before `check_one_primary` can
-        # raise, because an old primary needs a free port to rejoin. Under an HA manager the ports cannot change,
-        # because they are stored in its DCS.
+        # If another process has taken a node's port, give the node a new one. Do this before `check_one_primary`: if
+        # that check fails, the user must rejoin the old primary, which then needs a free port. Under an HA manager the
+        # ports cannot change, because they are stored in its DCS.
         if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
         settings_changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings

@@ -38,7 +38,7 @@ _SHARED_SEGMENT_PATTERN = re.compile(rb"^(\S+) rw-s .* /dev/zero \(deleted\)$", 
 """A postmaster's main shared memory segment, as it appears in /proc/PID/maps."""
 _PSS_SHMEM = re.compile(rb"^Pss_Shmem: +(\d+) kB$", re.MULTILINE)
 _SCAN_PAUSE_FACTOR = 100
-"""Summing Pss_Shmem over all backends is slow. After each scan, wait this many times its duration before the next."""
+"""The pause between two scans of all backends' Pss_Shmem, as a multiple of a scan's duration. Scans are slow."""
 
 
 class UsageMeter:

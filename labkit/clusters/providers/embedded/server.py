@@ -32,8 +32,9 @@ STOP_DEADLINE_S = 60.0
 _BACKUP_LABEL = "backup_label"
 """A file that exists only in a data directory copied from another server, by a base backup or pg_rewind.
 
-pg_rewind leaves no standby.signal; labkit creates it afterwards. A server that is started in between would become a
-second primary on the same timeline, so `start` creates standby.signal whenever backup_label exists.
+`start` creates standby.signal whenever backup_label exists. The reason is that pg_rewind leaves no standby.signal, and
+labkit creates it in a separate step. A server that was started between the two steps would otherwise become a second
+primary on the same timeline.
 """
 _EXTRA_HBA_FILE = "more_hba.conf"
 _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
