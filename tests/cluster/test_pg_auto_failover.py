@@ -165,11 +165,9 @@ def test_killed_primary_is_replaced_by_the_replica_with_the_most_wal(cluster: Pg
     new = another_than(cluster, old.name)
     assert new.name == predicted == ahead.name
     assert not old.control.running(), "nothing is left that could start it"
-    assert [(entry.phase, entry.node) for entry in cluster.read_failover_log(began_s)] == [
-        ("detected", old.name),
-        ("elected", new.name),
-        ("promoted", new.name),
-    ]
+    *detections, elected, promoted = [(entry.phase, entry.node) for entry in cluster.read_failover_log(began_s)]
+    assert set(detections) == {("detected", old.name)}  # the monitor may log the detection more than once
+    assert (elected, promoted) == (("elected", new.name), ("promoted", new.name))
     put(new, "after the node was killed")
     assert {"replayed late", "after the node was killed"} <= seen(new)
     lock = cluster.server(old.name).state.folder / f".s.PGSQL.{old.port}.lock"

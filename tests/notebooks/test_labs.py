@@ -67,16 +67,18 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
 @pytest.mark.parametrize("provider", ["embedded", pytest.param("docker", marks=needs("docker"))])
 @pytest.mark.xdist_group("lab-1")
 def test_lab_1_moves_the_load_to_the_replicas(execute):
-    checks = """
+    duration_s = 8 if provider == "docker" else 3  # a CPU figure needs two readings, and a busy Docker sends few
+    checks = f"""
 assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
-assert [runs["get-user"]["replicas"].parameters[name] for name in ("users", "vus", "duration_s")] == [5000, 20, 3]
+recorded = runs["get-user"]["replicas"].parameters
+assert [recorded[name] for name in ("users", "vus", "duration_s")] == [5000, 20, {duration_s}]
 for workload in runs:
     alone, moved = cpu.loc[workload, "primary only"], cpu.loc[workload, "replicas"]
     assert alone.idxmax() == moved.idxmin() == "pg1", cpu
 assert conclusion.loc[("get-user", "original report"), "change, %"].round(1) == -6.6
 assert len(comparisons) == (2 if sys.platform == "linux" or provider == "docker" else 1)
 """
-    assert execute(READ_REPLICAS, checks, users=5000, vus=20, connections=4, duration_s=3, turns_s=1) == 4
+    assert execute(READ_REPLICAS, checks, users=5000, vus=20, connections=4, duration_s=duration_s, turns_s=1) == 4
 
 
 @pytest.mark.parametrize(
