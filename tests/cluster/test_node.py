@@ -19,7 +19,7 @@ from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 
 
-def test_a_connection_string_is_complete_for_each_user(cluster: Cluster) -> None:
+def test_each_user_connects_with_its_role_database_and_application_name(cluster: Cluster) -> None:
     node = cluster.primary()
     for user, role in (("app", "labkit_app"), ("admin", "labkit_admin")):
         with node.connect(user) as connection:  # type: ignore[arg-type]

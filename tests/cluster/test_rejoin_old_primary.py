@@ -133,7 +133,7 @@ def test_rebuild_restores_sync_replication_and_up_tolerates_a_node_without_data(
     commit(new)
 
 
-def test_rejoin_with_two_stopped_primaries_starts_the_one_that_stays_primary(make_cluster: MakeCluster) -> None:
+def test_rejoin_with_two_stopped_primaries_starts_the_other_node_as_primary(make_cluster: MakeCluster) -> None:
     """`up` starts neither: it cannot know which one is outdated."""
     cluster = make_cluster(replicas=1)
     cluster.node("pg1").control.stop()

@@ -180,7 +180,7 @@ def test_commit_cost_is_inconclusive_after_two_rounds() -> None:
     assert set(quorum.tabulate_latency_cost_per_level(run)["a commit takes, times"]) == {"–"}
 
 
-def test_synchronous_commit_cost_is_unknown_without_a_local_baseline() -> None:
+def test_commit_cost_is_unknown_without_a_synchronous_commit_local_run() -> None:
     run = sample(QUORUM, [block for block in sample(QUORUM).blocks if block.conditions_key != quorum.BASELINE_SETTING])
     assert "unknown" in run.answer.adds
     assert "%" not in run.answer.heading

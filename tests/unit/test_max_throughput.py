@@ -55,7 +55,7 @@ def test_completed_search_reports_when_no_rate_was_sustained(search: Run) -> Non
     assert read_run(search.path).answer.says.startswith("Not even 500 requests/s")
 
 
-def test_summary_counts_passing_trials_at_the_found_rate_and_the_next_higher_one(search: Run) -> None:
+def test_summary_reports_pass_counts_at_the_maximum_rate_and_the_next_rate(search: Run) -> None:
     search.set_status("complete")
     held, failed, other = search.blocks
     again = [held.changed(block=9, phase="confirmation"), held.changed(block=10, phase="confirmation", holds=False)]
