@@ -1,4 +1,4 @@
-"""The JavaScript component that draws frames: its bundle, its HTML embedding and its JSON input.
+"""The JavaScript component that draws the animated cluster diagram: its bundle, HTML embedding and JSON input.
 
     const picture = labkitPicture.mount(element, {act})
 
@@ -128,8 +128,8 @@ def _encode_frame(frame: Frame) -> dict[str, object]:
 
 
 def _encode_server(server: ServerView, frame: Frame) -> dict[str, object]:
-    # A JavaScript number cannot hold every 64-bit LSN exactly. So send the LSN as text, and compute the replay lag in
-    # Python.
+    # A JavaScript number cannot hold every 64-bit LSN exactly, so the LSN is sent as text. JavaScript cannot subtract
+    # these strings, so the replay lag in bytes is computed here.
     has_lsns = server.wal_lsn is not None and server.replayed_lsn is not None
     return _encode_dataclass(server) | {
         "wal_lsn": None if server.wal_lsn is None else format_lsn(server.wal_lsn),

@@ -66,7 +66,7 @@ class PotentialLoss:
     rows: int
     at_least: bool = False
     at_most: int | None = None
-    """With `at_least`, the loss is a range: at least `rows`, and at most this many (None if unknown)."""
+    """The upper bound of the loss; None if unknown. Used only with `at_least`, which makes `rows` a lower bound."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +155,7 @@ class OptionSelector:
 
 @dataclass(frozen=True, slots=True)
 class Quest:
-    """A goal for the user to reach. Its explanation and lesson link appear once it is done."""
+    """A goal for the user of the playground. Its explanation and lesson link appear once the goal is reached."""
 
     name: str
     words: str
@@ -181,9 +181,9 @@ class LostOrDivergedRows:
 
 @dataclass(frozen=True, slots=True)
 class EventMark:
-    """A marker on the time slider for an event, such as a fault. It stays once any frame has listed it.
+    """A marker on the time slider for an event, such as a fault.
 
-    Listing the same marker in later frames does not duplicate it.
+    The marker stays visible after the first frame that lists it. Later frames may repeat it without duplicating it.
     """
 
     time_s: float

@@ -78,7 +78,7 @@ def _render_bar(bar: Bar, scale: Scale) -> Markup:
 
 @dataclass(frozen=True)
 class PhaseChart(Chart):
-    """A duration split into consecutive phases. Widths are proportional to time, as far as the labels allow."""
+    """A duration split into consecutive phases. Widths are proportional to time, unless a label needs more room."""
 
     title: str
     parts: Sequence[Segment]

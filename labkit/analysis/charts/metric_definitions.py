@@ -27,7 +27,7 @@ class Metric:
     lines: tuple[str, ...] = ()
     divisor: float = 1.0  # the DataFrame's values are divided by this to get `unit`
     optional: bool = False
-    # PostgreSQL-specific text to append to `hint`. It is omitted for imported runs, which may not be of PostgreSQL.
+    # PostgreSQL-specific text to append to `hint`. Omitted for imported runs, which may have tested another system.
     postgres_hint: str = ""
 
 

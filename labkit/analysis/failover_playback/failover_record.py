@@ -64,7 +64,8 @@ class NodeSample:
 class MissingRows:
     """The acknowledged rows that the audit did not find on one node, grouped by the node that acknowledged them.
 
-    If known, `lsn` is the end of the audited node's WAL, and `since_ns` the time at which it stopped receiving WAL.
+    The audit reads a node's rows back after the failover. If known, `lsn` is the end of the audited node's WAL, and
+    `since_ns` the time at which the node stopped receiving WAL.
     """
 
     rows: Mapping[str, AcknowledgedRows]
@@ -124,4 +125,4 @@ class FailoverRecord:
     steps: Sequence[tuple[int, str]] = ()
     """The start time and a one-sentence description of each step of the failover."""
     is_builtin_failover: bool = False
-    """True if labkit's own failover ran, not an HA manager's. The old primary then stays down until `back_ns`."""
+    """True if the built-in failover ran, not an HA manager's. The old primary then stays down until `back_ns`."""

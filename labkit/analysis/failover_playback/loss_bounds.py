@@ -40,8 +40,8 @@ _MIN_COMMIT_BYTES = 40
 class PrimaryTenure:
     """A period in which one node was the primary, with the rows that it acknowledged in that period.
 
-    The period starts at `from_ns`. It includes all rows that the node acknowledged before `until_ns`, the time of its
-    next promotion.
+    The period runs from `from_ns` to `until_ns`, the time at which the same node is promoted again, if ever. It does
+    not end when another node is promoted, because in a split brain the old primary keeps acknowledging rows.
 
     The LSN of each commit is not recorded, but labkit queries the primary's LSN regularly, which gives bounds:
     - A row that was acknowledged before such a query was sent has a lower LSN than the query's result.
@@ -65,8 +65,9 @@ class PrimaryTenure:
         self._requested_ns = to_int_array([s.asked_ns for s in samples])
         self._responded_ns = to_int_array([s.t_ns for s in samples])
         self._sync_replica_counts = [sample.waits_for for sample in samples]
-        # Binary search needs ascending LSNs, but after a crash the WAL resumes from an earlier LSN. So take the running
-        # maximum of one array and the reverse running minimum of the other. Both only widen the row bounds.
+        # Binary search needs ascending LSNs, but after a crash the WAL resumes from an earlier LSN. So make both arrays
+        # ascending: raise each acknowledged LSN to the highest earlier one, and lower each insert LSN to the lowest
+        # later one. Both corrections can only widen the bounds on the number of rows.
         self._acknowledged_lsn = np.maximum.accumulate(
             to_int_array([s.flushed if commits_are_flushed else s.inserted for s in samples])
         )
@@ -99,17 +100,17 @@ class PrimaryTenure:
         return rows
 
     def sync_replica_count(self, at_ns: int) -> int:
-        """Return how many synchronous replicas the primary required around `at_ns`. An HA manager may change that."""
+        """Return how many synchronous replicas a commit waited for around `at_ns`; an HA manager may vary the count."""
         next_sample = int(np.searchsorted(self._requested_ns, at_ns))
         return min(self._sync_replica_counts[max(0, next_sample - 1) : next_sample + 1], default=0)
 
     def is_followed_by(self, sample: NodeSample) -> bool:
-        """Return whether the sampled node follows this primary, judging by its timeline; True if that is unknown."""
+        """Return whether the sampled node is on one of this primary's timelines; True if the timelines are unknown."""
         return sample.timeline is None or sample.timeline in self.timelines or not self.timelines
 
 
 def find_primary_tenures(record: FailoverRecord) -> list[PrimaryTenure]:
-    """Return the periods in which a node was primary: the old primary's, then one per promotion of a different node."""
+    """Return the periods in which a node was primary: first the old primary's, then one for each change of primary."""
     starts = [(claim.from_ns, claim.node) for claim in record.claims]
     for node, samples in record.samples.items():
         starts += [(at_ns, node) for at_ns in _find_promotion_times(samples)]

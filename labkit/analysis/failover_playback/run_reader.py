@@ -143,7 +143,7 @@ def _read_audited_trial(
 def _infer_lost_rows(
     block: TrialBlock | ManagedFailoverBlock, confirmed: Mapping[str, AcknowledgedRows], rows: int
 ) -> dict[str, AcknowledgedRows]:
-    """Infer which rows were lost from their number alone: a primary loses the rows that it acknowledged last."""
+    """Infer which rows were lost when only their count n is known: assume the last n that the primary acknowledged."""
     lost = {block.old: rows}
     if isinstance(block, ManagedFailoverBlock):
         lost = dict.fromkeys(confirmed, 0)

@@ -251,7 +251,7 @@ def _rank_lossless_trial(trial: AuditedBlock) -> tuple[int, bool, bool]:
 
 
 def _count_split_brain_rows(trial: AuditedBlock) -> int:
-    """Return the smaller of the two primaries' counts of acknowledged rows in a split brain; 0 if there was none."""
+    """Count the rows that each primary acknowledged in a split brain, and return the smaller count; 0 without one."""
     split_brain = trial.split_brain if isinstance(trial, ManagedFailoverBlock) else None
     return min(split_brain.acknowledged.values(), default=0) if split_brain else 0
 

@@ -154,7 +154,10 @@ class ServerViewBuilder:
 
 
 def _with_consistent_lsn(view: ServerView, views: list[ServerView]) -> ServerView:
-    """Raise a primary's LSN to that of its most advanced replica, which may have been sampled later."""
+    """Raise a primary's LSN to the highest LSN of its replicas.
+
+    A replica that was sampled after its primary would otherwise appear to be ahead of the primary.
+    """
     if view.role != "primary" or view.wal_lsn is None:
         return view
     replica_lsns = [

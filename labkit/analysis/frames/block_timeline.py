@@ -84,7 +84,7 @@ def faults(run: Run) -> pd.DataFrame:
 
 
 def is_sweep(run: Run) -> bool:
-    """Return whether each arm is measured at several numbers of users, whose results must not be pooled."""
+    """Return whether the run measures each arm at several user counts. Such blocks must not be pooled."""
     return run.experiment == "concurrency-sweep"
 
 

@@ -115,8 +115,9 @@ def littles_law(run: Run) -> pd.DataFrame:
     - deviation_percent (float): how far in_flight is from vus.
     - ok (bool): whether the deviation is within 5 %, or within two standard errors if there are few responses.
 
-    The check reveals lost or mistimed requests, because its inputs are independent. The number of users comes from the
-    load's configuration, and the time from the full latency of the requests that were due in the measured part.
+    The two sides of the equation come from independent sources, so a mismatch reveals lost or mistimed requests. The
+    number of users comes from the load's configuration. The time per request comes from the full latency of the
+    requests that were due in the measured part (after the warm-up).
     See J. D. C. Little, "A Proof for the Queuing Formula L = λW", Operations Research 9 (1961).
     """
     rows = []

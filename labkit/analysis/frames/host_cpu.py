@@ -32,7 +32,8 @@ _CPU_FIELDS = ("cores", "generator", "lab", "kernel", "others", "idle", "stolen"
 def host_cpu(run: Run) -> pd.DataFrame:
     """Return the host's CPU usage, one row per block in execution order.
 
-    Includes the short rounds of bottleneck interventions; omits blocks without CPU data.
+    Includes the short extra rounds that change one setting (the `intervention`) to find the bottleneck. Omits blocks
+    without CPU data.
 
     - block (int). cell (str): the combination of settings that the block measured.
     - For load blocks also round (int); workload, arm, intervention (str); counts (bool): whether the block is included

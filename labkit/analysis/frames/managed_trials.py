@@ -21,7 +21,8 @@ PHASES: tuple[names.FailoverPhase, ...] = get_args(names.FailoverPhase)
 BUILTIN_MANAGER = "labkit"
 """The manager name of the built-in failover.
 
-Its outage is a lower bound for real HA managers, because it needs no consensus and fences by killing processes.
+A real HA manager cannot have a shorter outage, because the built-in failover needs no consensus and fences the old
+primary by killing its processes.
 """
 
 

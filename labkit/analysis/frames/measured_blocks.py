@@ -130,7 +130,7 @@ class MeasuredBlock:
     fastest_ms: float = np.inf  # the lowest latency of a successful request
     slowest_ms: float = -np.inf
     counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # latency histograms for exact percentiles
-    _pieces: list[_RequestChunk] = field(default_factory=list)  # released constructor argument; keep its name
+    _pieces: list[_RequestChunk] = field(default_factory=list)  # a published constructor argument: do not rename
 
     @property
     def measured_s(self) -> float:
@@ -310,14 +310,14 @@ def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
 def list_result_blocks(run: Run) -> list[LoadBlock]:
     """Return the load blocks that count towards the run's results.
 
-    This excludes short intervention rounds, blocks that were replaced by a repetition, and blocks that were interrupted
-    during their warm-up.
+    This excludes the short extra rounds that look for the bottleneck, blocks that were replaced by a repetition, and
+    blocks that were interrupted during their warm-up.
     """
     return [block for block in run.blocks_of(LoadBlock) if block.has_results]
 
 
 def list_intervention_blocks(run: Run) -> list[LoadBlock]:
-    """Return the blocks of the short extra rounds that look for the bottleneck by changing at most one setting."""
+    """Return the blocks of the short extra rounds that look for the bottleneck. Each changes one setting, or none."""
     return [block for block in run.blocks_of(LoadBlock) if block.intervention and block.measured_s > 0]
 
 
@@ -332,7 +332,8 @@ def read_intervention_blocks(run: Run) -> list[MeasuredBlock]:
 def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
     """Split one continuous block into segments that the statistics treat as rounds.
 
-    Consecutive segments are correlated, so each records a factor that widens confidence intervals; see `batch_means`.
+    Consecutive segments are correlated, which would make confidence intervals too narrow. Each segment therefore stores
+    the factor by which the intervals must be widened; see `batch_means`.
     """
     slices = np.full((2, SEGMENTS * SLICES_PER_SEGMENT), np.nan)
     width_s = block.measured_s / SEGMENTS / SLICES_PER_SEGMENT
@@ -390,7 +391,7 @@ def group_blocks_by_workload_and_arm(run: Run) -> Iterator[tuple[str, str, list[
 
 
 def list_generator_summaries(blocks: Sequence[MeasuredBlock]) -> list[GeneratorSummary]:
-    """Return the summaries of those blocks whose load generator did not record individual requests."""
+    """Return the aggregate results of the blocks whose load generator did not record individual requests."""
     return [block.facts.reported for block in blocks if block.facts.reported is not None]
 
 

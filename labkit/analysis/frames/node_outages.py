@@ -38,7 +38,8 @@ _CLUSTER_OPERATIONS = ("failover", "switchover")
 class NodeOutage:
     """An outage of one node: it was down for `down_s` of the `load_s` seconds in which it should have served.
 
-    Both are 0 for an outage during the short time slices in which the arms alternate, because those are not blocks.
+    Both durations are measured within blocks. They are 0 for an outage during the short time slices in which the arms
+    alternate, because these slices are not recorded as blocks.
     """
 
     node: str

@@ -32,7 +32,7 @@ NODE_METRICS = {name: (name,) for name in _COPIED_METRICS} | {
 HOST_METRICS = {"load1": ("load1",), "runnable": ("runnable",), "host_cpu_percent": ("cpu_percent",)}
 _COLUMNS = ["workload", "arm", "second", "node", "role", *NODE_METRICS, *HOST_METRICS]
 _BIN_HALF_WIDTH = 0.6
-"""How far from its middle a time bin collects samples, in bin widths.
+"""A time bin includes the samples within this distance of its centre, measured in bin widths.
 
 This is slightly more than 0.5, so that a sample exactly on the edge between two bins is not missed.
 """

@@ -43,7 +43,7 @@ _MAX_LATENESS = 0.25
 _DOCKER_STATS_INTERVAL_S = 1.0
 # Before version 25, Docker reads all containers in one loop, so one slow container delays the statistics of all others.
 _SLOW_DOCKER_STATS_INTERVAL_S = 5.0
-_INTERVALS_FOR_A_RATE = 2.2  # the block length, in sampling intervals, that ensures the two samples that a rate needs
+_INTERVALS_FOR_A_RATE = 2.2  # A rate needs two samples. A block of this many sampling intervals always has two.
 _DISK_SPACE_METRICS = ["data_directory_bytes", "pg_wal_bytes"]
 _MAX_BUFFERED_BATCHES = 32  # row groups that are held in memory before they are downsampled
 _COLUMNS = ["workload", "arm", "round", "second", "node", "metric", "value"]
@@ -210,7 +210,10 @@ def _list_metrics_missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
 
 @cache_per_run
 def _list_rates_missing_from_slow_docker_stats(run: Run) -> list[dict[str, str]]:
-    """List the rates that a running container lacks in an arm, although the blocks are usually long enough."""
+    """List the rates that are missing for a running container because `docker stats` was updated too slowly.
+
+    A rate needs two samples per block. This covers blocks that are long enough only at Docker's usual update interval.
+    """
     if run.record.sampler is None or run.record.provider != "docker":
         return []
     usual_s = _INTERVALS_FOR_A_RATE * max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S)
@@ -235,7 +238,7 @@ def _select_sampled_blocks(run: Run, min_s: float, below_s: float) -> list[LoadB
 
 
 def _find_missing_metrics(run: Run, blocks: Sequence[LoadBlock]) -> list[tuple[str, str]]:
-    """Return each (node, metric) that was sampled, but has no value in `resources` for the arm of one of `blocks`."""
+    """Return each sampled (node, metric) that `resources` lacks for at least one workload and arm of `blocks`."""
     sampled = dict.fromkeys(
         (node, _RATES.get(metric, (metric, 1.0))[0])
         for batch in run.batches("samples", ["node", "metric"])

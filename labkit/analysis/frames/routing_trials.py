@@ -10,7 +10,7 @@ from labkit.results.schema import RouteBlock
 from labkit.results.store import Run
 
 _MIN_OBSERVATION_NS = 1_500_000_000
-"""A node must be back for at least this long before we judge whether it gets its share of the load again."""
+"""The minimum time that a recovered node must be observed to decide whether it gets its share of the load again."""
 
 
 @cache_frame_per_run

@@ -17,7 +17,7 @@ from labkit.analysis.formatting import MIN_FONT_PX, SMALL_FONT_PT
 # The width of a letter, of a bold letter, and of a cell's padding in the tables that page.css styles.
 _LETTER_PX, _BOLD_PX, _PADDING_PX = 7.5, 8.5, 14
 _SENTENCE_PX = 70  # the minimum width of a table cell whose text may wrap anywhere
-# A table cell with more characters may wrap. A number with its confidence interval is shorter, and so never wraps.
+# A table cell longer than this may wrap. The limit is high enough that a number with its CI never wraps.
 _SENTENCE_CHARS = 30
 _MAX_WORD_CHARS = 20  # a longer word, such as a path, may break anywhere
 # matplotlib's <style> element would restyle the whole page once the SVG is inlined. page.css has a scoped replacement.
@@ -38,7 +38,8 @@ def _estimate_table_width(table: str) -> int:
     column_widths: dict[int, float] = {}
     for row in re.findall(r"<tr.*?</tr>", table, re.DOTALL):
         cells = [(kind, _plain_text(html)) for kind, html in re.findall(r"<(t[hd])[^>]*>(.*?)</t[hd]>", row, re.DOTALL)]
-        # Number the columns from the right, because a row below a label with `rowspan` lacks that label's cell.
+        # Number the columns from the right. When a row label spans several rows (`rowspan`), the later rows have no
+        # cell for it, so counting from the left would misalign their columns.
         for column, (kind, text) in enumerate(reversed(cells)):
             width_px: float
             if is_text_table and kind == "td" and _is_sentence(text) and _longest_word_length(text) > _MAX_WORD_CHARS:

@@ -74,10 +74,14 @@ def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.Da
 def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """Tabulate every metric of every arm, and the differences between arms with their 95 % confidence intervals.
 
-    There is a row per workload and metric. The first columns are the run's arms, each computed from all its requests.
-    `typical round` shows the arms' geometric means over the rounds, as the summary does. `paired difference` and `95 %
-    interval` give the change between these means. If several pairs of arms are compared, each pair gets one column with
-    all three values. The last columns are the results of `frames.reference`, which have no confidence interval.
+    There is a row per workload and metric. The columns are:
+
+    - One column per arm, computed from all of the arm's requests.
+    - `typical round`: each arm's geometric mean over the rounds, as in the run's summary.
+    - `paired difference` and `95 % interval`: the relative change between these means.
+    - `original: …`: the reference report's figures (see `frames.reference`), which have no confidence interval.
+
+    If several pairs of arms are compared, each pair gets a single column with its means, difference and interval.
 
     An open-loop workload adds the offered rate, the dropped requests and the service time (latency without queueing).
     `arms` limits the table to these arms and the comparisons among them.
@@ -166,7 +170,10 @@ def _format_difference_cells(comparison: Any, typical: str, *, alone: bool) -> d
 
 
 def turns(run: Run) -> pd.DataFrame:
-    """Tabulate throughput while the arms alternated in short time slices (turns). It is lower than in whole rounds."""
+    """Tabulate throughput while the arms alternated in short time slices (turns).
+
+    Switching between arms costs time, so these rates are lower than those of whole rounds.
+    """
     rows = {
         (result.workload, arm_label(name)): {
             "nodes": ", ".join(arm.nodes),

@@ -9,19 +9,23 @@ setting, or none as a control, in alternating order. The verdict is:
 - If the whole offered load was served, throughput was limited only by that load.
 - If other programs took CPU from the machine, nothing can be concluded.
 
-An arm that differs from another only by having more connections is also an intervention, measured in the regular
-rounds. Its confidence interval is the one from the comparison of arms, so that both agree. If the arm has exactly twice
-as many connections, the short rounds with doubled connections are ignored, because the regular rounds are longer.
+Two arms that differ only in their number of connections also test one changed setting, but in the regular rounds. This
+analysis reuses the confidence interval from the comparison of the two arms, so that the two results cannot disagree.
+If one arm has exactly twice the connections of the other, the short rounds with doubled connections are ignored,
+because the regular rounds are longer.
 
 The threshold of 10 % matches the definition of saturation. A machine counts as saturated with up to 10 % of its CPU
 idle, and that idle CPU could add about 11 % of throughput.
 
-The intervals of all changes are simultaneous; see `intervals.ratios_to_baseline`. If three changes without any effect
-are tried in four rounds, a bottleneck is wrongly reported in 2 % of runs (7 % with separate 95 % intervals). A true
-gain of 20 % is reported as no gain in fewer than 1 of 1,000 runs, and in at most 3 of 1,000 with three rounds and
-uneven noise. The price is lower statistical power. With a standard deviation of 3, 6 and 10 % between short rounds, a
-gain of 20 % is detected in 99, 88 and 41 % of runs, and the absence of a 10 % gain is confirmed in 81, 13 and 3 %.
-`tests/unit/test_bottleneck_odds.py` measures this.
+The confidence intervals of all changes have 95 % simultaneous coverage; see `intervals.ratios_to_baseline`. This keeps
+wrong verdicts rare, at the cost of statistical power. `tests/unit/test_bottleneck_odds.py` measures these rates:
+
+- False bottleneck: if three changes without any effect are tried in four rounds, a bottleneck is reported in 2 % of
+  runs (7 % with separate 95 % intervals).
+- Wrongly excluded gain: a true gain of 20 % is reported as no gain in fewer than 1 of 1,000 runs, and in at most 3 of
+  1,000 with three rounds and uneven noise.
+- Power: with a standard deviation of 3, 6 and 10 % between short rounds, a gain of 20 % is detected in 99, 88 and 41 %
+  of runs, and the absence of a 10 % gain is confirmed in 81, 13 and 3 %.
 """
 
 from __future__ import annotations
@@ -61,14 +65,14 @@ from labkit.results.store import Run
 
 UNKNOWN = "unknown"
 MIN_RELEVANT_GAIN = SIGNIFICANT_CPU_SHARE
-"""The smallest throughput gain that matters. A change is ineffective only if its interval ends below this."""
+"""The smallest throughput gain that matters. A change is ineffective only if its upper confidence limit is lower."""
 _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "connections doubled": ("pool", "twice the connections"),
     "users halved": ("users", "half the users"),
     "one load generator more": ("client", "one more load generator"),
     "CPU limit doubled": ("servers", "twice the CPU limit"),
 }
-"""Intervention -> (the bottleneck that it reveals if it raises throughput, its description in a sentence)."""
+"""Changed setting -> (the bottleneck if this change raises throughput, a phrase that describes the change)."""
 BOTTLENECK_DESCRIPTIONS = {
     "offered": "the offered load",
     "pool": "the number of connections",
@@ -190,7 +194,7 @@ def _workload_and_arm(block: LoadBlock) -> tuple[str, str]:
 
 
 def _blocks_with_same_load(measured: Sequence[LoadBlock], short: Sequence[LoadBlock]) -> list[LoadBlock]:
-    """Return those of the regular blocks (`measured`) that ran the same load as the short intervention rounds.
+    """Return the regular blocks (`measured`) that ran the same load as the short rounds that test for a bottleneck.
 
     The load is the number of users and the request rate, taken from the control blocks in `short`, which changed no
     setting. If no block matches, return all `measured` blocks.
@@ -230,7 +234,7 @@ class _InterventionEffect:
 
     @property
     def gain_description(self) -> str:
-        """This change as text for a reported gain, with the gain in percent, its interval and the number of rounds."""
+        """The changed setting as text, followed by its gain in percent, confidence interval and number of rounds."""
         limits = f"95 % interval {format_percent_interval(self.low, self.high)}, {self.rounds}"
         return f"{self.description} ({format_percent_one_decimal(self.relative)}, {limits})"
 

@@ -73,7 +73,10 @@ class ServerDifference(NamedTuple):
 
 
 def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDifference]:
-    """List how the servers of runs `a` and `b` differ, as far as all recorded it. Older runs have only the version."""
+    """List how the servers of the runs `a` and `b` differ.
+
+    Only properties that every run recorded are compared. Older runs recorded only the PostgreSQL version.
+    """
     records = [run.record for run in (*a, *b)]
     nodes = [name for name in records[0].configured if all(name in record.configured for record in records)]
 
@@ -109,8 +112,8 @@ def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDi
             )
     servers = [record.configured[node] for record in records for node in nodes]
     defaults = {name: tuned.default for server in servers for name, tuned in server.settings.items()}
-    # A server records only the settings that it overrides, each with its default. For the other servers, assume that
-    # same default. Defaults may change between major versions, so with mixed versions show the word "default" instead.
+    # run.json stores only the settings that a server overrides, with their default values. Show the stored default for
+    # servers without the override. If the major versions differ, defaults may differ too, so show the word "default".
     one_major = len({server.version.partition(".")[0] for server in servers}) == 1
     for name in sorted(defaults.keys() - ({"ssl"} if tls else set())):  # a difference in TLS is already listed above
         result += compare_nodes(name, _make_setting_getter(name, defaults[name] if one_major else "default"))
@@ -177,7 +180,10 @@ def compare_paired_blocks(
 
 
 def comparisons(run: Run) -> list[Comparison]:
-    """Return the pairs of arms that the run compares and how they differ, derived from its blocks if not recorded."""
+    """Return the pairs of arms that the run compares, and how the arms of each pair differ.
+
+    If run.json does not list the pairs, they are derived from the run's blocks.
+    """
     return list(run.record.comparisons) or of_blocks(run.experiment, run.blocks)
 
 
@@ -335,7 +341,7 @@ def tabulate_pooled_stats(a: RunGroup, b: RunGroup) -> pd.DataFrame:
 
 
 def disturbances(a: RunGroup, b: RunGroup) -> list[str]:
-    """Return a warning for each run that other programs disturbed, or for which this is unknown."""
+    """Return a warning for each run in which other programs took CPU, or in which their CPU usage is unknown."""
     return [
         f"{name} ({run.id}): {warning[0].lower()}{warning[1:]}"
         for name, group in pair_display_names_with_runs(a, b)
@@ -451,9 +457,13 @@ def tabulate_latency_ecdfs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
 def check_comparable(a: RunGroup, b: RunGroup) -> None:
     """Check that the baseline and the candidate runs can be compared.
 
-    Raises BadInput if A or B is empty, if a run appears twice among more than two (even as a copy in another folder),
-    if the experiments differ, or if the runs share no workload and arm. Raises RunUnreadable if the experiment is not
-    in `COMPARABLE_EXPERIMENTS`.
+    Raises BadInput in these cases:
+
+    - A or B is empty.
+    - More than two runs are given and one of them appears twice, even as a copy in another folder.
+    - The runs are from different experiments, or share no workload and arm.
+
+    Raises RunUnreadable if the experiment is not in `COMPARABLE_EXPERIMENTS`.
     """
     all_runs = [*a, *b]
     if not a or not b:

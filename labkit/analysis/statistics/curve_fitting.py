@@ -14,7 +14,7 @@ from labkit.analysis.statistics.intervals import CONFIDENCE, Vector
 MISFIT_TOLERANCE = 0.10
 """The relative error between model and measurement that is always accepted, as a model is only approximate."""
 MAX_MISFIT = 0.25
-"""The largest relative error that is accepted, however noisy the rounds are. More would let a wrong model pass."""
+"""The largest relative error that is accepted, however noisy the rounds are. A higher limit would pass wrong models."""
 
 
 @dataclass(frozen=True, kw_only=True)

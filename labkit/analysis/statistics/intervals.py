@@ -87,7 +87,10 @@ def clustered_proportion_interval(events: Sequence[int], trials: Sequence[int]) 
 
 
 def count_trials_needed(share: float) -> int:
-    """Return the number of event-free trials that puts the event probability's upper confidence limit below `share`."""
+    """Return how many trials without an event are needed to show that the event's probability is below `share`.
+
+    After that many trials, the upper limit of the probability's 95 % confidence interval is below `share`.
+    """
     return math.ceil(math.log(1 - _QUANTILE) / math.log1p(-share))
 
 

@@ -52,8 +52,9 @@ class Explanation(Chart):
     A notebook displays it as a chart; `str()` returns its sentences.
 
     Attributes:
-        ratio: the replica's time ÷ the primary's, from the fastest of each of six batches of executions. `low` and
-            `high` are its 95 % confidence interval, NaN for fewer than six executions per server.
+        ratio: the replica's time ÷ the primary's. The executions are split into six batches, and the fastest execution
+            of each batch is compared. `low` and `high` are the ratio's 95 % confidence interval, NaN for fewer than six
+            executions per server.
         says: a sentence that compares the times.
         because: sentences that explain `cause` and its evidence, or why the cause is unknown.
         also: further causes that the evidence supports.
@@ -213,8 +214,9 @@ def _find_causes(primary: StatementTimings, replica: StatementTimings, low: floa
     if not remaining_low > (_DIFFERENT_FACTOR if evidence else 1):
         return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. {slow.node} may get less CPU."}
     extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / remaining_ratio)
-    # Rule out visibility checks if the extra time is too large for them. Checking one row's visibility costs less than
-    # one row of the control query, which only generates and counts rows.
+    # Rule out the replica's row visibility checks as the cause if they cannot account for `extra_ms`. One check costs
+    # less than one row of the control query, which only generates and counts rows. So all checks together cost at most
+    # the number of rows × the control query's time per row.
     if slow is primary or extra_ms > primary.all_visible_rows * _estimate_typical_ms(replica.control_ms) / CONTROL_ROWS:
         why = "" if slow is primary else ", and no sequential scan reads enough all-visible pages to explain it"
         hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)

@@ -35,8 +35,8 @@ def find_client_limited_changes(rows: Sequence[KeyFigure], blocks: Sequence[Impo
     only by the factor by which mean latency falls. A larger change must come from a fixed request rate, a different mix
     of requests, or more clients.
 
-    Very small changes are returned too, because they may be an artefact. A round lasts until its last request ends, so
-    a change in tail latency alone shifts the computed throughput slightly.
+    Very small changes are returned too, because they may be an artefact. Throughput is requests ÷ duration, and a round
+    lasts until its last request ends. A slower last request therefore lowers the computed throughput slightly.
     """
     rates, means, p99_rows = ([r for r in rows if r.measure == name] for name in ("requests/s", "mean, ms", "p99, ms"))
     # Compute the lowest and highest throughput ratio B ÷ A that the changes in mean latency can explain. Use the

@@ -111,8 +111,8 @@ def explain_skipped_interleaving(run: Run) -> list[str]:
 def build_bottleneck_question(run: Run, arm: str, question: str, section: str = "What was the bottleneck?") -> FollowUp:
     """Build the summary's question and answer about an arm's bottleneck.
 
-    The answer names a bottleneck as a fact only if an intervention experiment confirmed it. Otherwise a saturated CPU
-    is mentioned as a possible cause.
+    The answer names a bottleneck as a fact only if changing a setting and measuring again confirmed it.
+    Otherwise a saturated CPU is mentioned as a possible cause.
     """
     table = bottleneck(run)
     limits = dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
@@ -135,7 +135,8 @@ def build_bottleneck_question(run: Run, arm: str, question: str, section: str = 
 def describe_reference_report_gain(run: Run) -> str:
     """Describe the throughput gain from replicas that the reference report measured for this run's workloads.
 
-    That report is the student's solution that labkit reproduces (docs/homework.md). Return "" if it has none of them.
+    The reference report is the student's homework solution that labkit reproduces (docs/homework.md). Return "" if the
+    report measured none of these workloads.
     """
     original = original_differences(run).query("metric == 'requests_per_s'").dropna()
     original = original[original["workload"].isin(frames.headline(run)["workload"])]

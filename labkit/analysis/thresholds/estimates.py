@@ -55,7 +55,8 @@ def estimate_mean(value: float, rounds: Values, unit: str = "rounds") -> Estimat
     """Attach a confidence interval to `value`, a metric that was computed over the requests of all rounds.
 
     The interval is that of the mean of the per-round values in `rounds`. `value` may differ from that mean, so the
-    interval is stretched towards it: the limit on its side is multiplied by `value` ÷ mean.
+    interval is stretched: if `value` is above the mean, the upper limit is multiplied by `value` ÷ mean, and otherwise
+    the lower limit is.
     """
     known = [result for result in rounds if math.isfinite(result)]
     if len(known) < MIN_ROUNDS:

@@ -171,8 +171,8 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
 def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
     """Return the threshold's metric for each round.
 
-    Segments of one recording are autocorrelated and so vary less than real rounds. To compensate, their values are
-    moved further away from their mean.
+    Segments of one recording are autocorrelated and so vary less than real rounds. To compensate, each value's
+    distance from the geometric mean (on the log scale) is multiplied by the block's `interval_widening_factor`.
     """
     values = [compute_pooled_metric(threshold, item) for item in group_blocks_by_round(run).values()]
     factor = run[0].facts.interval_widening_factor

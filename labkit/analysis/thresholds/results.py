@@ -79,9 +79,9 @@ class ThresholdReport:
     allowed: tuple[str, ...] = ()  # high error rates that do not invalidate the run, because a threshold allows them
 
     def waive_allowed_errors(self, answer: Answer) -> Answer:
-        """Return the run's summary, but with each error rate that a threshold allows turned into a mere warning.
+        """Return the run's summary with allowed error rates listed as warnings instead of validity problems.
 
-        Without such a threshold, an error rate above 1 % is a problem that makes the run invalid.
+        An error rate above 1 % normally makes the run invalid, unless one of the user's thresholds allows that rate.
         """
         allowed = [Caveat(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
         problems = tuple(why for why in answer.problems if why not in self.allowed)
@@ -148,7 +148,10 @@ class ThresholdReport:
         return escape_controls("\n".join(lines))
 
     def junit(self, path: str | Path) -> Path:
-        """Write a JUnit test case per verdict, and one for validity. `cannot tell` is skipped, or fails if `strict`."""
+        """Write a JUnit XML file with one test case per verdict, and one for the run's validity. Return its path.
+
+        The verdict `cannot tell` becomes a skipped test case, or a failed one if `strict` is true.
+        """
         invalid = "; ".join(self.problems)
         cases = [("the measurement is valid", "failure" if invalid else "", invalid)]
         for row in self.rows:
