@@ -31,9 +31,10 @@ from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import Intervention, LoadBlock
 
 ROUNDS = 4
-"""How often each intervention is measured.
+"""How many times each intervention (a load with one factor changed) is measured.
 
-Fewer rounds would widen the confidence interval. More rounds would make each measurement too short.
+Fewer rounds would widen the confidence interval. More rounds would make each measurement too short, because all rounds
+share a fixed time budget.
 """
 MIN_ROUNDS = 3
 """The fewest rounds that give a confidence interval. If time runs out, the search stops after this many."""
@@ -74,9 +75,10 @@ def _select_loads_to_examine(
 
 
 def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
-    """Return whether the bottleneck of these blocks still has to be found.
+    """Return whether extra rounds are needed to find what limited the throughput of these blocks.
 
-    It is already known if other programs used the CPU, too many requests failed, or the offered load was the limit.
+    They are not needed if the cause is already clear: other programs used the CPU, too many requests failed, or the
+    clients did not send more load.
     """
     usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
     disturbed = bool(usages) and compute_average_usage(usages).disturbed
@@ -135,7 +137,7 @@ def _run_intervention_rounds(
 def _plan_applicable_interventions(
     reads: ReadLoad, planned: ScheduledBlock[ServingNodes], larger_pool: GeneratorPool | None, provider: ProviderName
 ) -> dict[Intervention, ScheduledBlock[ServingNodes]]:
-    """Plan one block per possible intervention, such as doubled connections. The first is the unchanged control."""
+    """Plan an unchanged control block, then one block per factor that can be changed, such as the connections."""
     interventions: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
     doubled = dataclasses.replace(planned.target_provider, connections=2 * planned.target_provider.connections)
     if all(count <= query_connection_limit(node, provider) for node, count in doubled.connections_by_node):

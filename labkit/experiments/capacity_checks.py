@@ -61,7 +61,10 @@ def check_resource_limits(p: ServerParameters) -> None:
 
 
 def resolve_nodes_per_arm(p: ReadLoadParameters, cluster: Cluster) -> Mapping[Arm, ServingNodes]:
-    """Return the nodes and connections of each measured arm. Raises BadInput, also if the connections do not fit."""
+    """Return the nodes and the connection count of each measured arm.
+
+    Raises BadInput if an arm is invalid for this cluster, or has too few or too many connections for its nodes.
+    """
     arms = {arm: resolve_arm(arm, cluster, p.connections, p.balancing_policy) for arm in p.measured_arms}
     check_connections(p, arms)
     return arms

@@ -197,9 +197,9 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
     A notebook shows the path as a link. Threshold verdicts passed as `judged` appear at the top. The page is
     written to the run's `derived/` directory, next to the executed notebook.
 
-    Raises any LabkitError from the report's cells, and RunUnreadable if no block finished. If a part of the run is
-    damaged or missing, the error names that part. The run's summary then marks all results as unknown, and any older
-    page is removed.
+    Raises any LabkitError from the report's cells, and RunUnreadable if no block finished. If the run's data is damaged
+    or incomplete, the error says what is wrong with it. The saved summary then marks all results as unknown, and any
+    older HTML report is removed.
     """
     # Import the report renderer only here, so that listing the experiments does not load it.
     from labkit.analysis.report import report as pages

@@ -33,13 +33,13 @@ EXPLAIN_BUDGET_S = 4.0
 EXPLAIN_EXTRA_BUDGET_S = 30.0
 """Extra time for slow statements, divided evenly among all statements.
 
-A statement uses its part only if it has not yet run often enough for a confidence interval.
+A statement uses its share of this time only if it has not yet run often enough for a confidence interval.
 """
 MAX_STATEMENTS = 4
 """The maximum number of statements that are explained per run."""
 _CPU_TEST_S, _MAX_CPU_TEST_SESSIONS = 8.0, 32
 _MIN_LOG_THROUGHPUT_GAP = 0.1
-"""Primary and replica get a CPU speed test only if their throughputs differ by about 10 %: |ln(ratio)| > 0.1."""
+"""Test the CPU speed of primary and replica only if their throughputs differ by over 10 %: |ln(ratio)| > 0.1."""
 _RECENT_BLOCKS = 6
 BufferCounts = Mapping[str, tuple[int, int]]
 """Each node's cumulative page counts, by node name: (hits in shared_buffers, reads from the operating system)."""
@@ -110,7 +110,7 @@ def find_slowest_replica(run: Run, replicas: Sequence[Node]) -> Node:
 def record_server_comparison(
     run: Run, nodes: Sequence[Node], pages: tuple[BufferCounts, BufferCounts], timeout_s: float, *, crowds: bool
 ) -> None:
-    """Record how many pages a primary and a replica hit and read during the load.
+    """Record the shared_buffers hits and page reads of a primary and a replica during the load.
 
     `pages` holds the buffer counters from before and after the load. `crowds` enables a CPU speed test, which runs only
     if the two nodes differed in throughput. The test times a CPU-only query on both nodes, in as many concurrent
@@ -188,7 +188,7 @@ def _select_statements_to_explain(
 ) -> Iterator[tuple[str, explains.BoundStatement, float]]:
     """Yield (name, statement with bound values, share of the load) for each statement, most frequent first.
 
-    Statements that follow one that changes a setting are skipped, because they would behave differently on their own.
+    If a script changes a setting, its later statements are skipped: EXPLAIN would run them without that setting.
     """
     writing = load.writes_by_script or (False,) * len(load.scripts)
     by_weight = sorted(zip(load.weights, load.scripts, writing, strict=True), key=lambda entry: -entry[0])

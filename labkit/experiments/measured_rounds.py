@@ -51,9 +51,10 @@ def measure_rounds(reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider
 def measure_rounds_incrementally(
     reads: ReadLoad, parts: Iterable[Sequence[ScheduledBlock[TargetProvider]]], repeats: int
 ) -> None:
-    """Do the same as `measure_rounds` for a plan that arrives in `parts`.
+    """Run and repeat blocks like `measure_rounds`, but take them in batches from the iterable `parts`.
 
-    The next part is requested only after the previous one has run, so a generator can stop early.
+    The next batch is requested only after the previous one has run. `parts` can therefore be a Python generator that
+    checks the results so far and stops early.
     """
     already_planned, plan = reads.run.record.planned or {}, list[ScheduledBlock[TargetProvider]]()
     rounds: dict[tuple[str, int, Arrivals], list[tuple[ScheduledBlock[TargetProvider], int]]] = {}

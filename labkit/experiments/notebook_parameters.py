@@ -55,9 +55,9 @@ class CellParameters:
 def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellParameters:
     """Extract the parameters from a notebook's variables. `known` lists the valid parameter names.
 
-    The parameter cell is the last executed cell that sets the first of these names, or else any of them. Misspelt names
-    are detected here, because papermill only warns about an unknown parameter and Python accepts any name. A name that
-    resembles no parameter may be the user's own variable, so it gets a warning instead of an error.
+    The parameter cell is the last executed cell that sets `known[0]` or, if there is no such cell, any name in `known`.
+    Misspelt names are detected here, because papermill only warns about an unknown parameter and Python accepts any
+    name. A name that resembles no parameter may be the user's own variable, so it gets a warning instead of an error.
     """
     tracebacks.install_exception_handler()
     sources = [source for source in reversed(namespace.get("In", ())) if isinstance(source, str)]

@@ -275,7 +275,8 @@ def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
     """
     values = p.as_dict()
     run_parameter = next((name for name in _RUN_REFERENCES if values.get(name)), None)
-    # If every parameter is given, the caller probably passed `as_dict()`. Then check only the non-default values.
+    # If every parameter is given, the caller probably passed `as_dict()`. Not every value was then chosen on purpose,
+    # so check only those that differ from their defaults.
     all_given, fields = names >= values.keys(), type(p).model_fields
     explicit = {
         name: value

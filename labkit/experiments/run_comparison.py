@@ -238,8 +238,8 @@ def _compute_change_columns(
         "after": after,
         "difference": after - before,
         "relative": relative,
-        # `relative` is computed from all requests, but its CI from each round's percentiles, so it can lie outside the
-        # CI. Widen the CI to include it.
+        # `relative` is computed from all requests, but its CI from each round's percentiles. So `relative` can lie
+        # outside the CI; widen the CI to include it.
         "relative_low": min(low - 1, relative) if known else -1.0,
         "relative_high": max(high - 1, relative) if known else np.inf,
         "n": n,

@@ -211,7 +211,8 @@ def _suggest_missing_table_remedy(problems: Sequence[str], *, owned: bool) -> Re
         return ()
     if any('relation "pgbench_' in problem for problem in problems):
         return make_text_remedy("to create pgbench's tables, set `setup` to a scale, such as 10")
-    # The colon excludes the error for a missing column, `column "c" of relation "t" does not exist`.
+    # Match the colon before `relation` too, to exclude the error for a missing column:
+    # `column "c" of relation "t" does not exist`.
     if owned and any(': relation "' in problem for problem in problems):
         return make_text_remedy("to create your tables, set `setup` to a file of SQL statements")
     return ()

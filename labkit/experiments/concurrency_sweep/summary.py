@@ -24,12 +24,12 @@ from labkit.results.store import Run
 PLATEAU_SHARE = 0.9
 """A curve counts as flat once it reaches this share of its peak throughput."""
 _MAX_HEADING_CHARS = 70
-"""If the summary's heading would be longer, it gives only the lowest and highest peak throughput, not every arm's."""
+"""The summary's heading lists every arm's peak throughput if that fits this length, else the lowest and highest."""
 
 
 @dataclass(frozen=True)
 class _ThroughputCurve:
-    """One arm's results, indexed by number of users: requests_per_s with low and high, p99_ms and rounds."""
+    """One arm's results by number of users: requests_per_s, its confidence limits (low, high), p99_ms and rounds."""
 
     arm: str
     levels: pd.DataFrame

@@ -60,7 +60,7 @@ def _build_trial_settings(
     p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault
 ) -> FailoverTrialSettings:
     rng = random.Random(f"{p.seed}:{number}")
-    # This experiment measures data loss, which a refused failover would hide.
+    # Promote even if rows will be lost. Otherwise the failover could be refused, leaving no loss to measure.
     policy = Policy(accept_data_loss=True, hold_writes=p.hold_writes)
     before_s = p.before_s * (1 + rng.random() / 2)
     return FailoverTrialSettings(p, replication, fault, policy, before_s, rng.randrange(2**31), number)

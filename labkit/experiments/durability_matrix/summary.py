@@ -119,7 +119,8 @@ def _build_loss_rows(results: pd.DataFrame) -> list[KeyFigure]:
 def _warn_of_slow_kill(run: Run) -> list[Caveat]:
     """Warn if rows were lost in a run of an older labkit version, which killed the primary's processes one by one.
 
-    That version killed the WAL senders up to 15 ms before the other processes. Such runs have no `signalled_ms`.
+    That version killed the WAL senders up to 15 ms before the other processes, so commits could continue without being
+    replicated. Its runs are recognized by their missing `signalled_ms`.
     """
     is_embedded = run.parameters.get("provider") == "embedded"
     if not is_embedded or not _find_kill_trials_with_loss(run)["signalled_ms"].isna().any():

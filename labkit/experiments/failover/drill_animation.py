@@ -37,7 +37,7 @@ def build_animation_frame(trial: FailoverTrialSteps, last_step: StepDefinition) 
     writers = WriterStats(int(acknowledged["rows"].sum()), rows_per_s, target_nodes, waiting=int(in_flight.sum()))
     keys = audit.collect_distinct_keys(acknowledged)
     primary = trial.new_primary if _has_reached_step(last_step, failover_steps.PROMOTE) else trial.old_primary
-    # Query the primary last; otherwise a replica could appear to be ahead of it.
+    # Query the primary last. Writes continue meanwhile, so a replica queried later could appear to be ahead of it.
     query_order = sorted(trial.cluster.nodes, key=lambda node: node.name == primary.name)
     views = {node.name: _build_server_view(trial, node, keys, last_step) for node in query_order}
     servers = tuple(views[node.name] for node in trial.cluster.nodes)

@@ -99,7 +99,8 @@ def _find_step_event(
 ) -> happened.StepEvent | None:
     """Return the last event of type `event_class`, or None if there is none.
 
-    Some events are stored only as a timestamp in `trial`. These are rebuilt from that timestamp.
+    Some event types are not stored as events, but only as a timestamp field of `trial`. For such a type, build the
+    event from the timestamp.
     """
     if event_class.time_field:
         at_ns = None if trial is None else getattr(trial, event_class.time_field)
@@ -309,7 +310,8 @@ def find_validity_problems(run: Run) -> list[str]:
     audited = _audit_new_primary(run)
     skipped_replica_audit = audit_all_servers(run).get("other") if find_skipped_better_replica(block) else None
     # If a replica that was not promoted has every row, then replication kept its guarantee, and the rows were lost by
-    # promoting the wrong replica. Judge that loss as for asynchronous replication, which allows it.
+    # promoting the wrong replica. Such a loss must not invalidate the run, so check it against asynchronous
+    # replication, which allows lost rows.
     is_wrong_choice = skipped_replica_audit is not None and skipped_replica_audit.verdict == "true"
     guarantee = Replication() if is_wrong_choice else block.replication
     is_valid = audited.verdict == "true" or audit.is_loss_allowed(audited, guarantee)

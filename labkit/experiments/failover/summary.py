@@ -101,8 +101,8 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
     if better_replica := findings.find_skipped_better_replica(trial):
         reason += f": {better_replica} had received more WAL but was not promoted"
     elif trial.fault.endswith("-behind") and ("-all-" in trial.fault or len(trial.decision) == 1):
-        # The faults named *-behind disconnect replicas before the kill. That explains the loss only if all replicas
-        # were disconnected, because otherwise one of them was still up to date.
+        # The faults named *-behind disconnect replicas before the kill. Mention this as a cause of the loss only if all
+        # replicas were disconnected. Otherwise one replica was still up to date.
         replicas = "the replicas" if len(trial.decision) > 1 else "the replica"
         reason += f", and this test disconnects {replicas} {run.parameters.get('behind_s')} s before the kill"
     return FollowUp(question="Why were rows lost?", answer=f"{reason}.", section=_LOSS_SECTION)

@@ -180,7 +180,7 @@ class FailoverTrialSteps:
         self._recorder.stop_writers(self.load)
 
     def read_back(self) -> None:
-        """Read the new primary's rows, and check them against the ledger (the writers' own log of their writes)."""
+        """Read the new primary's rows, and check them against the writers' client-side log of their writes."""
         recorder, decision, read_ns = self._recorder, self.failover.decision, self.run.now_ns()
         assert decision is not None
         assert recorder.fault_timing is not None
@@ -247,7 +247,7 @@ class FailoverTrialSteps:
         self.trial_block = self.trial_block.changed(rejoined=method, back_ns=self.run.now_ns())
 
     def close(self) -> None:
-        """Stop the writers and close all connections. A commit still waiting for a replica is left without a result."""
+        """Stop the writers and close all connections. Commits that still wait for a replica get no outcome."""
         with contextlib.closing(self._positions):
             self._close_audit_connections()
             if self._load is not None:

@@ -120,7 +120,8 @@ def from_requests(
     if rounds is None:
         rounds = np.zeros(len(frame), np.int64) if inferred_rounds is None else inferred_rounds
     # If the timestamps are whole seconds or coarser, assume that a request ended in the middle of its clock tick.
-    # Adding the latency to such a start time would give a less accurate request rate.
+    # Do not add the latency, even to a start time: with such coarse timestamps, doing so would make the request rate
+    # less accurate.
     end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
     state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", SQLSTATE_UNEXPLAINED]))
     groups = parsed_log.build_request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(

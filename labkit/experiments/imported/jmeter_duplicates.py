@@ -189,8 +189,9 @@ def _classify_transactions(
         """Sum `values` over the rows in the mask `parts` that start within each transaction."""
         order = np.flatnonzero(parts)[np.lexsort((timeline.end[parts], timeline.start[parts]))]
         sums = np.r_[0, np.cumsum(values[order])]
-        # A sample that starts exactly at a transaction's end belongs to it only if the sample took 0 ms. So a 0 ms
-        # sample gets the key 2 * start, and any other gets 2 * start + 1, which falls just outside the search below.
+        # A sample that starts exactly at a transaction's end belongs to it only if the sample took 0 ms. To encode this
+        # rule, sort a 0 ms sample at 2 * start and any other at 2 * start + 1. The search below ends at the key 2*end,
+        # so at the transaction's end it finds only the 0 ms samples.
         sort_keys = 2 * timeline.start[order] + (timeline.end[order] > timeline.start[order])
         return np.asarray(
             sums[np.searchsorted(sort_keys, 2 * end, "right")] - sums[np.searchsorted(sort_keys, 2 * start)]

@@ -261,8 +261,9 @@ def read_csv_columns(
         raise BadInput(f"{file} has two columns called {duplicated[0]}")
     positions = [header.index(name) for name in names]
     pick, padding = operator.itemgetter(*positions), [""] * len(header)
-    # A row with fewer than `width` cells is truncated. Editors drop trailing empty cells, so a JMeter row needs only
-    # its required columns. A k6 row needs its optional tag columns too; only the k6 reader passes a `row_filter`.
+    # A row with fewer than `width` fields counts as truncated. A JMeter row needs only its required columns, because
+    # editors drop trailing empty fields. A k6 row needs its optional tag columns too. `row_filter` tells the two apart,
+    # because only the k6 reader passes one.
     width = max(positions if row_filter else positions[: len(required)]) + 1
     reader = csv.reader(itertools.chain(head[skipped:], text), delimiter=separator, skipinitialspace=True)
     columns, short_line = ColumnBuilder(file, names), 0

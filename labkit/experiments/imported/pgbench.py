@@ -50,9 +50,9 @@ _MIN_LAG_US = 10
 _MAX_RUNS = 200
 _MIN_EARLY_NS = 100_000_000
 _UNLIKELY_GAPS = 15
-"""A gap between a client's transactions that exceeds this multiple of the mean gap is not due to chance.
+"""A gap between a client's transactions counts as abnormal if it is over this many times the mean gap.
 
-With -R or --sampling-rate the gaps are exponentially distributed, so only 3 in 10 million are that long.
+With -R or --sampling-rate the gaps are exponentially distributed, so only 3 in 10 million are that long by chance.
 """
 
 

@@ -68,8 +68,8 @@ class RecordingSegment:
 def split_recordings_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
     """Return the segments of all variants, ordered by variant, workload and round."""
     unsplit_rounds = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
-    # A variant with too few rounds is split into time windows. The windows take their numbers from the variant with the
-    # most rounds, so that window n can be compared with that variant's round n.
+    # A variant with too few rounds is split into time windows. Number the windows like the rounds of the variant that
+    # has the most rounds, so that window n can be paired with round n.
     numbers = max(unsplit_rounds, key=len, default=list(range(SEGMENTS)))
     return [
         segment for side, rounds in sides.items() for segment in _split_variant_into_segments(side, rounds, numbers)

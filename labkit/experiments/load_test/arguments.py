@@ -37,7 +37,10 @@ from labkit.results import run_labels
 from labkit.results.schema import SeedingStats
 
 INLINE_SCRIPT_NAME = "script"
-"""The workload name of a script that is given as text. It is always the same, so that two versions can be compared."""
+"""The workload name of every script that is given as text.
+
+Runs are compared by workload name, so a fixed name lets the user compare two versions of a script.
+"""
 _NOT_OPTIONS = ("run_id", "keep_cluster", "locale", "fail_if", "script")
 _FROM_ARGUMENTS = ("provider", "cluster", "replicas", "users", "workload", "on")
 

@@ -60,9 +60,10 @@ def load_test(
         workload: "get-user" or "search-users" (both need `labkit.seed`); "insert", whose acknowledged keys are recorded
             for `labkit.audit`; one of pgbench's built-ins, such as "select-only"; the path of a pgbench script; or the
             text of one.
-        on: "primary", "replicas", "all", a node or its name, or a list of nodes. A dict of these compares its targets:
-            each gets `duration_s` of continuous load, then they alternate in short turns, and `run.answer` has the
-            change of throughput against the first, with a confidence interval.
+        on: "primary", "replicas", "all", a node or its name, or a list of nodes. To compare several targets, pass a
+            dict of them by name. Each target first gets `duration_s` of continuous load. Then the targets alternate in
+            short time slices. `run.answer` gives each target's change in throughput against the first target, with a
+            confidence interval.
         vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
         rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
         duration_s: the measured seconds, which follow `warmup_s` (0.5).

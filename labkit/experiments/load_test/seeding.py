@@ -35,12 +35,12 @@ def seed(
         users: the number of rows.
         locale: the language of the names, such as "ru_RU".
         seed: the seed of the random rows.
-        spec: `users`, `locale` and `seed` as a `DatasetSpec`. Without one, the nodes' caches and the load generator are
-            warmed too, so that the first load test does not differ from later ones.
+        spec: `users`, `locale` and `seed` as a `DatasetSpec`. Without `spec`, the call also warms the nodes' caches and
+            the load generator, so that the first load test does not differ from later ones.
         progress: a factory for the progress bars.
 
-    The same rows are not loaded twice, and seeding that was interrupted is done again by the next call. Raises
-    BadInput, and ClusterError if the disk is too small or a server refuses.
+    If the table already has these rows, they are not loaded again. If seeding is interrupted, the next call repeats it.
+    Raises BadInput, and ClusterError if the disk is too small or a server refuses.
     """
     if isinstance(spec, DatasetSpec):
         return dataset.seed(cluster, spec, progress)

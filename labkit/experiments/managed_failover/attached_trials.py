@@ -202,7 +202,7 @@ class UserCommandTrial:
             try:
                 self._fault.run(self._build_command_environment(observer.old))
                 self._keep_writing_during_fault(tail)
-                # Read these rows now, because the repair command may run pg_rewind.
+                # Read the old primary's rows before the repair command, which may remove them with pg_rewind.
                 observer.read_old_primary_if_split_brain()
             except BaseException:
                 self._repair_after_abort()

@@ -95,8 +95,8 @@ def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
 def _build_longest_outage_follow_up(result: Any) -> FollowUp:
     text = "Unknown: no trial was timed."
     if result.timed:
-        # Estimate how often an outage could exceed the longest one measured. That happened in 0 of the timed trials, so
-        # use the upper confidence bound for a count of 0.
+        # Estimate what share of future outages could exceed the longest one measured. None of the n measured outages
+        # did, so use the upper confidence bound of the proportion 0 out of n.
         longer_share = formatting.format_percent(proportion_upper_bound(0, result.timed), math.ceil)
         text = f"The shortest outage took {format_outage(result.rto_min_ms)}."
         if math.isfinite(result.rto_max_ms):

@@ -286,7 +286,7 @@ def run_trial_workers(workers: Sequence[TrialWorker], work: Callable[[TrialWorke
                 future.result()
         except BaseException:
             queue.close()
-            # Other workers may be waiting for their writers or their cluster. Stop both, so that these waits end.
+            # Other workers may be blocked on their writers or their cluster. Stop both to unblock them.
             with interrupts.defer_sigterm():
                 for worker in workers:
                     worker.ended = True

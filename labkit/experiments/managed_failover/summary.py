@@ -37,7 +37,10 @@ _PREFERRED_FAULT = "node-killed"
 _UNRESPONSIVE_FAULTS = ("host-silent", "primary-cut-off")
 """Faults after which the primary is unresponsive, so that writers wait for their own timeout."""
 _CLIENT_DELAY_MS = 500.0
-"""Writers that need this long to find the new primary were waiting for a timeout, so the summary reports the delay."""
+"""The summary reports the writers' delay in finding the new primary if it is at least this long.
+
+Such a delay means that the writers were waiting for a timeout.
+"""
 _MAX_PAUSE_MS = 1000.0
 """Writes count as uninterrupted if no pause was longer than this."""
 _MAX_NAMED_ARMS, _MAX_ROWS = 3, 6
@@ -258,7 +261,8 @@ def _build_loss_follow_up(results: pd.DataFrame) -> FollowUp:
 def _describe_loss_bound(results: pd.DataFrame) -> str:
     """For a run that lost no rows, state what share of failovers could still lose some (upper confidence bound).
 
-    The bound is for one manager, fault and mode, so it uses the smallest number of failovers that any of them had.
+    The bound must hold for each combination of manager, fault and mode separately. So compute it for the combination
+    with the fewest failovers, ignoring those with none.
     """
     if not results["failovers"].any():
         return "No trial had a failover."

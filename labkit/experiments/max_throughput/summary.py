@@ -23,7 +23,7 @@ _HIGHER_RATE_QUESTION = FollowUp(
     question="Would a higher rate pass?", answer="To find out, raise `rate_high`.", section=_TRIALS_SECTION
 )
 _DOMINANT_SHARE = 0.6
-"""The summary blames the latency on service time, or on queueing, if that part exceeds this share of the p99."""
+"""If service time or queueing time exceeds this share of the p99, the summary names it as the cause."""
 _TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = ((True, "trial passed", "blue"), (False, "trial failed", "red"))
 
 

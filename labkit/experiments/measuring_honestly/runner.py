@@ -69,7 +69,8 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
         primary.control.start()
         primary.wait_ready(_READY_TIMEOUT_S)
         run_block("cold start", open_loop, p.block_s, warmup_s=0.0)
-        # Match the open workload's rate, so that the only difference is that users wait for their responses.
+        # Choose the think time so that the closed loop sends at about the open workload's rate. The two loads then
+        # differ only in that the closed loop's users wait for their responses.
         closed_loop = ClosedLoop(p.vus, think_s=p.vus / p.rate)
         for arm, arrivals in ((CLOSED_LOOP, closed_loop), (OPEN_LOOP, open_loop)):
             with _schedule_server_stall(primary, p.warmup_s + p.block_s / 2, p.stall_s, run):

@@ -27,7 +27,8 @@ _SESSION_ANOMALIES: Set[Anomaly] = {"stale-own-write", "older-than-before", "rep
 _RULED_OUT_BY_POLICY: Mapping[ReadPolicy, Set[Anomaly]] = {
     PRIMARY_ONLY: frozenset(ANOMALIES),
     "round-robin": frozenset(),
-    # A session reads only from its own replica, as long as that is up, and a replica shows commits in WAL order.
+    # A session stays on one replica while that replica is up. A replica applies commits in WAL order, so the session
+    # never sees them out of order or goes back in time.
     "sticky-replica": {"older-than-before", "reply-before-original", "long-fork"},
     "primary-after-write": frozenset(),  # This policy assumes a maximum replica lag, which nothing enforces.
     "token-skip": _SESSION_ANOMALIES,

@@ -26,7 +26,7 @@ _REQUIRED_CAPABILITY: dict[ReadScenario, type] = {
     "failover": SupportsOfflineFileAccess,
 }
 CONTROL_POLICY: ReadPolicy = PRIMARY_ONLY
-"""The control: reads from the primary alone have no anomalies, so any that are found under it are false positives."""
+"""The control policy. Reading only from the primary causes no anomalies, so any that it shows is a false positive."""
 
 
 class ReadConsistency(ScriptParameters):

@@ -192,8 +192,8 @@ def staleness_per_policy(run: Run) -> pd.DataFrame:
     """
     rows = []
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
-        # The histograms of the `unseen-write` anomaly cover all stale reads, although only the reads that are more than
-        # bound_ms behind count as that anomaly.
+        # Use the histograms that are stored with the `unseen-write` anomaly. They cover all stale reads, not only those
+        # that count as this anomaly by being more than bound_ms behind.
         summary = sum_anomaly_counts(group, "unseen-write")
         reads = sum(span.operations for block in group for span in block.served if span.what == "reads")
         worst = np.nan if summary.worst_ms is None else summary.worst_ms

@@ -85,7 +85,7 @@ def summarize_run(run: Run) -> Answer:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart each anomaly's rate under each read policy. A hint counts the anomalies that no policy showed."""
+    """Chart each anomaly's rate under each read policy. A note counts the anomalies that never occurred."""
     rates = filter_first_scenario(compute_anomaly_rates(run))
     shown = [
         name
@@ -150,7 +150,7 @@ def _describe_read_your_writes_result(run: Run, own_write_rows: Sequence[Any]) -
         return "Inconclusive.", "There were too few reads after a write.", "inconclusive: too few reads"
     if not violating:
         same_level = [row for row in clean if row.levels == clean[0].levels]
-        # Name the policies, or the sentence would suggest that replicas never serve stale reads.
+        # Name the tested policies. Without them, the sentence would suggest that replicas never serve stale reads.
         names = [row.policy for row in same_level]
         policies = join_with_and(names) if len(names) < 3 else f"these {len(names)} policies"
         sentence = f"With {policies}, none of {sum(row.chances for row in same_level):,} reads missed the user's write"

@@ -224,7 +224,8 @@ def _compute_block_throughput(run: Run, block: LoadBlock) -> float:
 def _get_ci_widening_factor(p: ReadScaling) -> float:
     """Return the factor by which confidence intervals are widened to allow for early stopping.
 
-    A time limit does not depend on the results, so it needs no widening.
+    Only a run that stops at a target precision (`within_percent`) needs this, because its end depends on the results. A
+    run that stops at a time limit does not.
     """
     return intervals.EARLY_STOP_WIDENING if p.within_percent else 1.0
 

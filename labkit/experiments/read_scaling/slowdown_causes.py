@@ -17,7 +17,7 @@ from labkit.results.store import Run
 
 REPORT_SECTION = "Why do your queries differ?"
 _REPLAY_CONFLICT_SQLSTATE = "40001"
-"""serialization_failure. On a replica it always means a recovery conflict, since replicas only run plain reads."""
+"""The SQLSTATE serialization_failure. Replicas run only plain reads, so there it always means a recovery conflict."""
 _MIN_MISS_RATIO_GAP, _MIN_PAGES = 0.1, 1000
 _MIN_CPU_SLOWDOWN = 1.15
 _MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE = 0.2, 0.1

@@ -58,8 +58,8 @@ def _build_summary(run: Run) -> Answer:
     arm, against = arm_label(pair.arm), format_arm_with_article(pair.against)
     verb = "Do" if arm.startswith(("replicas", "all")) or arm.endswith("replicas") else "Does"
     predicate = "serve reads faster" if frames.is_open(run) else "serve more reads"
-    # Title the bottleneck question "Why no gain?" only if throughput did not rise. At a fixed request rate the summary
-    # compares latency, which the bottleneck does not explain.
+    # Title the bottleneck question "Why no gain?" only if throughput did not rise. Never use this title at a fixed
+    # request rate: the summary then compares latency, which a throughput bottleneck does not explain.
     limit_explains_result = gain.outcome in ("no gain", "some loss", "loss") and not frames.is_open(run)
     limit_question = "Why no gain?" if limit_explains_result else f"What limited {against}?"
     follow_ups = [

@@ -134,8 +134,8 @@ def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
 def _describe_failure_count(run: Run) -> str:
     """Return a phrase such as `In one failure` or `Across 3 failures`, to precede "reads failed or hung for 2 s".
 
-    That duration is a sum over the kinds of failure, of each kind's mean over its trials. So the phrase includes
-    "on average" if any kind had several trials.
+    To get that duration, the trials of each kind of failure are averaged, and the averages are added up. So the phrase
+    includes "on average" if any kind had several trials.
     """
     summary = summarize_failure_trials(run)
     reads = summary[~summary["trouble"].map(is_write_trial)]

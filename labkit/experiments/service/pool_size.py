@@ -76,9 +76,9 @@ def find_sufficient_size(per_s: pd.DataFrame) -> SufficientPoolSize:
     Each size is compared with every other size, round by round. A size is sufficient if all confidence intervals show
     that the others gain at most `MIN_GAIN`. It is too small if one interval shows a larger gain.
 
-    The first test needs no correction for multiple comparisons, because all of its comparisons must pass. The second
-    test does, because one comparison decides it, so it uses simultaneous intervals. See R. L. Berger, "Multiparameter
-    hypothesis testing and acceptance sampling", Technometrics 24 (1982).
+    "Sufficient" needs no correction for multiple comparisons, because every comparison must pass. "Too small" does need
+    one, because a single comparison can decide it. That test therefore uses simultaneous confidence intervals.
+    See R. L. Berger, "Multiparameter hypothesis testing and acceptance sampling", Technometrics 24 (1982).
     """
     tried = [int(connections) for connections in per_s.columns]
     sufficient, possibly_sufficient = [], []

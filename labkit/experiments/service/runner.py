@@ -37,7 +37,7 @@ from labkit.results.store import Run
 
 _PROGRESS_LABEL = "reading through the service and directly, interleaved"
 _STEP_WARMUP_S = 0.5
-"""The maximum warm-up in the pool size and policy sweeps. A short one is fair, as it is the same for every arm."""
+"""The maximum warm-up in the pool size and policy sweeps. It is short, but equal for all arms, so it favours none."""
 
 
 def through_a_service(parameters: ThroughAService, executor: Executor | None = None) -> Run:

@@ -268,7 +268,8 @@ def _provoke_recovery_conflict(run: Run, cluster: Cluster) -> None:
         begun = time.monotonic()
 
         def vacuum_and_check_read_ended() -> bool:
-            # The replica's last hot standby feedback may still protect the rows, so repeat VACUUM until they are gone.
+            # The last xmin that the replica sent as hot standby feedback may still keep VACUUM from removing the
+            # deleted rows. So repeat VACUUM until they are gone.
             writer.execute("VACUUM replication_lesson")
             reader.pgconn.consume_input()
             return not reader.pgconn.is_busy()
