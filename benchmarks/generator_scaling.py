@@ -37,12 +37,12 @@ class EchoWorkload:
     writes: ClassVar[bool] = False
     types: ClassVar[tuple[int, ...]] = (INT4_OID,)
 
-    def requests(self, rng: np.random.Generator) -> Iterator[list[bytes]]:
+    def generate_requests(self, rng: np.random.Generator) -> Iterator[list[bytes]]:
         while True:
             for number in rng.integers(0, 2**31, 1024).tolist():
                 yield [number.to_bytes(4, "big")]
 
-    def checker(self) -> Callable[[pq.abc.PGresult, list[bytes]], bool]:
+    def make_result_checker(self) -> Callable[[pq.abc.PGresult, list[bytes]], bool]:
         return lambda result, parameters: result.get_value(0, 0) == parameters[0]
 
 

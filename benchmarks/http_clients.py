@@ -32,8 +32,8 @@ from labkit.loadgen.generator import k6 as k6_load
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.workloads.get_user import GetUser
-from labkit.results.parquet import Tables
+from labkit.loadgen.workloads.get_user import GetUserWorkload
+from labkit.results.parquet import RunTables
 from labkit.results.schema import LoadStats
 
 PERCENTILES = (50, 90, 99)
@@ -55,7 +55,7 @@ class HttpJob:
     def load_spec(self, folder: Path) -> LoadSpec:
         """Return the equivalent labkit load. Its dataset has one user, so every request is for that user."""
         return LoadSpec(
-            workload=GetUser(dataset.DatasetSpec(1, seed=self.seed)),
+            workload=GetUserWorkload(dataset.DatasetSpec(1, seed=self.seed)),
             targets=(Target("service", self.url, self.users),),
             arrivals=ClosedLoop(self.users),
             duration_s=self.seconds,
@@ -86,7 +86,7 @@ def run_labkit(job: HttpJob) -> Measurement:
     """
     with tempfile.TemporaryDirectory() as folder:
         result = run_load(job.load_spec(Path(folder)))
-        totals, rows = _throughput_and_cpu(result), Tables(Path(folder)).table("ops")
+        totals, rows = _throughput_and_cpu(result), RunTables(Path(folder)).read_table("ops")
     done_ns = rows["start_ns"] + rows["latency_ns"]
     measured = rows[(done_ns >= result.warm_until_ns) & (done_ns < result.to_ns)]
     latency_ms = measured["latency_ns"].to_numpy() / 1e6

@@ -22,7 +22,7 @@ from labkit._internal import paths
 from labkit.clusters import providers
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.loadgen import dataset
-from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
+from labkit.loadgen.service import BackendNode, ServiceSpec, run_service
 
 LABELS = {"labkit": "labkit", "wrk": "wrk -t1", "hey": "hey", "k6": "k6", "locust": "Locust, FastHttpUser"}
 ROWS = 1000
@@ -36,7 +36,7 @@ def _run_labkit_service(seed: int) -> Iterator[str]:
     cluster = provider.up(ClusterSpec(name="bench", replicas=0))
     try:
         dataset.seed(cluster, dataset.DatasetSpec(ROWS, seed=seed))
-        with run_service(ServiceSpec((ServedNode("pg1", cluster.primary().conninfo("app"), POOL),))) as service:
+        with run_service(ServiceSpec((BackendNode("pg1", cluster.primary().conninfo("app"), POOL),))) as service:
             yield service.url
     finally:
         provider.down("bench")

@@ -22,7 +22,7 @@ import labkit
 from labkit.analysis.statistics import intervals
 from labkit.clusters.capabilities import SupportsUsageMetrics
 from labkit.clusters.providers.provider_metadata import ProviderName
-from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
@@ -64,7 +64,7 @@ def measure_in_turns(arms: Mapping[str, ServingNodes], seconds: float, cpus: flo
 
 def measure_in_rounds(arms: Mapping[str, ServingNodes], rounds: int) -> Rates:
     rates: dict[str, list[float]] = {name: [] for name in arms}
-    for name in itertools.chain.from_iterable(order_in_round(number, arms) for number in range(rounds)):
+    for name in itertools.chain.from_iterable(reverse_in_odd_rounds(number, arms) for number in range(rounds)):
         with tempfile.TemporaryDirectory() as folder:
             stats = run_load(replace(_build_load_spec(arms[name]), part=Path(folder) / "ops.parquet"))
         rates[name].append(stats.measured / stats.measured_s)
@@ -73,13 +73,13 @@ def measure_in_rounds(arms: Mapping[str, ServingNodes], rounds: int) -> Rates:
 
 def _measure_server_cpu_us(node: labkit.Node) -> float:
     assert isinstance(node.control, SupportsUsageMetrics)
-    before = node.control.usage().cpu_s or 0.0
+    before = node.control.read_resource_usage().cpu_s or 0.0
     with tempfile.TemporaryDirectory() as folder:
         stats = run_load(
             replace(_build_load_spec(ServingNodes([node], 4)), duration_s=10, part=Path(folder) / "ops.parquet")
         )
     time.sleep(1.5)  # until docker stats has a newer reading
-    return 1e6 * ((node.control.usage().cpu_s or 0.0) - before) / stats.requests
+    return 1e6 * ((node.control.read_resource_usage().cpu_s or 0.0) - before) / stats.requests
 
 
 def _format_ratio(rates: Rates) -> str:

@@ -12,7 +12,7 @@ import click
 
 import labkit
 from labkit.analysis.statistics import intervals
-from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec
@@ -55,9 +55,9 @@ def measure_sampler_cpu(cluster: labkit.Cluster, seconds: float) -> float:
             connections.enter_context(node.connect("app"))
         with Sampler(cluster.nodes, RunStore(Path(folder)).create("sampling", {}), 1.0) as sampler:
             time.sleep(1.5)  # the first sample opens the sampler's connections
-            before_s = sampler.summary().cpu_s
+            before_s = sampler.summarize_overhead().cpu_s
             time.sleep(seconds)
-            return (sampler.summary().cpu_s - before_s) / seconds
+            return (sampler.summarize_overhead().cpu_s - before_s) / seconds
 
 
 @click.command()
@@ -77,7 +77,7 @@ def main(provider: str, users: int, repeats: int, pairs: int) -> None:
             click.echo(f"{name}: starts after {spans[0]}, returns after {spans[1]}")
         click.echo(f"sampler: {100 * measure_sampler_cpu(cluster, 20):.1f} % of a core")
         rates: dict[str, list[float]] = {"bare": [], "kit": []}
-        for variant in (variant for pair in range(pairs) for variant in order_in_round(pair, rates)):
+        for variant in (variant for pair in range(pairs) for variant in reverse_in_odd_rounds(pair, rates)):
             rates[variant].append(
                 time_load_test(cluster, "get-user", 1)[2]
                 if variant == "kit"

@@ -32,7 +32,7 @@ from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.loadgen import dataset
-from labkit.loadgen.workloads.get_user import GetUserByNumber
+from labkit.loadgen.workloads.get_user import GetUserByNumberWorkload
 
 LABELS = {
     "labkit": "labkit",
@@ -211,7 +211,7 @@ def main(
     try:
         spec = dataset.DatasetSpec(rows)
         dataset.seed(cluster, spec)
-        statement = GetUserByNumber(spec).statement
+        statement = GetUserByNumberWorkload(spec).statement
         job = Job(cluster.primary().conninfo("app"), statement, rows, spec.seed, users, connections, seconds)
         with start_labkit_versions("labkit", before) as labkit_runners:
             measured = harness.run_interleaved_rounds(

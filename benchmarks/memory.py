@@ -38,7 +38,7 @@ def record_synthetic_run(folder: Path, requests: int) -> dict[str, Any]:
     block_requests, now = requests // len(order), SECOND
     for number, (workload, round_number, arm) in enumerate(order):
         length = block_requests * 25_000
-        with run.writer("ops", number) as writer:
+        with run.open_table_writer("ops", number) as writer:
             recorder = RequestRecorder(writer, number, ["pg1", "pg2", "pg3"])
             recorder.window = (now, now + length)
             view = np.frombuffer(recorder.buffer, dtype=REQUEST_RECORD_DTYPE)
@@ -75,14 +75,14 @@ def record_synthetic_run(folder: Path, requests: int) -> dict[str, Any]:
     times = np.arange(0, now, SECOND)
     metrics = ("cpu_seconds_total", "memory_bytes", "read_bytes_total", "connections_active", "lag_bytes")
     rows = [(t, node, m) for t in times.tolist() for node in ("pg1", "pg2", "pg3", "host") for m in metrics]
-    with run.writer("samples", "sampler") as samples:
+    with run.open_table_writer("samples", "sampler") as samples:
         t_ns, node, metric = zip(*rows, strict=True)
         samples.write(
             {"t_ns": np.array(t_ns), "node": list(node), "metric": list(metric), "value": np.array(t_ns) / 2e9}
         )
     run.update(blocks=blocks)
     run.set_status("complete")
-    size = sum(part.stat().st_size for part in layout.list_parts(run.path, "ops"))
+    size = sum(part.stat().st_size for part in layout.list_parquet_files(run.path, "ops"))
     return {
         "run": str(run.path),
         "bytes_per_request": size / (block_requests * len(order)),

@@ -114,7 +114,7 @@ def list_leftover_processes(out: Path) -> list[str]:
         with contextlib.suppress(psutil.Error):
             if process.pid != os.getpid() and process.environ().get("LABKIT_DATA") == str(out / "data"):
                 leftovers.append(f"{process.pid} {' '.join(process.cmdline())[:100]}")
-    cluster = up_down.find(CLUSTER)
+    cluster = up_down.find_cluster(CLUSTER)
     return leftovers + [f"server {node.name}" for node in (cluster.nodes if cluster else []) if node.control.running()]
 
 

@@ -74,7 +74,7 @@ def simulate_coverage(noise: Noise, recordings: int, seed: int = 0) -> dict[str,
     metrics, factors = map(np.array, zip(*(_simulate_segments(rng, noise) for _ in range(recordings)), strict=True))
     other = (np.arange(recordings) + np.arange(1, 6)[:, None]) % recordings
     ratios, pair_factors = intervals.paired_ratio(metrics, metrics[other]), np.maximum(factors, factors[other])
-    rate, true_rate = intervals.mean(metrics[:, 0]), REQUESTS_PER_S * np.exp(DRIFT**2 / 2)
+    rate, true_rate = intervals.mean_with_interval(metrics[:, 0]), REQUESTS_PER_S * np.exp(DRIFT**2 / 2)
 
     def coverage_percent(limits: intervals.Interval, widening: Vector, true_value: float) -> Vector:
         middle, low, high = limits

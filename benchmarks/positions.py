@@ -90,7 +90,9 @@ def measure_outages_ms(kills: int) -> tuple[list[float], list[float]]:
         WalPositionRecorder, "start", lambda recorder: start(recorder) if next(is_recorded) else None
     ):
         run = labkit.durability_matrix(labkit.DurabilityMatrix.build(parameters))
-    timed = [(run.has("positions", trial.block), trial.rto_ms) for trial in run.trials if trial.rto_ms is not None]
+    timed = [
+        (run.has_table("positions", trial.block), trial.rto_ms) for trial in run.trials if trial.rto_ms is not None
+    ]
     return [ms for recorded, ms in timed if recorded], [ms for recorded, ms in timed if not recorded]
 
 

@@ -21,7 +21,7 @@ from labkit.loadgen import dataset
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.workloads.get_user import GetUserByNumber
+from labkit.loadgen.workloads.get_user import GetUserByNumberWorkload
 
 # (substring, category) pairs that classify a source line. The first match wins.
 LINE_CATEGORIES = (
@@ -90,7 +90,7 @@ def main(seconds: float, users: int, connections: int, rows: int, lines: int) ->
         dataset.seed(cluster, data)
         with tempfile.TemporaryDirectory() as folder:
             spec = LoadSpec(
-                workload=GetUserByNumber(data),
+                workload=GetUserByNumberWorkload(data),
                 targets=(Target("pg1", cluster.primary().conninfo("app"), connections),),
                 arrivals=ClosedLoop(users),
                 duration_s=seconds,

@@ -26,8 +26,8 @@ from labkit._internal.names import (
     PRIMARY_ONLY,
     REPLICAS,
     SEARCH_USERS,
-    direct_arm_name,
     multiprocess_arm_name,
+    service_bypass_arm_name,
 )
 from labkit.analysis.formatting import format_small_percent
 from labkit.analysis.frames.row_helpers import filter_rows
@@ -69,7 +69,7 @@ def _format_change(blocks: pd.DataFrame, arm: str, baseline: str, measure: str =
 
 
 def _format_throughput(blocks: pd.DataFrame, arm: str) -> str:
-    typical = float(intervals.geometric_mean(filter_rows(blocks, arm=arm)["requests_per_s"])[0])
+    typical = float(intervals.geometric_mean_with_interval(filter_rows(blocks, arm=arm)["requests_per_s"])[0])
     return f"{float(f'{typical:.3g}'):,.0f}"
 
 
@@ -116,7 +116,7 @@ def service_table() -> str:
     loads = [read_reference_csv("service-blocks", workload=workload) for workload in _WORKLOADS]
     two_processes = multiprocess_arm_name(PRIMARY_ONLY)
     pairs = {
-        "without the service": (direct_arm_name(PRIMARY_ONLY), PRIMARY_ONLY),
+        "without the service": (service_bypass_arm_name(PRIMARY_ONLY), PRIMARY_ONLY),
         "with a second service process": (two_processes, PRIMARY_ONLY),
         "with two replicas": (REPLICAS, PRIMARY_ONLY),
         "with two replicas, when both arms have two processes": (multiprocess_arm_name(REPLICAS), two_processes),
@@ -164,7 +164,7 @@ def read_policies_table() -> str:
 def wait_for_lsn_table() -> str:
     def format_latency(delay_s: float, policy: str) -> str:
         blocks = wait_for_lsn_results.load_recorded_blocks(wait_for_lsn_results.FEW_SESSIONS, delay_s)
-        middle, low, high = wait_for_lsn_results.estimate_with_interval(blocks, policy, "write_read_p50_ms")
+        middle, low, high = wait_for_lsn_results.estimate_metric_with_ci(blocks, policy, "write_read_p50_ms")
         return f"{middle:.2f} ({low:.2f} … {high:.2f})"
 
     rows = (

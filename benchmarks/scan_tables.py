@@ -61,7 +61,7 @@ def read_cases(file: Path | None = None) -> pd.DataFrame:
     results = []
     for time_lists in rounds[["primary_ms", "other_ms"]].to_numpy():
         primary_ms, other_ms = (np.array(times.split(), dtype=float) for times in time_lists)
-        means = (intervals.geometric_mean(times)[0] for times in (primary_ms, other_ms))
+        means = (intervals.geometric_mean_with_interval(times)[0] for times in (primary_ms, other_ms))
         results.append([float(value) for value in (*means, *intervals.paired_ratio(primary_ms, other_ms))])
     return rounds.assign(**dict(zip(_RESULT_COLUMNS, np.array(results).T, strict=True)))
 

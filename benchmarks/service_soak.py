@@ -21,8 +21,8 @@ from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import Target, compute_even_share
-from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
-from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.service import BackendNode, ServiceSpec, run_service
+from labkit.loadgen.workloads.get_user import GetUserWorkload
 
 USERS, CONNECTIONS = 1000, 16
 
@@ -44,14 +44,14 @@ def main(seconds: float, services: int, rows: int) -> None:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             targets, processes = [], []
             for i in range(services):
-                pool = ServedNode(node.name, node.conninfo("app"), compute_even_share(CONNECTIONS, i, services))
+                pool = BackendNode(node.name, node.conninfo("app"), compute_even_share(CONNECTIONS, i, services))
                 service = stack.enter_context(
                     run_service(ServiceSpec((pool,), acquire_timeout_s=30), folder / f"{i}.log")
                 )
                 targets.append(Target(f"service-{i}", service.url, compute_even_share(USERS, i, services)))
                 processes.append(psutil.Process(service.pid))
             load = LoadSpec(
-                GetUser(data), tuple(targets), ClosedLoop(USERS), seconds, 2.0, 30.0, 1, folder / "ops.parquet"
+                GetUserWorkload(data), tuple(targets), ClosedLoop(USERS), seconds, 2.0, 30.0, 1, folder / "ops.parquet"
             )
             before_s = sum(sum(process.cpu_times()[:2]) for process in processes)
             stats = run_load(load)

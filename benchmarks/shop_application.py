@@ -208,7 +208,7 @@ class Shop:
             encoding="utf-8",
         )
         arguments = [shutil.which("pgbouncer") or "/usr/sbin/pgbouncer", "-q", "pgbouncer.ini"]
-        options = server_account.choose_server_account().process_options
+        options = server_account.choose_server_account().subprocess_user_options
         with subprocess.Popen(arguments, cwd=self.folder, stdin=subprocess.DEVNULL, **options) as pooler:
             try:
                 ping = self.uri("app", port=port).encode()
@@ -231,7 +231,7 @@ def open_shop(programs: Path | None = None) -> Iterator[Shop]:
 
         def run(program: str, *arguments: str) -> None:
             command = [str(programs / program), "-D", "data", *arguments]
-            options = {"cwd": folder, "env": os.environ | variables, **owner.process_options}
+            options = {"cwd": folder, "env": os.environ | variables, **owner.subprocess_user_options}
             subprocess.run(command, check=True, timeout=120, stdout=subprocess.DEVNULL, **options)
 
         run("initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync")

@@ -80,12 +80,12 @@ def run_labkit(job: Job) -> dict[str, float]:
     from labkit.loadgen.generator.arrivals import ClosedLoop
     from labkit.loadgen.generator.engine import run_load
     from labkit.loadgen.generator.spec import LoadSpec, Target
-    from labkit.loadgen.workloads.get_user import GetUserByNumber
+    from labkit.loadgen.workloads.get_user import GetUserByNumberWorkload
 
     with tempfile.TemporaryDirectory() as folder:
         result = run_load(
             LoadSpec(
-                workload=GetUserByNumber(DatasetSpec(job.rows, seed=job.seed)),
+                workload=GetUserByNumberWorkload(DatasetSpec(job.rows, seed=job.seed)),
                 targets=(Target("pg1", job.conninfo, job.connections),),
                 arrivals=ClosedLoop(job.users),
                 duration_s=job.seconds,
@@ -119,7 +119,7 @@ def run_labkit_script(job: Job) -> dict[str, float]:
     from labkit.loadgen.workloads.script import validation
     from labkit.loadgen.workloads.script.parser import parse_script
     from labkit.loadgen.workloads.script.workload import ScriptWorkload
-    from labkit.results.parquet import Tables
+    from labkit.results.parquet import RunTables
 
     variables = {"scale": job.rows, "random_seed": 1, "default_seed": 1}
     validated = validation.validate_scripts(
@@ -129,7 +129,11 @@ def run_labkit_script(job: Job) -> dict[str, float]:
         result = run_load(
             LoadSpec(
                 workload=ScriptWorkload(
-                    "script", validated.scripts, (1,), tuple(variables.items()), writes_by_script=validated.writes
+                    "script",
+                    validated.scripts,
+                    (1,),
+                    tuple(variables.items()),
+                    writes_by_script=validated.writes_by_script,
                 ),
                 targets=(Target("pg1", job.conninfo, job.connections),),
                 arrivals=OpenLoop(job.rate) if job.rate else ClosedLoop(job.users),
@@ -143,7 +147,7 @@ def run_labkit_script(job: Job) -> dict[str, float]:
         )
         if result.sqlstates:
             raise SystemExit(f"requests failed: {result.problems}")
-        ops = Tables(Path(folder)).table("ops")
+        ops = RunTables(Path(folder)).read_table("ops")
     done_ns = ops["start_ns"] + ops["latency_ns"]
     measured = ops[(done_ns >= result.warm_until_ns) & (done_ns < result.to_ns)]
     seconds = (result.to_ns - result.warm_until_ns) / 1e9

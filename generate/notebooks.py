@@ -69,4 +69,4 @@ def _render_lesson_table() -> str:
 
 def _format_lesson_link(lesson: str) -> str:
     question = next((declared.question for declared in load_experiments() if declared.notebook == lesson), None)
-    return f"[{question or outline.read_lesson_question(lesson)}]({lesson})"
+    return f"[{question or outline.read_lesson_title(lesson)}]({lesson})"

@@ -28,7 +28,7 @@ def render_parameter_cell(lesson: Lesson) -> str:
 
 
 def _format_assignment(lesson: Lesson, name: str, value: object) -> str:
-    comment = lesson.main_parameters.get(name) or _describe_parameter(lesson.parameters, name)
+    comment = lesson.main_parameters.get(name) or _describe_parameter(lesson.parameter_class, name)
     if value is None:
         first, second = ("JupyterLab", "papermill") if name in lesson.interactive_defaults else ("short", "full")
         interactive_value = lesson.interactive_parameters()[name]

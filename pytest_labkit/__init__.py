@@ -69,7 +69,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     _set_snapshot_scope(item.config, item)
     uses_cluster = _uses_cluster(item)
     if _CLUSTER in stash:
-        dropped_snapshots = stash[_CLUSTER]._snapshots.keep_only([None, *item.listchain()[:-1]])
+        dropped_snapshots = stash[_CLUSTER]._snapshots.delete_except_scopes([None, *item.listchain()[:-1]])
         if dropped_snapshots or uses_cluster or stash.get(_USED_SINCE_RESET, False):
             stash[_CLUSTER].reset()
             stash[_STARTED_CLEAN] = True

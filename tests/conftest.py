@@ -13,7 +13,8 @@ import pytest
 
 from labkit.cli import nbformat_import_speedup
 
-nbformat_import_speedup.defer_grammar_import()  # before any test imports nbformat; makes that import 10x faster
+# Call this before any test imports nbformat; it makes that import 10x faster.
+nbformat_import_speedup.import_jsonschema_without_rfc3987()
 
 pytest_plugins = ["fix_cluster", "fix_consistency", "fix_driven", "fix_http", "fix_load", "fix_managed"]
 pytest_plugins += ["fix_managers", "fix_providers", "fix_runs", "fix_service", "fix_browser", "fix_neighbours"]

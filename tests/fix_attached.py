@@ -49,7 +49,7 @@ def stranger(lab_data: Path) -> Iterator[Cluster]:
 
 
 def made_folder(cluster: Cluster, node: str) -> Path:
-    return Path(str(cluster.node(node).control.describe()["log"])).parent
+    return Path(str(cluster.node(node).control.describe_location()["log"])).parent
 
 
 def uri(owned: Cluster, node: str, *, password: str = PASSWORD, database: str = DATABASE, user: str = GUEST) -> str:

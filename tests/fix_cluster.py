@@ -147,17 +147,17 @@ def _cached_initdb(cache: Path) -> Callable[..., None]:
         if key not in kept:
             _INITDB(node, binaries, user, admin, password, sync=sync)
             copy = Path(tempfile.mkdtemp(dir=cache), "data")
-            subprocess.run([*processes.COPY_COMMAND, node.data, copy], check=True)
+            subprocess.run([*processes.COPY_COMMAND, node.data_directory, copy], check=True)
             kept[key] = copy
             return
         server_account_files.create_private_node_folder(node.folder, user)
-        subprocess.run([*processes.COPY_COMMAND, kept[key], node.data], check=True)
+        subprocess.run([*processes.COPY_COMMAND, kept[key], node.data_directory], check=True)
         single_user = [
             binaries.program_path("postgres"),
             "--single",
             "-F",
             "-D",
-            str(node.data),
+            str(node.data_directory),
             "-c",
             "exit_on_error=on",
         ]
@@ -197,7 +197,7 @@ def prepare(
     stopped = ClusterTemplate(name, replicas, settings)
     for node in made.nodes:
         assert isinstance(node.control, SupportsOfflineFileAccess)
-        for segment in Path(node.control.data).glob("pg_wal/0*"):
+        for segment in Path(node.control.data_directory_path).glob("pg_wal/0*"):
             if segment.name < needed:
                 segment.unlink()
             elif small:
@@ -214,7 +214,7 @@ def _copying(template: ClusterTemplate) -> Callable[[EmbeddedProvider, ClusterSp
         is_plain = not (provider.extension or spec.base_port or spec.settings)
         if not is_plain or (state.get_cluster_folder(paths.clusters_folder(), spec.name) / "servers").exists():
             return _CREATE(provider, spec)
-        template.copy(paths.clusters_folder(), spec.name, min(spec.replicas, template.replicas))
+        template.create_clone(paths.clusters_folder(), spec.name, min(spec.replicas, template.replicas))
         recorded = state.read_cluster_state(paths.clusters_folder(), spec.name)
         assert recorded is not None
         return provider._resume(recorded, spec)
@@ -274,7 +274,7 @@ def provider(lab_data: Path) -> Iterator[EmbeddedProvider]:
     assert paths.clusters_folder().is_relative_to(lab_data)
     made = EmbeddedProvider()
     yield made
-    for name in made.names():
+    for name in made.list_cluster_names():
         if name != "shared":
             made.down(name, purge=True)
     for note in [*paths.clusters_folder().glob(".*.own"), *paths.clusters_folder().glob(".*.unfinished")]:
@@ -357,8 +357,8 @@ def restart(node: Node) -> None:
 
 def lose_disk(node: Node) -> None:
     assert isinstance(node.control, SupportsOfflineFileAccess)
-    shutil.rmtree(node.control.data)
-    Path(node.control.data).mkdir()
+    shutil.rmtree(node.control.data_directory_path)
+    Path(node.control.data_directory_path).mkdir()
 
 
 def commits(node: Node) -> bool:

@@ -10,7 +10,13 @@ import pytest
 from fix_records import a_host, a_host_cpu, a_server
 
 from labkit._internal.names import Anomaly, ReadPolicy
-from labkit.results.schema import AnomalySummary, ConsistencyBlock, Disturbance, ExampleOperation, ServingSpan
+from labkit.results.schema import (
+    AnomalySummary,
+    ConsistencyBlock,
+    ExampleOperation,
+    FaultInterval,
+    NodeAvailabilityInterval,
+)
 from labkit.results.store import Run, RunStore
 
 SECOND, MS = 1_000_000_000, 1_000_000
@@ -84,19 +90,23 @@ def a_policy(
     return ConsistencyBlock(**whole | facts)
 
 
-def served(*commits_s: tuple[float, float], reads_s: tuple[float, float] = (0, 11)) -> list[ServingSpan]:
+def served(*commits_s: tuple[float, float], reads_s: tuple[float, float] = (0, 11)) -> list[NodeAvailabilityInterval]:
     """Return one span of reads on a replica, and the given spans of commits on the primary."""
     spans = [("pg2", "reads", reads_s), *(("pg1", "commits", span) for span in commits_s)]
     return [
-        ServingSpan(node=node, what=what, from_ns=int(begin * SECOND), to_ns=int(end * SECOND), operations=9)  # type: ignore[arg-type]
+        NodeAvailabilityInterval(
+            node=node, what=what, from_ns=int(begin * SECOND), to_ns=int(end * SECOND), operations=9
+        )  # type: ignore[arg-type]
         for node, what, (begin, end) in spans
     ]
 
 
-def held(from_s: float, to_s: float) -> list[Disturbance]:
+def held(from_s: float, to_s: float) -> list[FaultInterval]:
     """Return the record of a query that blocked WAL replay on pg2 from `from_s` to `to_s`."""
     return [
-        Disturbance(cause="replay held by a query", node="pg2", from_ns=int(from_s * SECOND), to_ns=int(to_s * SECOND))
+        FaultInterval(
+            cause="replay held by a query", node="pg2", from_ns=int(from_s * SECOND), to_ns=int(to_s * SECOND)
+        )
     ]
 
 
@@ -107,7 +117,7 @@ def consistency_run(tmp_path: Path) -> Callable[..., Run]:
     def make(blocks: Sequence[ConsistencyBlock], **parameters: Any) -> Run:
         nodes = [a_server("pg1", "primary"), a_server("pg2"), a_server("pg3")]
         run = RunStore(tmp_path / "runs").create("read-consistency", parameters, host=a_host(), nodes=nodes)
-        run.update(blocks=[block.changed(block=number) for number, block in enumerate(blocks)])
+        run.update(blocks=[block.with_changes(block=number) for number, block in enumerate(blocks)])
         run.set_status("complete")
         return run
 

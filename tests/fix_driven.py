@@ -33,7 +33,7 @@ def with_parameters(*pairs: str) -> list[str]:
 def data(prepared: ClusterTemplate) -> Iterator[Path]:
     """Point $LABKIT_DATA at a temporary folder that holds a stopped cluster named `driven`."""
     with folder_for_servers(in_memory()) as folder, data_in(folder):
-        prepared.copy(folder / "clusters", "driven")
+        prepared.create_clone(folder / "clusters", "driven")
         yield folder
         assert invoke("down", "--all", "--purge").exit_code == 0
 

@@ -21,12 +21,12 @@ def a_failover(root: Path) -> Run:
     rng = np.random.default_rng(1)
     keys = rng.permutation(ROWS).astype(np.int64) + 10**12
     file = run.path / "ledger" / "block-00000.ledger"
-    book = client_write_log.Ledger(file, ["pg1", "pg2"], epoch_ns=0)
+    book = client_write_log.WriteLogFile(file, ["pg1", "pg2"], epoch_ns=0)
     for at, key in enumerate(keys.tolist()):
         book.record_intent(key, 1, 0, now=1000 * at)
         book.record_outcome(key, 1, 0, now=1000 * at + int(rng.integers(100, 900)), outcome=client_write_log.OK)
     book.close()
-    client_write_log.move_ledger_to_table(file, run, 0)
+    client_write_log.move_write_log_to_table(file, run, 0)
     readback.record_rows(run, 0, "promoted", "pg2", np.sort(keys), rng.integers(700, 900, ROWS))
     ghosts = np.array([1, 2], np.int64)
     record_unreplicated_rows(run, 0, UnreplicatedRows(ghosts, ghosts, ghosts, ["2026-11-24 15:57:55 UTC"] * 2))

@@ -7,10 +7,10 @@ import itertools
 from matplotlib.text import Text
 
 from labkit.analysis.formatting import SMALL_FONT_PT
-from labkit.analysis.plots import Sheet
+from labkit.analysis.plots import FigureWithAltText
 
 
-def check_legible(sheet: Sheet) -> None:
+def check_legible(sheet: FigureWithAltText) -> None:
     """Assert that a figure has alt text, and that its labels are large enough, inside it and do not overlap."""
     assert sheet.alt
     sheet.draw_without_rendering()  # computes the layout

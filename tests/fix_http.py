@@ -85,13 +85,13 @@ class Echo:
 
     name, writes = "echo", False
 
-    def http_requests(self, rng: object) -> Iterator[tuple[bytes]]:
+    def generate_http_requests(self, rng: object) -> Iterator[tuple[bytes]]:
         del rng
         for i in range(2**31):
             yield (b"/%d" % i,)
 
-    def http_checker(self) -> Callable[[HttpResponse, tuple[bytes]], bool]:
+    def make_http_checker(self) -> Callable[[HttpResponse, tuple[bytes]], bool]:
         return lambda answer, request: answer.body == request[0]
 
-    def json_checker(self) -> Callable[[object, tuple[bytes]], bool]:
+    def make_json_checker(self) -> Callable[[object, tuple[bytes]], bool]:
         return lambda parsed, request: f"/{parsed}" == request[0].decode()

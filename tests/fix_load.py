@@ -24,8 +24,8 @@ from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.routing import ServiceEndpoint
-from labkit.loadgen.workloads.get_user import GetUser
-from labkit.results.parquet import Tables
+from labkit.loadgen.workloads.get_user import GetUserWorkload
+from labkit.results.parquet import RunTables
 from labkit.results.schema import LoadStats
 
 DATA = dataset.DatasetSpec(5_000, "ru_RU")
@@ -41,7 +41,7 @@ def seeded(cluster: Cluster) -> Cluster:
 
 @pytest.fixture
 def load(seeded: Cluster, tmp_path: Path) -> LoadSpec:
-    return a_spec(GetUser(DATA), targets([seeded.primary()]), ClosedLoop(20), tmp_path / "run", warmup_s=0.2)
+    return a_spec(GetUserWorkload(DATA), targets([seeded.primary()]), ClosedLoop(20), tmp_path / "run", warmup_s=0.2)
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +117,7 @@ def with_connections(spec: LoadSpec, connections: int) -> tuple[Target, ...]:
 def drive(spec: LoadSpec, meet: Callable[[], int] = lambda: 0) -> tuple[LoadStats, pd.DataFrame]:
     """Run a load in this process and read its records. `meet` is called after connecting and returns the start time."""
     result = run_load(spec, meet)
-    return result, Tables(spec.part.parent.parent).table("ops")
+    return result, RunTables(spec.part.parent.parent).read_table("ops")
 
 
 def in_background(spec: LoadSpec) -> Callable[[], tuple[LoadStats, pd.DataFrame]]:

@@ -15,7 +15,7 @@ from labkit.results.schema import (
     FaultKind,
     ManagedFailoverBlock,
     ManagerPreset,
-    PrimaryClaim,
+    ReportedPrimaryPeriod,
     SkippedCase,
     SplitBrain,
 )
@@ -53,8 +53,8 @@ def lost(rows: int) -> dict[str, Any]:
 
 def two_primaries(old: int, new: int, **survived: int) -> dict[str, Any]:
     """Return the fields of a trial with a 10 s split brain. `survived` gives the surviving rows by node."""
-    claims = [PrimaryClaim(node="pg1", from_ns=BEGAN, to_ns=FAULT + 31 * SECOND)]
-    claims.append(PrimaryClaim(node="pg2", from_ns=FAULT + 20 * SECOND, to_ns=FAULT + 60 * SECOND))
+    claims = [ReportedPrimaryPeriod(node="pg1", from_ns=BEGAN, to_ns=FAULT + 31 * SECOND)]
+    claims.append(ReportedPrimaryPeriod(node="pg2", from_ns=FAULT + 20 * SECOND, to_ns=FAULT + 60 * SECOND))
     served = [
         AcknowledgementSpan(node=each.node, from_ns=each.from_ns, to_ns=each.to_ns, rows=9, survived=4)
         for each in claims
@@ -95,7 +95,7 @@ def managed_run(tmp_path: Path) -> Callable[..., Run]:
     ) -> Run:
         nodes = [a_server("pg1", "primary"), a_server("pg2"), a_server("pg3")]
         run = RunStore(tmp_path / "runs").create("managed-failover", {}, host=a_host(), nodes=nodes, faults=FAULTS)
-        numbered = [block.changed(block=number) for number, block in enumerate(blocks)]
+        numbered = [block.with_changes(block=number) for number, block in enumerate(blocks)]
         run.update(blocks=numbered, managers=list(managers) or [watched()], left_out=list(out))
         run.set_status("complete")
         return run

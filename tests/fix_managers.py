@@ -211,7 +211,7 @@ class ManagedContract:
     def test_writes_resume_after_the_primary_is_killed(self, cluster: ManagedCluster) -> None:
         """The manager recovers without help from the test."""
         before = rows(cluster)
-        cluster.inject(ManagedFault.parse("postgres-killed"), cluster.primary())
+        cluster.inject_fault(ManagedFault.parse("postgres-killed"), cluster.primary())
 
         def written() -> bool:
             try:

@@ -20,7 +20,7 @@ _BROKEN: WeakKeyDictionary[Cluster, str] = WeakKeyDictionary()
 
 def mend(shared: Cluster) -> None:
     """Undo every fault and start stopped nodes. Raise LabkitError unless the cluster is then healthy."""
-    cluster = up_down.find(shared.name, provider=shared.provider) or shared  # a manager may now control it
+    cluster = up_down.find_cluster(shared.name, provider=shared.provider) or shared  # a manager may now control it
     for control in (node.control for node in cluster.nodes if node.control.running()):
         if isinstance(control, Killable):
             control.resume()

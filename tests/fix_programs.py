@@ -70,7 +70,7 @@ PROGRAMS: dict[str, Callable[[], object]] = {
         name: lambda name=name: managers.get_manager(name).check_installed()
         for name in ("patroni", "pg_auto_failover", "repmgr")
     },
-    **{name: lambda name=name: balancer(name).check() for name in BALANCERS},
+    **{name: lambda name=name: balancer(name).check_installed_version() for name in BALANCERS},
     "docker": docker,
     "ip": network_namespaces,
     "k6": k6,

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from labkit.results.schema import AuditRowCounts, Host, HostCpu, LoadBlock, SamplerOverhead, Server, TrialBlock
+from labkit.results.schema import (
+    AuditRowCounts,
+    Host,
+    HostCpu,
+    LoadBlock,
+    SamplerOverhead,
+    ServerRoleAndSettings,
+    TrialBlock,
+)
 
 COUNTS = {"kept": 3, "lost": 0, "recovered": 0, "gone": 0}
 COUNTS |= {"contradicted": 0, "refused": 0, "duplicated": 0, "unexpected": 0}
@@ -39,8 +47,8 @@ def a_host_cpu(**parts: Any) -> HostCpu:
     return HostCpu(**whole | {"lab": 0.1, "others": 0.0, "idle": 0.5, "stolen": 0.0} | parts)
 
 
-def a_server(name: str, role: str = "replica") -> Server:
-    return Server(name=name, role=role, settings={"shared_buffers": "128MB"})
+def a_server(name: str, role: str = "replica") -> ServerRoleAndSettings:
+    return ServerRoleAndSettings(name=name, role=role, settings={"shared_buffers": "128MB"})
 
 
 def a_sampling(cost_fraction: float = 0.004) -> SamplerOverhead:

@@ -22,7 +22,7 @@ from labkit.results.schema import (
     HostCpu,
     Intervention,
     LoadBlock,
-    Postgresql,
+    PostgresqlInstallation,
     ReplicationStatRow,
     UpdatableRunFields,
 )
@@ -88,7 +88,7 @@ def build(root: Path, recipe: Recipe) -> Run:
     run = RunStore(root).create("read-scaling", parameters.as_dict(), **_facts())
     blocks: list[LoadBlock] = []
     now = SECOND
-    with run.writer("ops", "load") as ops:
+    with run.open_table_writer("ops", "load") as ops:
         for workload in recipe.workloads:
             for turn in range(recipe.rounds):
                 for arm in recipe.arms if turn % 2 == 0 else recipe.arms[::-1]:
@@ -98,7 +98,7 @@ def build(root: Path, recipe: Recipe) -> Run:
                     ops.write(rows)
                     blocks.append(_with_counts(block, rows))
     now = _short_rounds(run, recipe, rng, blocks, now)
-    with run.writer("samples", "sampler") as samples:
+    with run.open_table_writer("samples", "sampler") as samples:
         samples.write(_samples(recipe, now))
     run.update(blocks=blocks)
     run.set_status(recipe.status, "the load was interrupted" if recipe.status == "failed" else None)
@@ -115,9 +115,9 @@ def _short_rounds(run: Run, recipe: Recipe, rng: np.random.Generator, blocks: li
                 rate = times * recipe.rates.get((workload, ARMS[0]), recipe.rate)
                 slower = replace(recipe, block_s=0.4, warmup_s=0.2, rates={(workload, ARMS[0]): rate})
                 block = _block(slower, len(blocks), workload, ARMS[0], turn, now)
-                block = block.changed(phase="intervention", intervention=change)
+                block = block.with_changes(phase="intervention", intervention=change)
                 rows = _requests(slower, block, rng)
-                with run.writer("ops", block.block) as ops:
+                with run.open_table_writer("ops", block.block) as ops:
                     ops.write(rows)
                 blocks.append(_with_counts(block, rows))
                 now = block.to_ns + SECOND // 10
@@ -128,20 +128,20 @@ def _with_counts(block: LoadBlock, rows: dict[str, Any]) -> LoadBlock:
     done = rows["start_ns"] + rows["latency_ns"]
     measured = int(((done >= block.warm_until_ns) & (done < block.to_ns)).sum())
     sent = int((rows["start_ns"] < block.to_ns).sum())  # a load sends nothing after its end
-    return block.changed(requests=sent, measured=measured)
+    return block.with_changes(requests=sent, measured=measured)
 
 
 def _facts() -> UpdatableRunFields:
     row = ReplicationStatRow(application_name="pg2", state="streaming", sync_state="async", replay_lsn="0/5000060")
     return {
         "versions": {"labkit": "0.1.0", "python": "3.11", "psycopg": "3.2"},
-        "postgresql": Postgresql(version="18.6", binaries="/usr/lib/postgresql/18/bin"),
+        "postgresql": PostgresqlInstallation(version="18.6", binaries="/usr/lib/postgresql/18/bin"),
         "git": None,
         "host": a_host(),
         "provider": "embedded",
         "cluster": "test",
         "nodes": [a_server(name, role) for name, role in (("pg1", "primary"), ("pg2", "replica"), ("pg3", "replica"))],
-        "replication": [row, row.changed(application_name="<script>alert(1)</script>")],
+        "replication": [row, row.with_changes(application_name="<script>alert(1)</script>")],
         "replication_after": [row],
         "not_measured": {name: {"received_bytes_total": UNMEASURED, "sent_bytes_total": UNMEASURED} for name in NODES},
         "sampler": a_sampling(),
@@ -221,7 +221,7 @@ def _block(recipe: Recipe, number: int, workload: str, arm: str, turn: int, now:
         vus=None if recipe.offered_per_s else recipe.vus,
         think_s=recipe.think_s,
         host_cpu=recipe.host_cpu,
-        disturbed=recipe.host_cpu and recipe.host_cpu.disturbed,
+        disturbed=recipe.host_cpu and recipe.host_cpu.has_interference,
         offered_per_s=recipe.offered_per_s,
         connections=dict.fromkeys(SERVING[arm], 4) if recipe.pools_to_each_node else SERVING[arm],
         generator_cpu_percent=recipe.generator_cpu_percent,

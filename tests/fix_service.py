@@ -12,12 +12,12 @@ from fix_load import DATA
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.loadgen import dataset
-from labkit.loadgen.service import ServedNode, Service, ServiceSpec, run_service
+from labkit.loadgen.service import BackendNode, RunningService, ServiceSpec, run_service
 
 
 def spec_for(nodes: Iterable[Node], connections: int = 4, **changes: Any) -> ServiceSpec:
     """Return the spec of a service with `connections` connections to each node."""
-    return ServiceSpec(tuple(ServedNode(n.name, n.conninfo("app"), connections) for n in nodes), **changes)
+    return ServiceSpec(tuple(BackendNode(n.name, n.conninfo("app"), connections) for n in nodes), **changes)
 
 
 @pytest.fixture(scope="module")
@@ -29,14 +29,14 @@ def served(cluster: Cluster) -> Cluster:
 
 
 @pytest.fixture(scope="module")
-def service(served: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
+def service(served: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningService]:
     """Yield a service that reads from both replicas."""
     with run_service(spec_for(served.replicas()), tmp_path_factory.mktemp("service") / "service.log") as started:
         yield started
 
 
 @pytest.fixture(scope="module")
-def client(service: Service) -> Iterator[httpx.Client]:
+def client(service: RunningService) -> Iterator[httpx.Client]:
     with httpx.Client(base_url=service.url, trust_env=False, timeout=30) as opened:
         yield opened
 

@@ -10,7 +10,13 @@ import numpy as np
 from fix_records import a_host, a_host_cpu, a_load
 from fix_runs import SECOND
 
-from labkit._internal.names import PRIMARY_ONLY, REPLICAS, direct_arm_name, multiprocess_arm_name, pool_size_arm_name
+from labkit._internal.names import (
+    PRIMARY_ONLY,
+    REPLICAS,
+    multiprocess_arm_name,
+    pool_size_arm_name,
+    service_bypass_arm_name,
+)
 from labkit.experiments.service.parameters import ThroughAService
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema import OUTCOMES, BlockSchedulePosition, LoadBlock
@@ -55,9 +61,12 @@ def build(root: Path, recipe: Served) -> Run:
                 cell = BlockSchedulePosition(workload=workload, arm=arm, round=turn, pools=pools, policy=ROUND_ROBIN)
                 cells.append((cell, recipe.through))
                 if recipe.several:
-                    cells.append((cell.changed(arm=multiprocess_arm_name(arm)), recipe.several))
+                    cells.append((cell.with_changes(arm=multiprocess_arm_name(arm)), recipe.several))
                 cells.append(
-                    (BlockSchedulePosition(workload=workload, arm=direct_arm_name(arm), round=turn), recipe.past)
+                    (
+                        BlockSchedulePosition(workload=workload, arm=service_bypass_arm_name(arm), round=turn),
+                        recipe.past,
+                    )
                 )
     behind = {"workload": recipe.workloads[0], "policy": ROUND_ROBIN}
     for turn in range(recipe.rounds):
@@ -118,7 +127,7 @@ def _write(run: Run, recipe: Served, block: LoadBlock, rate: float, rng: np.rand
     latency = (recipe.vus / rate * SECOND * rng.gamma(50, 1 / 50, len(done))).astype(np.int64)
     none = np.zeros(len(done), np.int32)
     names = [*block.connections]
-    with run.writer("ops", block.block) as ops:
+    with run.open_table_writer("ops", block.block) as ops:
         ops.write(
             {"block": none + block.block, "node": (none, names), "start_ns": done - latency, "wait_ns": none}
             | {"latency_ns": latency, "outcome": (none, OUTCOMES), "sqlstate": (none, [""]), "rows": none + 1}
@@ -127,7 +136,7 @@ def _write(run: Run, recipe: Served, block: LoadBlock, rate: float, rng: np.rand
         timed = slice(None, None, 5)
         spent = (latency[timed] * recipe.timed_slower).astype(np.int64)
         parts = {f"{name}_ns": (spent * share).astype(np.int64) for name, share in recipe.parts.items()}
-        with run.writer("timings", block.block) as timings:
+        with run.open_table_writer("timings", block.block) as timings:
             rows = {"block": none[timed] + block.block, "start_ns": done[timed] - spent, "latency_ns": spent}
             timings.write(rows | parts)
 
@@ -152,5 +161,5 @@ class _Samples:
 
     def write(self, run: Run) -> None:
         t_ns, node, metric, value = (list(column) for column in zip(*self._rows, strict=True))
-        with run.writer("samples", "sampler") as samples:
+        with run.open_table_writer("samples", "sampler") as samples:
             samples.write({"t_ns": t_ns, "node": node, "metric": metric, "value": value})

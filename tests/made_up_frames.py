@@ -11,8 +11,8 @@ from labkit.analysis.animation import (
     LeaderLease,
     LostOrDivergedRows,
     OptionSelector,
+    PlaygroundQuest,
     PotentialLoss,
-    Quest,
     ReaderStats,
     SelectorOption,
     ServerView,
@@ -34,9 +34,10 @@ def _switch(name: str, words: str, *notches: str) -> OptionSelector:
     return OptionSelector(name, words, tuple(SelectorOption(each, each) for each in notches), notches[0])
 
 
-def _quests(done: int) -> tuple[Quest, ...]:
+def _quests(done: int) -> tuple[PlaygroundQuest, ...]:
     return tuple(
-        Quest(f"q{at}", words, at < done, _MORAL, "Lesson 11", "11_failover.ipynb") for at, words in enumerate(_QUESTS)
+        PlaygroundQuest(f"q{at}", words, at < done, _MORAL, "Lesson 11", "11_failover.ipynb")
+        for at, words in enumerate(_QUESTS)
     )
 
 

@@ -73,7 +73,7 @@ def _measure(engine: LoadEngine, responses: int, hold: Path) -> None:
     """Run the measured part of a block, and extend it until the hold has ended and the responses have come."""
 
     def count() -> int:
-        return engine._recorder.count - engine._sqlstates.total()
+        return engine._recorder.record_count - engine._sqlstates.total()
 
     end_ns, wanted = engine._to, count() + responses
     engine._to += _DEADLINE_NS
@@ -90,7 +90,7 @@ def _measure(engine: LoadEngine, responses: int, hold: Path) -> None:
 def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> InterleavedResult:
     """Run as many time slices as an idle machine would. Slices do not count while the file `hold` exists."""
     engine = interleaving._PausableEngine
-    warm_up, take_turn, elapsed_s = engine.warm_up, engine.take_turn, 0.0
+    warm_up, run_time_slice, elapsed_s = engine.warm_up, engine.run_time_slice, 0.0
     longest_s = (
         min(interleaving.MAX_TIME_SLICE_S, spec.duration_s / interleaving.BATCHES_PER_ARM)
         / interleaving._REQUESTS_PER_TURN
@@ -100,14 +100,14 @@ def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved
         nonlocal elapsed_s
         if not hold.exists():
             elapsed_s += length_s + lead_in_s
-        return take_turn(self, length_s, lead_in_s)
+        return run_time_slice(self, length_s, lead_in_s)
 
     def capped(self: Any) -> float:
         return min(warm_up(self), longest_s)
 
     clock = SimpleNamespace(monotonic=lambda: elapsed_s, monotonic_ns=time.monotonic_ns)
     with (
-        mock.patch.multiple(engine, warm_up=capped, take_turn=counted_turn),
+        mock.patch.multiple(engine, warm_up=capped, run_time_slice=counted_turn),
         mock.patch.object(interleaving, "time", clock),
     ):
         return interleaving.run_interleaved_loads(spec)
@@ -116,4 +116,4 @@ def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> Interleaved
 def merge_despite_delay(shards: Sequence[LoadStats]) -> LoadStats:
     """Merge shards over the time in which any of them ran: the real merge refuses a shard that started late."""
     warm_until_ns, to_ns = min(shard.warm_until_ns for shard in shards), max(shard.to_ns for shard in shards)
-    return merge_shard_results([shard.changed(warm_until_ns=warm_until_ns, to_ns=to_ns) for shard in shards])
+    return merge_shard_results([shard.with_changes(warm_until_ns=warm_until_ns, to_ns=to_ns) for shard in shards])

@@ -19,7 +19,7 @@ from labkit.ha.failover import FailoverSteps, fault_injection
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.store import RunStore
 
 COMMIT_NS = 50_000
@@ -49,7 +49,7 @@ def test_killed_server_acknowledges_no_later_commit_in_either_signal_order(
         partial(sorted, key=processes.is_wal_sender, reverse=senders_first),
     )
     made = make_cluster(replicas=1)
-    old, workload = made.primary(), AppendRows()
+    old, workload = made.primary(), AppendRowsWorkload()
     run = RunStore(tmp_path / "runs").create("failover", {})
     acknowledged_later, took_ms = [], []
     with GeneratorPool() as generators:
@@ -92,7 +92,11 @@ def test_survey_times_out_on_an_open_session_to_a_frozen_replica(own_cluster):
     with FailureDetector(pg1, [pg2, pg3]) as watch:
         fault_injection.inject_fault(pg1, "kill")
         watch.wait_for_failure(20)
-        known = {"sessions": watch.take_sessions(), "primary_lsn": watch.primary_lsn, "replication": watch.replication}
+        known = {
+            "sessions": watch.take_replica_connections(),
+            "primary_lsn": watch.primary_lsn,
+            "replication": watch.replication,
+        }
     with paused(pg3), contextlib.closing(FailoverSteps(own_cluster, pg1, **known)) as steps:
         began = time.monotonic()
         steps.survey()

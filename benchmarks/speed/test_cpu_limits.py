@@ -34,7 +34,7 @@ def docker_name(docker_engine, lab_data):
 
 def cores_used(node, seconds=3.0):
     def reading():
-        usage = node.control.usage()
+        usage = node.control.read_resource_usage()
         return usage.cpu_s, (usage.read_at_ns or time.monotonic_ns()) / 1e9
 
     stale = reading()

@@ -9,7 +9,7 @@ from labkit.loadgen.generator import live_view
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.live_stats import LiveStatsWriter
 from labkit.loadgen.generator.records import OK, RequestRecorder
-from labkit.results.parquet import PartWriter
+from labkit.results.parquet import ParquetFileWriter
 from labkit.results.schema import BlockSchedulePosition
 
 
@@ -20,7 +20,7 @@ def test_the_live_view_costs_less_than_two_percent_of_a_core(tmp_path: Path) -> 
     shown: list[object] = []
     view = live_view.LiveView(tmp_path, lambda picture, **_: shown.append(picture) or FakeDisplayHandle(shown))
     spent = []
-    with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
+    with ParquetFileWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = RequestRecorder(writer, 0, ["pg1"], keep_fresh=True)
         writes = LiveStatsWriter(path, recorder)
         view.begin_block(

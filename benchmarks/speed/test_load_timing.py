@@ -10,7 +10,7 @@ from fix_load import drive
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.results.parquet import Tables
+from labkit.results.parquet import RunTables
 
 
 def test_twenty_users_on_four_connections_obey_littles_law(load):
@@ -39,5 +39,5 @@ def test_two_processes_begin_together_and_keep_an_even_rate(load):
             replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1)
         )
     assert abs(first.from_ns - second.from_ns) < 0.1e9
-    due = np.sort(Tables(load.part.parent.parent).table("ops")["start_ns"])
+    due = np.sort(RunTables(load.part.parent.parent).read_table("ops")["start_ns"])
     assert np.median(np.diff(due)) == pytest.approx(2.5e6, rel=0.2)

@@ -34,9 +34,9 @@ from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec, merge_shard_results
 from labkit.loadgen.routing import ServiceEndpoint
-from labkit.loadgen.service import Service
-from labkit.loadgen.workloads.get_user import GetUser, GetUserByNumber
-from labkit.results.parquet import Tables
+from labkit.loadgen.service import RunningService
+from labkit.loadgen.workloads.get_user import GetUserByNumberWorkload, GetUserWorkload
+from labkit.results.parquet import RunTables
 from labkit.results.schema import BlockSchedulePosition
 from labkit.results.store import RunStore
 
@@ -46,7 +46,7 @@ def load(load: LoadSpec) -> LoadSpec:
     """Run pgbench's query with 8 users on 8 connections, for longer than the default load."""
     return replace(
         load,
-        workload=GetUserByNumber(DATA),
+        workload=GetUserByNumberWorkload(DATA),
         arrivals=ClosedLoop(8),
         targets=with_connections(load, 8),
         duration_s=4.0,
@@ -58,7 +58,7 @@ def load(load: LoadSpec) -> LoadSpec:
 def latencies_ms(spec: LoadSpec) -> np.ndarray:
     result = run_load(spec)
     assert not result.sqlstates
-    ops = Tables(spec.part.parent.parent).table("ops")
+    ops = RunTables(spec.part.parent.parent).read_table("ops")
     done = ops["start_ns"] + ops["latency_ns"]
     inside = (done >= result.warm_until_ns) & (done < result.to_ns)
     spec.part.unlink()
@@ -116,12 +116,12 @@ def test_latency_percentiles_match_the_pgbench_log_within_5_percent(
     assert np.percentile(ours, ranks) == pytest.approx(np.percentile(theirs, ranks), rel=0.05)
 
 
-class Sleeps(GetUserByNumber):
+class Sleeps(GetUserByNumberWorkload):
     """The same statement, for our generator."""
 
     statement = "SELECT pg_sleep(0.0044 + 0.008 * random() ^ 3) WHERE $1::text IS NOT NULL"  # type: ignore[assignment]
 
-    def checker(self):  # type: ignore[no-untyped-def]
+    def make_result_checker(self):  # type: ignore[no-untyped-def]
         return lambda result, _: result.ntuples == 1
 
 
@@ -172,7 +172,7 @@ def test_shards_in_other_processes_begin_together_and_keep_every_user_busy(load:
         shards = generators.run_sharded_load(
             replace(load, arrivals=ClosedLoop(7), targets=with_connections(load, 5), duration_s=1)
         )
-    ops, whole = Tables(load.part.parent.parent).table("ops"), merge_shard_results(shards)
+    ops, whole = RunTables(load.part.parent.parent).read_table("ops"), merge_shard_results(shards)
     assert abs(shards[0].from_ns - shards[1].from_ns) < 0.2e9
     done = ops["start_ns"] + ops["latency_ns"]
     inside = ops[(done >= whole.warm_until_ns) & (done < whole.to_ns)]
@@ -180,9 +180,9 @@ def test_shards_in_other_processes_begin_together_and_keep_every_user_busy(load:
 
 
 @needs("k6")
-def test_k6_keeps_every_user_busy(service: Service, tmp_path: Path) -> None:
+def test_k6_keeps_every_user_busy(service: RunningService, tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
-    through, workload = ServiceEndpoint(service.url, 10, behind=("pg2", "pg3")), GetUser(DATA)
+    through, workload = ServiceEndpoint(service.url, 10, behind=("pg2", "pg3")), GetUserWorkload(DATA)
     with k6.create_generator_pool() as generators, Progress("measuring", 1, "s") as bar:
         driver = BlockRunner(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
         driver.run_block(

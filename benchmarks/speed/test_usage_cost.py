@@ -30,7 +30,9 @@ def test_reading_usage_of_100_backends_takes_under_half_the_cpu_of_psutil(cluste
 
     try:
         # Interleave the readings, so that machine noise affects both equally.
-        ours, theirs = zip(*[(cpu_s(server.usage), cpu_s(through_psutil)) for _ in range(20)], strict=True)
+        ours, theirs = zip(
+            *[(cpu_s(server.read_resource_usage), cpu_s(through_psutil)) for _ in range(20)], strict=True
+        )
     finally:
         for session in sessions:
             session.close()

@@ -6,7 +6,7 @@ from typing import get_args
 
 import pandas as pd
 
-from labkit._internal.sync_replication_setting import ASYNC, Replication
+from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.analysis import frames
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, scalability_law
@@ -20,12 +20,12 @@ KILL, POSTMASTER, PAUSE, ISOLATE, SWITCHOVER = FAULTS
 MODES = (ASYNC, "FIRST 1", "ANY 1", "ANY 2")
 WORKLOADS = tuple(READ_WORKLOADS)
 
-parse_names = Replication.from_setting
+parse_names = SyncReplicationSetting.from_standby_names
 
 INSTEAD = {
     "conditions": "labkit.tables.conditions_of([a], [b])",
     "more_nodes": "labkit.experiments.concurrency_sweep.findings.extrapolate_to_more_nodes",
-    "parse_names": "labkit._internal.sync_replication_setting.Replication.from_setting",
+    "parse_names": "labkit._internal.sync_replication_setting.SyncReplicationSetting.from_standby_names",
     "scalability": "labkit.experiments.concurrency_sweep.findings.compute_usl_parameters",
     "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
 }

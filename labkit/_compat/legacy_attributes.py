@@ -25,20 +25,23 @@ def _format_for_terminal(error: Any) -> str:
 def _astray(cluster: Any) -> Callable[[], dict[str, str]]:
     def astray() -> dict[str, str]:
         """Return the nodes that do not follow the primary, with a remedy for each."""
-        return {name: _format_for_terminal(error) for name, error in cluster.detached_replicas().items()}
+        return {name: _format_for_terminal(error) for name, error in cluster.find_non_replicating_nodes().items()}
 
     return astray
 
 
 MEMBERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
-    "Cluster.astray": ("Cluster.detached_replicas", _astray),
-    "Cluster.when_stopped": ("Cluster.stopped", lambda cluster: _format_for_terminal(cluster.stopped)),
+    "Cluster.astray": ("Cluster.find_non_replicating_nodes", _astray),
+    "Cluster.when_stopped": ("Cluster.stopped_error", lambda cluster: _format_for_terminal(cluster.stopped_error)),
     "ClusterError.message": ("ClusterError.reason", lambda error: error.reason),
     "ConcurrencySweep.user_levels": ("ConcurrencySweep.levels", lambda parameters: list(parameters.levels)),
     "Run.abandoned": ("Run.state == 'cut off'", lambda run: run.state == "cut off"),
     "Run.event": ("Run.record_event(…)", _event),
     "Run.meta": ("Run.record", lambda run: run.record.as_json()),
-    "Run.part": ("Run.tables.new(…)", lambda run: lambda table, name: run.tables.new(table, name)),
+    "Run.part": (
+        "Run.tables.reserve_file_path(…)",
+        lambda run: lambda table, name: run.tables.reserve_file_path(table, name),
+    ),
     "StepSummary.verb": ("StepSummary.step.name", lambda summary: summary.step.name),
 }
 """`Class.old_name` -> the replacement to suggest, and a function that computes the old value from the object."""

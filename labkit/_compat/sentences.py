@@ -9,7 +9,7 @@ import pandas as pd
 
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
-    Sentences,
+    SentenceList,
     capitalize_first,
     format_arm_with_article,
     format_percent_interval,
@@ -17,8 +17,8 @@ from labkit.analysis.formatting import (
     format_quantity,
 )
 from labkit.analysis.frames import block_stats
-from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS
 from labkit.results.checkers.arm_comparisons import CONNECTIONS
@@ -48,12 +48,12 @@ def of_arms(run: Run, row: Any) -> str:
     return difference(row)
 
 
-def compared(run: Run) -> Sentences:
+def compared(run: Run) -> SentenceList:
     """Describe each comparison of the run and what differs between its two arms."""
     found = compare.comparisons(run)
     if len(found) > _FEW and all(len(pair.differs) == 1 for pair in found):
-        return Sentences([f"{len(found)} comparisons, in each of which one thing differs: they are listed below."])
-    return Sentences(
+        return SentenceList([f"{len(found)} comparisons, in each of which one thing differs: they are listed below."])
+    return SentenceList(
         f"Compared: {format_arm_with_article(pair.against)} → {format_arm_with_article(pair.arm)} "
         f"({pair.differences_text or 'nothing differs'})."
         for pair in found

@@ -34,33 +34,33 @@ class ErrorFields(Protocol):
     def log_tail(self) -> str: ...
 
 
-def format_for_python(remedy: Remedy) -> str:
+def format_remedy_for_python(remedy: Remedy) -> str:
     """Format a remedy as a call of labkit's public API. Free text and other programs' commands stay as they are."""
     return _format_remedy(remedy, python=True)
 
 
-def format_for_shell(remedy: Remedy) -> str:
+def format_remedy_for_shell(remedy: Remedy) -> str:
     """Format a remedy as a shell command, unless it is free text."""
     return _format_remedy(remedy, python=False)
 
 
-def format_error(error: ErrorFields, format_remedy: RemedyFormatter = format_for_python) -> str:
+def format_error(error: ErrorFields, format_remedy: RemedyFormatter = format_remedy_for_python) -> str:
     """Format an error: its reason, its remedies, and the last lines of the server's log."""
     text = f"{error.node}: {error.reason}" if error.node else error.reason
     if error.remedies:
         text = f"{text}; {format_remedies(error.remedies, format_remedy)}"
     if not error.log_tail:
-        return escape_controls(text)
+        return escape_control_characters(text)
     indented = "\n".join(f"    {line}" for line in error.log_tail.rstrip().splitlines())
-    return escape_controls(f"{text}\n  last lines of the log of {error.node or 'the server'}:\n{indented}")
+    return escape_control_characters(f"{text}\n  last lines of the log of {error.node or 'the server'}:\n{indented}")
 
 
-def escape_controls(text: str, keep: str = "\n\t") -> str:
+def escape_control_characters(text: str, keep: str = "\n\t") -> str:
     """Escape control characters, as in `\\x1b`, so that a terminal does not interpret them."""
     return _CONTROL.sub(lambda match: match[0] if match[0] in keep else ascii(match[0])[1:-1], text)
 
 
-def format_remedies(remedies: Sequence[Remedy], format_remedy: RemedyFormatter = format_for_python) -> str:
+def format_remedies(remedies: Sequence[Remedy], format_remedy: RemedyFormatter = format_remedy_for_python) -> str:
     """Join the remedies, each followed by its effect, into the clause that ends an error message."""
     *others, last = [f"{format_remedy(remedy)} {remedy.effect}".rstrip() for remedy in remedies] or [""]
     return f"{', '.join(others)}, or {last}" if others else last

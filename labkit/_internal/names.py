@@ -95,7 +95,7 @@ Anomaly = Literal["stale-own-write", "older-than-before", "reply-before-original
 """A read anomaly that a single server would never show; see `labkit.results.checkers.consistency`."""
 
 
-def expectation_parameter_name(anomaly: Anomaly) -> str:
+def anomaly_prediction_parameter_name(anomaly: Anomaly) -> str:
     """Return the name of the parameter in which a student predicts an anomaly, such as `expect_long_fork`.
 
     The student sets it to the read policies that they expect to show the anomaly.
@@ -103,7 +103,7 @@ def expectation_parameter_name(anomaly: Anomaly) -> str:
     return f"expect_{anomaly.replace('-', '_')}"
 
 
-def direct_arm_name(arm: str) -> str:
+def service_bypass_arm_name(arm: str) -> str:
     """Return the name of the arm that queries the nodes directly, bypassing the HTTP service."""
     return f"{arm}-direct"
 

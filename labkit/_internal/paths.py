@@ -44,17 +44,17 @@ def docs_folder() -> Path:
 
 def resolve_in_project(path: Path) -> Path:
     """Resolve `path` against the project folder if it exists only there. Otherwise return it unchanged."""
-    if is_accessible(path) and path.exists():
+    if is_resolvable_from_cwd(path) and path.exists():
         return path
     return project_folder() / path if (project_folder() / path).exists() else path
 
 
-def is_accessible(path: Path) -> bool:
+def is_resolvable_from_cwd(path: Path) -> bool:
     """Return False if `path` is relative and the user may not enter the current folder, as after `sudo -u`."""
     return path.is_absolute() or os.access(os.curdir, os.X_OK)
 
 
-def working_folder() -> Path:
+def jupyter_root_folder() -> Path:
     """Return the root folder for JupyterLab: the checkout, with its README and docs, or else the current folder.
 
     A notebook's current folder is the one that contains it. If that is `my_notebooks`, which holds the user's copies,
@@ -85,7 +85,7 @@ def data_folder() -> Path:
     """
     if override := _data_override.get() or os.environ.get("LABKIT_DATA"):
         return Path(override).expanduser().resolve()
-    folder = working_folder()
+    folder = jupyter_root_folder()
     if folder == project_folder() or (
         os.access(folder, os.X_OK) and any(next(folder.glob(marker), None) for marker in _WORKING_FOLDER_MARKERS)
     ):

@@ -115,7 +115,7 @@ class Progress:
         return self
 
     @property
-    def done(self) -> float:
+    def completed_units(self) -> float:
         return self._done
 
     def add_to_total(self, units: float) -> None:

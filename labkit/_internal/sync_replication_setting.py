@@ -1,4 +1,4 @@
-"""The `Replication` class, which holds the values of synchronous_standby_names and synchronous_commit together."""
+"""A class that holds the values of synchronous_standby_names and synchronous_commit together."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, cast, get_args
 
+from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 
@@ -19,8 +20,14 @@ ASYNC = "async"
 """The text form of mode `off`, in which commits wait for no replica."""
 
 
+@deprecation.accept_legacy_members(
+    from_setting="from_standby_names",
+    standby_names="format_standby_names",
+    sync_states="expected_sync_states",
+    check="check_satisfiable",
+)
 @dataclass(frozen=True, eq=False)
-class Replication(str):
+class SyncReplicationSetting(str):
     """A synchronous replication setting. It is also a string, such as `ANY 1`, which omits the level.
 
     Attributes:
@@ -32,7 +39,7 @@ class Replication(str):
     k: int = 1
     level: SyncCommitLevel = "on"
 
-    def __new__(cls, mode: str = "off", k: int = 1, level: str = "on") -> Replication:
+    def __new__(cls, mode: str = "off", k: int = 1, level: str = "on") -> SyncReplicationSetting:
         del level
         return super().__new__(cls, ASYNC if mode == "off" else f"{mode} {k}")
 
@@ -42,7 +49,7 @@ class Replication(str):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, str):
             return NotImplemented
-        return str.__eq__(self, other) and (not isinstance(other, Replication) or self.level == other.level)
+        return str.__eq__(self, other) and (not isinstance(other, SyncReplicationSetting) or self.level == other.level)
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -50,13 +57,13 @@ class Replication(str):
     __hash__ = str.__hash__
 
     @classmethod
-    def from_arguments(cls, mode: StandbySelectionMode | str, k: int, level: SyncCommitLevel) -> Replication:
+    def from_arguments(cls, mode: StandbySelectionMode | str, k: int, level: SyncCommitLevel) -> SyncReplicationSetting:
         """Build the setting from the arguments of `Cluster.synchronous`. `mode` may also be `ANY 1` or `async`."""
         has_count = isinstance(mode, str) and (mode == ASYNC or " " in mode) and k == 1
         return cls.parse(mode, level) if has_count else cls(cast("StandbySelectionMode", mode), k, level)
 
     @classmethod
-    def parse(cls, text: str, level: str = "on") -> Replication:
+    def parse(cls, text: str, level: str = "on") -> SyncReplicationSetting:
         """Parse `off`, `async`, `FIRST 1` or `ANY 2`. Raises BadInput."""
         match = re.fullmatch(r"\s*(?:(off|async)|(FIRST|ANY)\s+(\d+))\s*", text, re.IGNORECASE)
         if match is None:
@@ -65,7 +72,7 @@ class Replication(str):
         return cls(parsed.mode, parsed.k, level)  # type: ignore[arg-type]
 
     @classmethod
-    def from_setting(cls, names: str, level: str = "on") -> Replication:
+    def from_standby_names(cls, names: str, level: str = "on") -> SyncReplicationSetting:
         """Parse any value of synchronous_standby_names, whether or not labkit set it. Raises BadInput.
 
         As in PostgreSQL, a bare list is FIRST 1, and `2 (…)` is FIRST 2.
@@ -76,7 +83,7 @@ class Replication(str):
         method = prefix.strip() if parenthesis else "FIRST 1"
         return cls.parse(f"FIRST {method}" if method.isdigit() else method, level)
 
-    def with_level(self, level: SyncCommitLevel) -> Replication:
+    def with_level(self, level: SyncCommitLevel) -> SyncReplicationSetting:
         """Return a copy with another synchronous_commit level."""
         return replace(self, level=level)
 
@@ -85,11 +92,11 @@ class Replication(str):
         """The number of replicas that are guaranteed to have an acknowledged commit."""
         return self.k if self.mode != "off" and self.level in REMOTE_LEVELS else 0
 
-    def standby_names(self, replicas: Sequence[str]) -> str:
+    def format_standby_names(self, replicas: Sequence[str]) -> str:
         """Return the value of synchronous_standby_names for these replicas."""
         return "" if self.mode == "off" else f"{self.mode} {self.k} ({', '.join(replicas)})"
 
-    def sync_states(self, replicas: Sequence[str]) -> dict[str, str]:
+    def expected_sync_states(self, replicas: Sequence[str]) -> dict[str, str]:
         """Return the expected pg_stat_replication.sync_state of connected replicas, given in priority order."""
         if self.mode == "off":
             return dict.fromkeys(replicas, "async")
@@ -97,7 +104,7 @@ class Replication(str):
             return dict.fromkeys(replicas, "quorum")
         return {name: "sync" if position < self.k else "potential" for position, name in enumerate(replicas)}
 
-    def check(self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = ()) -> None:
+    def check_satisfiable(self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = ()) -> None:
         """Raise BadInput if the setting is invalid, or if commits would wait for more replicas than are available.
 
         `replicas` is the number of available replicas. `down` and `cut` name the stopped and the partitioned ones, for
@@ -125,7 +132,7 @@ class Replication(str):
             raise BadInput(problems, subject="synchronous replication")
 
 
-def choose_strictest_setting(settings: Sequence[Replication]) -> Replication:
+def choose_strictest_setting(settings: Sequence[SyncReplicationSetting]) -> SyncReplicationSetting:
     """Return the most durable of these synchronous replication settings, or `off` if the list is empty.
 
     Settings rank by `guaranteed_replicas`, then by `k` (the number in synchronous_standby_names), then by
@@ -133,10 +140,10 @@ def choose_strictest_setting(settings: Sequence[Replication]) -> Replication:
     because a session may raise synchronous_commit for itself, and its commits then wait for `k` replicas.
     """
 
-    def rank_by_durability(setting: Replication) -> tuple[int, int, int]:
+    def rank_by_durability(setting: SyncReplicationSetting) -> tuple[int, int, int]:
         return setting.guaranteed_replicas, 0 if setting.mode == "off" else setting.k, LEVELS.index(setting.level)
 
-    strictest = max(settings, key=rank_by_durability, default=Replication("off"))
+    strictest = max(settings, key=rank_by_durability, default=SyncReplicationSetting("off"))
     # If the chosen setting has synchronous_commit = off but another one waits for the local WAL flush, use `local`, so
     # that the result is no weaker than any of the settings.
     any_flushes_wal = any(setting.level != "off" for setting in settings)

@@ -48,7 +48,7 @@ def _format_short_message(error: BaseException) -> str:
     return "any results measured so far are kept; `labkit runs` lists them." * in_labkit
 
 
-def read_notebook_code_cells() -> list[list[str]]:
+def read_lesson_code_cells() -> list[list[str]]:
     """Return the source of the code cells of each lesson notebook that ships with labkit."""
     notebooks = (json.loads(path.read_text(encoding="utf-8")) for path in paths.notebooks_folder().glob("[0-9]*.ipynb"))
     return [
@@ -58,6 +58,6 @@ def read_notebook_code_cells() -> list[list[str]]:
 
 def _find_names_defined_by_lessons() -> set[str]:
     """Return the names that the shipped lesson notebooks assign or import."""
-    code = [cell for cells in read_notebook_code_cells() for cell in cells]
+    code = [cell for cells in read_lesson_code_cells() for cell in cells]
     matches = re.findall(r"^([\w, ]+) = |\bimport (.+)$", "\n".join(code), re.MULTILINE)
     return {name for assigned, imported in matches for name in (assigned or imported).split(", ")}

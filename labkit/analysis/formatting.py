@@ -23,7 +23,7 @@ SMALL_FONT_PT, MIN_FONT_PX = 9.5, 9
 """The smallest font in a plot (in points), and how small (in pixels) that font may get when a report scales it down."""
 
 
-class Table(pd.DataFrame):
+class UntruncatedTable(pd.DataFrame):
     """A DataFrame whose HTML shows every cell in full; by default pandas truncates text after 50 characters."""
 
     @property
@@ -34,7 +34,7 @@ class Table(pd.DataFrame):
         return str(self.to_html())
 
 
-class TextTable(Table):
+class TextTable(UntruncatedTable):
     """A table of text rather than numbers, which reports align to the left."""
 
     _classes = "words"
@@ -54,7 +54,7 @@ class TextTable(Table):
         return f"{self.drop(columns=long_columns).to_html(classes=self._classes)}<ul>{''.join(items)}</ul>"
 
 
-class OmittedTable(TextTable):
+class NotebookOnlyPlaceholder(TextTable):
     """A placeholder for an empty table that only notebooks show. A report drops it and its introductory text."""
 
     _classes = f"words {OMITTED_CSS_CLASS}"
@@ -118,7 +118,7 @@ def describe_validity_problems(problems: Iterable[str]) -> list[str]:
     return [f"{NOT_VALID_PREFIX}{problem}." for problem in problems]
 
 
-class Sentences(list[str]):
+class SentenceList(list[str]):
     """A list of sentences that is displayed as a bulleted list, both in a notebook and in a terminal."""
 
     def __str__(self) -> str:
@@ -138,8 +138,8 @@ _ARM_LABELS = {
     names.PRIMARY_ONLY_MORE_CONNECTIONS: "primary alone with more connections",
     names.REPLICAS_MORE_CONNECTIONS: "replicas with more connections",
     names.replica_count_arm_name(1): "one replica",
-    names.direct_arm_name(names.PRIMARY_ONLY): "primary alone, direct",
-    names.direct_arm_name(names.REPLICAS): "replicas, direct",
+    names.service_bypass_arm_name(names.PRIMARY_ONLY): "primary alone, direct",
+    names.service_bypass_arm_name(names.REPLICAS): "replicas, direct",
     names.multiprocess_arm_name(names.PRIMARY_ONLY): "primary alone, several processes",
     names.multiprocess_arm_name(names.REPLICAS): "replicas, several processes",
 }

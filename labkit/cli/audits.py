@@ -84,7 +84,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     if completeness.lacks_digests(run):
         click.echo(f"{run.id} carries no checksums: changes to its files cannot be detected", err=True)
     reported = {error.reason for error in damaged}
-    problems = completeness.find_problems(run) if block is None else []
+    problems = completeness.find_missing_or_damaged_data(run) if block is None else []
     missing = [problem for problem in problems if problem not in reported]
     for sentence in describe_validity_problems(missing):
         click.echo(sentence, err=True)
@@ -92,7 +92,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
         context.exit(1)
 
 
-def _build_json_row(number: int, result: audit.Audit, passed: bool) -> dict[str, object]:
+def _build_json_row(number: int, result: audit.DataLossAudit, passed: bool) -> dict[str, object]:
     row = {"block": number, "passed": passed, "verdict": result.verdict, "reason": result.reason}
     keys = {c: _group_keys_into_ranges(getattr(result, c)) if result.was_read else None for c in audit.DEFECT_CLASSES}
     return {**row, "counts": result.counts, "keys": keys}
@@ -126,13 +126,15 @@ def _audit_read_consistency(run: Run, number: int | None, as_json: bool) -> int:
             f"{tally.anomaly} {tally.count:,} of {tally.chances:,}" for tally in anomalies[block.block] if tally.count
         ]
         differs = " (differs from run.json)" if block in mismatched else ""
-        lines.append(f"block {block.block} {block.conditions_key}: {', '.join(descriptions) or 'no anomaly'}{differs}")
+        lines.append(
+            f"block {block.block} {block.comparison_group_key}: {', '.join(descriptions) or 'no anomaly'}{differs}"
+        )
     rows = [{"block": n, "found": [tally.as_json() for tally in counts]} for n, counts in anomalies.items()]
     print_result(as_json, rows, *lines)
     return 1 if mismatched else 0
 
 
-def _audit_trial(run: Run, number: int | None = None) -> audit.Audit:
+def _audit_trial(run: Run, number: int | None = None) -> audit.DataLossAudit:
     """Audit one trial, or a whole run that was interrupted before its first trial was recorded.
 
     If a trial's files are unreadable, its verdict is "unknown". No error is raised, so the other trials are still
@@ -156,7 +158,7 @@ def _format_combination_suffix(run: Run, trial: TrialBlock | ManagedFailoverBloc
     """Return a space and the trial's settings, to print after "trial 3"; "" if all trials have the same settings."""
     if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
-    return f" {trial.conditions_key}"
+    return f" {trial.comparison_group_key}"
 
 
 def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedFailoverBlock], as_json: bool) -> None:

@@ -58,7 +58,7 @@ def capture_command(
     from labkit.loadgen.workloads.script.script_files import WEIGHTS_FILE
 
     request = workload_builder.CaptureRequest(output, logs, seconds, database, encoding, most, values)
-    servers = request.resolve_servers()
+    servers = request.validate_and_get_conninfos()
     if dry_run and servers:
         statements = [f"-- {why}\n{sql};\n" for why, sql in request.server_queries.items()]
         content = {"servers": [*servers], "statements": [*request.server_queries.values()]}

@@ -23,8 +23,13 @@ from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderDeclaration
-from labkit.clusters.reservation import find_killed_run_of_cluster, mark_as_user_owned, read_marker, reserve_cluster
+from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
+from labkit.clusters.reservation import (
+    find_killed_run_of_cluster,
+    mark_as_user_owned,
+    read_run_id_marker,
+    reserve_cluster,
+)
 from labkit.course.exercises.on_servers.exercise import build_start_exercise_remedy, read_current_exercise
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.parameters import parse_assignments
@@ -51,7 +56,7 @@ def add_cluster_options(command: Callable[..., None]) -> Callable[..., None]:
 
 def require_cluster(name: str, provider_name: str) -> Cluster:
     """Return the cluster that --name and --provider select. Raises BadInput if it does not exist."""
-    cluster = up_down.find(name, provider=provider_name)
+    cluster = up_down.find_cluster(name, provider=provider_name)
     if cluster is None:
         remedy = Remedy("up", "makes one", name=name, provider=provider_name)
         raise BadInput(f"there is no cluster {name!r} of provider {provider_name}", remedy=remedy)
@@ -112,7 +117,7 @@ def up_command(
     if replicas is None:
         replicas = ClusterSpec(name).replicas
         with contextlib.suppress(ClusterError):  # `up_down.up` below raises the same error again
-            existing = up_down.find(name, provider=provider_name)
+            existing = up_down.find_cluster(name, provider=provider_name)
             if existing:
                 current_replicas = len(existing.nodes) - 1
                 replicas = current_replicas if isinstance(existing, ManagedCluster) else max(replicas, current_replicas)
@@ -124,10 +129,10 @@ def up_command(
         settings=parse_assignments(pairs) or None,
         manager=manager,
         preset=preset,
-        timings=manager_status.parse_timings(parse_assignments(timings)) or None,
+        timings=manager_status.parse_timing_options(parse_assignments(timings)) or None,
         stores=stores,
     )
-    statuses = [describe_cluster(cluster)]
+    statuses = [read_cluster_status(cluster)]
     print_result(as_json, statuses, *_format_cluster_status(statuses))
 
 
@@ -138,16 +143,16 @@ def up_command(
 def status_command(name: str | None, provider_name: str, as_json: bool) -> None:
     """Show each cluster's nodes: role, port, process, LSN, lag and directory."""
     provider = get_provider(provider_name)
-    names = provider.names()
+    names = provider.list_cluster_names()
     if name is not None and name not in names:
         list_existing = make_text_remedy(f"there are: {', '.join(names)}")
         create = Remedy("up", "makes one", name=name, provider=provider_name)
         raise BadInput(f"there is no cluster {name!r}", remedy=list_existing if names else create)
     statuses = []
     for listed_name in names if name is None else [name]:
-        cluster = up_down.find(listed_name, provider=provider_name)
+        cluster = up_down.find_cluster(listed_name, provider=provider_name)
         statuses.append(
-            describe_cluster(cluster) if cluster else _describe_incomplete_cluster(listed_name, provider_name)
+            read_cluster_status(cluster) if cluster else _describe_incomplete_cluster(listed_name, provider_name)
         )
     hint = error_text.format_remedies([Remedy("up", "finds or creates one", provider=provider_name)])
     print_result(
@@ -184,7 +189,9 @@ def down_command(
         raise BadInput("--older-than cannot be used on a single cluster; add --of-runs or --all")
     provider = get_provider(provider_name)
     existing = [
-        listed for listed in provider.names() if _matches_down_filters(listed, provider.declaration, of_runs, age)
+        listed
+        for listed in provider.list_cluster_names()
+        if _matches_down_filters(listed, provider.declaration, of_runs, age)
     ]
     results = []
     failures: dict[str, ClusterError] = {}
@@ -195,7 +202,13 @@ def down_command(
             if not several:
                 raise
             failures[cluster_id] = error
-        state = "absent" if cluster_id not in existing else "stopped" if cluster_id in provider.names() else "removed"
+        state = (
+            "absent"
+            if cluster_id not in existing
+            else "stopped"
+            if cluster_id in provider.list_cluster_names()
+            else "removed"
+        )
         results.append({"name": cluster_id, "state": "left" if cluster_id in failures else state})
     print_result(as_json, results, *(f"cluster {row['name']}: {row['state']}" for row in results))
     if failures:
@@ -207,11 +220,11 @@ def down_command(
         )
 
 
-def _matches_down_filters(name: str, declared: ProviderDeclaration, of_runs: bool, age: dt.timedelta | None) -> bool:
+def _matches_down_filters(name: str, declared: ProviderMetadata, of_runs: bool, age: dt.timedelta | None) -> bool:
     """Return whether a cluster passes the filters --of-runs and --older-than."""
     if not of_runs and age is None:
         return True
-    if not declared.owns_servers or (of_runs and not read_marker(declared.name, name, "own")):
+    if not declared.owns_servers or (of_runs and not read_run_id_marker(declared.name, name, "own")):
         return False
     with contextlib.suppress(OSError, ClusterError):  # skip a cluster whose state cannot be read
         is_old = age is None or time.time() - up_down.read_last_use_time(name, declared.name) > age.total_seconds()
@@ -234,7 +247,7 @@ def doctor_command(as_json: bool) -> None:
         raise SystemExit(2)
 
 
-def describe_cluster(cluster: Cluster) -> dict[str, Any]:
+def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
     """Return a cluster's current status as JSON values. Values of an unresponsive node are None."""
     lags: dict[str, ReplicaLag] = {}
     problems: list[LabkitError] = []
@@ -242,11 +255,11 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     primaries: list[split_brain.CompetingPrimary] = []
     interrupted_failover = progress_journal.describe_unfinished_operation(cluster)
     if not _has_running_node(cluster):
-        problems.append(cluster.stopped)
+        problems.append(cluster.stopped_error)
     else:
         try:
             lags = {lag.name: lag for lag in cluster.lag()}
-            problems += [] if interrupted_failover else cluster.detached_replicas().values()
+            problems += [] if interrupted_failover else cluster.find_non_replicating_nodes().values()
             primary = next(node for node in cluster.nodes if node.name not in lags)
             problems += _find_blocked_commit_errors(cluster, primary)
             with primary.session() as connection:
@@ -257,7 +270,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
                     primaries = split_brain.find_competing_primaries(cluster)
             problems.append(split_brain.build_split_brain_error(cluster, primaries) if primaries else error)
     if (run := find_killed_run_of_cluster(cluster.provider, cluster.name)) and _has_running_node(cluster):
-        remedies = [cluster.remedy("down", "stops them"), cluster.remedy("up", "keeps them")]
+        remedies = [cluster.make_remedy("down", "stops them"), cluster.make_remedy("up", "keeps them")]
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))
     if interrupted_failover:
         problems.append(interrupted_failover)
@@ -267,7 +280,7 @@ def describe_cluster(cluster: Cluster) -> dict[str, Any]:
     manager = None
     if isinstance(cluster, ManagedCluster):
         roles = {node["name"]: node["role"] for node in nodes}
-        manager, manager_problems = manager_status.describe_manager(cluster, roles)
+        manager, manager_problems = manager_status.read_manager_status(cluster, roles)
         problems += manager_problems
     return {
         "name": cluster.name,
@@ -289,7 +302,7 @@ def _has_running_node(cluster: Cluster) -> bool:
 def _find_blocked_commit_errors(cluster: Cluster, primary: Node) -> list[ClusterError]:
     """Return a list with one error if commits hang for lack of synchronous replicas; otherwise an empty list."""
     try:
-        stall_diagnosis.check_sync_replicas(primary, deadline_s=0.0)
+        stall_diagnosis.check_enough_sync_replicas(primary, deadline_s=0.0)
     except ClusterError as error:
         if not isinstance(cluster, ManagedCluster):
             timeline = offline_state.read_timeline(primary) or 0
@@ -298,7 +311,7 @@ def _find_blocked_commit_errors(cluster: Cluster, primary: Node) -> list[Cluster
             ]
             old_primaries = [node for node in on_older_timeline if offline_state.has_standby_signal(node) is False]
             remedies = [
-                cluster.remedy("failover", "makes the replicas follow it", old=node.name) for node in old_primaries
+                cluster.make_remedy("failover", "makes the replicas follow it", old=node.name) for node in old_primaries
             ]
             error.remedies = tuple(remedies) or error.remedies
         return [error]
@@ -321,7 +334,7 @@ def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
         except ClusterError:
             running = node.control.running()
         else:
-            role, lsn = position.role, format_lsn(position.furthest)
+            role, lsn = position.role, format_lsn(position.highest_lsn)
     return {
         "name": node.name,
         "running": running,
@@ -333,7 +346,7 @@ def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
         "lag_s": lag.lag_s if lag else None,
         "replication": lag.state if lag else None,
         "sync_state": lag.sync_state if lag else None,
-        **node.control.describe(),
+        **node.control.describe_location(),
     }
 
 

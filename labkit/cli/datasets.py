@@ -46,7 +46,7 @@ def remove_dataset_command(name: str, provider_name: str, as_json: bool) -> None
     """
     from labkit.loadgen import dataset
 
-    tables = dataset.remove(require_cluster(name, provider_name))
+    tables = dataset.drop_seeded_tables(require_cluster(name, provider_name))
     removed = [table for table, was_dropped in tables.items() if was_dropped]
     lines = [f"removed: {', '.join(removed)}"] if removed else []
     lines += [f"kept: {table}, which is not marked as made by labkit" for table in tables if table not in removed]

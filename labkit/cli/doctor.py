@@ -72,12 +72,12 @@ def _check_optional_programs() -> list[DoctorCheckResult]:
     """Check the optional third-party programs, HA managers and load balancers, and their dependencies."""
     programs: list[tuple[str, str, str | ProviderUnavailable]] = [
         (name, MANAGER_DECLARATIONS[name].title, result)
-        for name, result in managers.check_installed().items()
+        for name, result in managers.report_installed_managers().items()
         if name != "labkit"
     ]
     for name, declared in BALANCERS.items():
         try:
-            programs.append((name, declared.title, balancer(name).check()))
+            programs.append((name, declared.title, balancer(name).check_installed_version()))
         except ProviderUnavailable as error:
             programs.append((name, declared.title, error))
     return [

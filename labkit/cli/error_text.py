@@ -12,10 +12,13 @@ from labkit.errors import LabkitError
 def format_error(error: LabkitError) -> str:
     """Format an error for the terminal: its reason, remedies and log excerpt, then any exception notes."""
     return "\n".join(
-        [error_text.format_error(error, error_text.format_for_shell), *map(error_text.escape_controls, error.notes)]
+        [
+            error_text.format_error(error, error_text.format_remedy_for_shell),
+            *map(error_text.escape_control_characters, error.notes),
+        ]
     )
 
 
 def format_remedies(remedies: Sequence[Remedy]) -> str:
     """Format remedies for the terminal as one sentence."""
-    return error_text.format_remedies(remedies, error_text.format_for_shell)
+    return error_text.format_remedies(remedies, error_text.format_remedy_for_shell)

@@ -11,7 +11,7 @@ from dataclasses import replace
 import click
 
 from labkit._internal import deprecation, paths
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.cli.options import as_json_option, print_result
 from labkit.clusters.reservation import cancel_teardown, reserve_cluster
@@ -24,7 +24,7 @@ from labkit.course.exercises.on_servers.exercise import (
     read_current_exercise,
     read_unsolved_exercise,
 )
-from labkit.course.exercises.rubric import RubricPoint
+from labkit.course.exercises.rubric import CriterionResult
 from labkit.course.exercises.ui import registry, submissions
 from labkit.course.exercises.ui.submissions import DEFAULT_CLUSTER, Submission
 from labkit.errors import BadInput, LabkitError, RunNotFound
@@ -52,7 +52,7 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
         if hint:
             raise BadInput("--hint needs the name of an exercise")
         solved = submissions.solved_exercises()
-        click.echo("\n".join(registry.format_listing(registry.all_exercises().values(), solved)))
+        click.echo("\n".join(registry.format_exercise_list(registry.all_exercises().values(), solved)))
         click.echo(f"\n{registry.format_progress(solved)} solved.")
         click.echo("Begin one with `labkit exercise EXERCISE`; `labkit check EXERCISE` says whether it is solved.")
         return
@@ -62,7 +62,7 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
         return
     if isinstance(task, LiveClusterExercise):
         _set_up_cluster(task, name, discard)
-    click.echo(f"{registry.format_title(task)} ({task.guide.effort_label})")
+    click.echo(f"{registry.format_title(task)} ({task.guide.difficulty_and_duration})")
     click.echo(textwrap.fill(task.task, 100))
     option = f" --name {name}"
     if isinstance(task, LiveClusterExercise):
@@ -81,7 +81,7 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
 
 
 def _set_up_cluster(task: LiveClusterExercise, name: str, discard: bool) -> None:
-    existing = up_down.find(name)
+    existing = up_down.find_cluster(name)
     if existing is not None and not read_current_exercise(existing):
         remedies = [Remedy("down", "deletes it", name=name, purge=True), make_text_remedy("choose another name")]
         raise BadInput(f"there is a cluster {name!r} already, which is not an exercise", remedy=remedies)
@@ -96,7 +96,7 @@ def _set_up_cluster(task: LiveClusterExercise, name: str, discard: bool) -> None
     cluster = up_down.up(name, REPLICAS)
     cancel_teardown(cluster.provider, name)
     cluster.wait_streaming()
-    task.begin(cluster)
+    task.set_up_cluster(cluster)
 
 
 @click.command("check")
@@ -150,22 +150,22 @@ def _report_check_errors(name: str, as_json: bool) -> Iterator[None]:
             error.exit_code = 2
         elif isinstance(error, Exception):
             if not isinstance(error, OSError):
-                click.echo(escape_controls(traceback.format_exc()), err=True)
+                click.echo(escape_control_characters(traceback.format_exc()), err=True)
             raise LabkitError(f"{name} could not be checked: {problem}") from error
         raise
 
 
-def _check_submission(task: registry.AnyExercise, submission: Submission) -> tuple[str, list[RubricPoint]]:
+def _check_submission(task: registry.AnyExercise, submission: Submission) -> tuple[str, list[CriterionResult]]:
     """Check a student's solution. Return the name of the checked cluster or run, and the result of each criterion."""
     answer, name, run_name = submission.answer, submission.cluster or DEFAULT_CLUSTER, submission.run
     if len(answer) != len(task.answer):
         raise BadInput(f"{task.name} is checked with `{_format_check_command(task)}`")
     if isinstance(task, LiveClusterExercise):
-        cluster = up_down.find(name)
+        cluster = up_down.find_cluster(name)
         if cluster is None:
             remedy = build_start_exercise_remedy(task.name, name)
             raise BadInput(f"there is no cluster {name!r}: the exercise has not been started", remedy=remedy)
-        task.require_prepared(cluster)
+        task.require_prepared_cluster(cluster)
         with reserve_cluster(cluster.provider, name):
             points = task.check(cluster, answer)
         if all(point.is_met for point in points):
@@ -180,7 +180,7 @@ def _check_submission(task: registry.AnyExercise, submission: Submission) -> tup
             run = open_run(run_name, task.experiment)
             points = task.check(run, answer)
         else:
-            run, points = task.grade_own_runs(RunStore(paths.runs_folder()), answer)
+            run, points = task.select_and_grade_student_run(RunStore(paths.runs_folder()), answer)
     except RunNotFound as error:
         error.add_note("`labkit lab DIR` stores runs in DIR/data: set LABKIT_DATA=DIR/data in other terminals.")
         error.add_note("If you cannot make a run, --run latest checks the sample that comes with labkit.")
@@ -189,7 +189,7 @@ def _check_submission(task: registry.AnyExercise, submission: Submission) -> tup
     return f"run {run.id}", points
 
 
-def _save_submission(task: registry.AnyExercise, submission: Submission, points: Sequence[RubricPoint]) -> None:
+def _save_submission(task: registry.AnyExercise, submission: Submission, points: Sequence[CriterionResult]) -> None:
     """Save a submission so that `labkit check --again` can repeat it. Do nothing if the data folder does not exist."""
     if not paths.data_folder().is_dir():
         return
@@ -214,7 +214,7 @@ def _load_last_submission(task: registry.AnyExercise, current: Submission) -> Su
     raise BadInput(f"{task.name} was not checked yet: {submissions.log_path()} has no answer to check again")
 
 
-def _format_rubric_feedback(points: Sequence[RubricPoint]) -> Iterator[str]:
+def _format_rubric_feedback(points: Sequence[CriterionResult]) -> Iterator[str]:
     for point in points:
         yield point.feedback
         if not point.is_met:
@@ -230,7 +230,9 @@ def _format_model_solution(task: registry.AnyExercise) -> Iterator[str]:
     yield f"\nA model solution:\n{textwrap.indent(solution, ' ' * 4)}\n"
     solved = submissions.solved_exercises() | {task.name}
     next_task = registry.find_next_unsolved(task, solved)
-    next_hint = f" Next: labkit exercise {next_task.name} ({next_task.guide.effort_label})" if next_task else ""
+    next_hint = (
+        f" Next: labkit exercise {next_task.name} ({next_task.guide.difficulty_and_duration})" if next_task else ""
+    )
     yield f"{registry.format_progress(solved)} solved.{next_hint}"
 
 

@@ -85,10 +85,15 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
     left_behind = {
         node: f"{e.reason}; {error_text.format_remedies(e.remedies)}" for node, e in steps.left_behind.items()
     }
-    lost_slots = logical_slots.warn_about_lost_slots(logical_slots.read_slot_names(old_primary), old_primary, new)
+    lost_slots = logical_slots.warn_about_lost_slots(
+        logical_slots.read_logical_slot_names(old_primary), old_primary, new
+    )
     if as_json:
         content = {"primary": new.name, "given_up": False, "old": old_primary.name, "took_ms": elapsed_ms}
-        content |= {"decision": [standing.as_json() for standing in decision.table()], "choices": decision.choices}
+        content |= {
+            "decision": [standing.as_json() for standing in decision.tabulate_candidates()],
+            "choices": decision.choices,
+        }
         content |= {
             "overridden": decision.refusals,
             "left_behind": left_behind,
@@ -117,12 +122,12 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
         )
     if steps.weakened:
         click.echo(steps.weakened)
-    rejoin_remedy = cluster.remedy("rejoin", f"makes {old_primary.name} its replica", node=old_primary.name)
+    rejoin_remedy = cluster.make_remedy("rejoin", f"makes {old_primary.name} its replica", node=old_primary.name)
     click.echo(f"{new.name} is the primary; {error_text.format_remedies([rejoin_remedy])}")
 
 
 def _format_rejoin_hint(cluster: Cluster, node: str) -> str:
-    return error_text.format_remedies([cluster.remedy("rejoin", "brings it back", node=node)])
+    return error_text.format_remedies([cluster.make_remedy("rejoin", "brings it back", node=node)])
 
 
 @click.command("switchover")
@@ -166,7 +171,7 @@ def rejoin_command(node: str, keep: Path | None, name: str, provider_name: str, 
                 raise BadInput(f"--keep: {cluster.title} rejoins its nodes itself, and cannot save their data first")
             _rejoin_through_manager(cluster, node, as_json)
             return
-        cluster.check_owned("changed")
+        cluster.check_may_be_changed("changed")
         reject_exercise_cluster(cluster)
         old = cluster.node(node)
         roles = cluster.roles()
@@ -214,7 +219,7 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
         before = sync_replication.read_sync_setting(connection)
         is_resumed = progress_journal.read_rejoin_state(cluster, node).begun
         if not is_resumed and _is_following_new_primary(old, new, connection):
-            remedy = cluster.remedy("rebuild", "rebuilds it anyway", node=node)
+            remedy = cluster.make_remedy("rebuild", "rebuilds it anyway", node=node)
             raise BadInput(f"{node} follows {new.name} already", remedy=remedy)
     sync_setting = rejoining.read_sync_setting_before_failover(cluster, old, new)
     discarded = rejoining.count_discarded_commits(cluster, old, new)

@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 
 from labkit._internal import paths, text_decoding
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.names import GET_USER
 from labkit.analysis.report import k6_comparison
 from labkit.analysis.report.run_summary import to_json_records
@@ -103,7 +103,7 @@ def import_command(
         click.echo(remark, err=True)
     verdicts = expectations.evaluate([run])
     page = None if no_report else catalogue.report(run, verdicts)
-    summary_output.print_run_result(run, page, as_json=as_json, full=full, verdicts=verdicts)
+    summary_output.print_result_and_exit_on_failure(run, page, as_json=as_json, full=full, verdicts=verdicts)
 
 
 def _is_k6_log(argument: str) -> bool:
@@ -135,7 +135,7 @@ def _reject_inapplicable_options(is_inapplicable: Callable[[str], bool], reason:
 
 def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
     tests = {
-        escape_controls(str(Path(file))): k6_summary.read_k6_summary(paths.resolve_in_project(Path(file)))
+        escape_control_characters(str(Path(file))): k6_summary.read_k6_summary(paths.resolve_in_project(Path(file)))
         for file in files
     }
     runs = [*map(open_run, run_names)] or list(filter(None, [k6_comparison.find_newest_comparable_run(workload)]))

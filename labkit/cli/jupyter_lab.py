@@ -37,7 +37,7 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     )
     if requested_folder is not None and requested_folder.exists() and not requested_folder.is_dir():
         raise BadInput(f"{requested_folder} is a file; give a folder to work in")
-    work_folder = requested_folder or paths.working_folder()
+    work_folder = requested_folder or paths.jupyter_root_folder()
     data_before = paths.data_folder()
     copied = populate_work_folder(work_folder)
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
@@ -60,7 +60,7 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     if requested_folder:
         click.echo(f"In another terminal, first: export LABKIT_DATA={shlex.quote(os.environ['LABKIT_DATA'])}")
     options = ["--ip=127.0.0.1", "--no-browser", f"--ServerApp.root_dir={work_folder}"]
-    options.append("--ServerApp.contents_manager_class=labkit.cli.readonly_notebooks.ReadOnlyOriginalsManager")
+    options.append("--ServerApp.contents_manager_class=labkit.cli.readonly_notebooks.ReadOnlyNotebookContentsManager")
     options.append("--MappingKernelManager.kernel_manager_class=labkit.cli.kernels.PrivateKernel")
     options.append(f"--LabApp.default_url=/lab/tree/{paths.USER_NOTEBOOKS}/{_FIRST_LAB}")
     options.append("--HTMLExporter.filters=clean_html=labkit.cli.html_sanitizer.clean_html")

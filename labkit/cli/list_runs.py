@@ -16,7 +16,7 @@ import click
 
 import labkit
 from labkit._internal import files, paths
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import UNKNOWN, format_quantity
 from labkit._internal.progress import Progress
 from labkit._internal.remedies import Remedy
@@ -122,7 +122,7 @@ def runs_command(last: int, as_json: bool) -> None:
         click.echo(json.dumps(rows, ensure_ascii=False, indent=1))
         return
     all_runs = [*reversed(own_runs), *reversed(layout.list_runs(paths.sample_runs_folder()))]
-    find_short_name = short_run_names.make_short_run_name_finder()
+    find_short_name = short_run_names.make_run_name_shortener()
     run_paths, listed = all_runs[: last or None], []
     with _RunListCache() as cache, Progress("reading", len(run_paths), "runs") as bar:
         for path in run_paths:
@@ -145,7 +145,7 @@ def _build_run_table_line(path: Path, name: str, row: RunListRow) -> _RunTableLi
     with contextlib.suppress(ValueError):
         when = dt.datetime.fromisoformat(row["when"]).astimezone()
     texts = (name, path.parent.name, row["result"], row["note"], row["label"])
-    name, experiment, result, note, label = (escape_controls(text, keep="") for text in texts)
+    name, experiment, result, note, label = (escape_control_characters(text, keep="") for text in texts)
     return _RunTableLine(name, experiment, when, result, note, label)
 
 
@@ -199,7 +199,7 @@ def clean_command(age: dt.timedelta, dry_run: bool, as_json: bool) -> None:
     """
     rows, total_bytes = [], 0
     for path in cleanup.find_runs_older_than(age):
-        run_id, size = escape_controls(f"{path.parent.name}/{path.name}"), cleanup.measure_run_bytes(path)
+        run_id, size = escape_control_characters(f"{path.parent.name}/{path.name}"), cleanup.measure_run_bytes(path)
         if not dry_run:
             cleanup.delete_run(path)
         rows.append({"id": run_id, "bytes": size, "deleted": not dry_run})

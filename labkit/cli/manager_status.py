@@ -17,14 +17,14 @@ from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 
 
-def parse_timings(pairs: Mapping[str, str]) -> dict[str, int]:
+def parse_timing_options(pairs: Mapping[str, str]) -> dict[str, int]:
     """Parse the values of --timing. Raises BadInput naming every value that is not an integer."""
     if invalid := {name: text for name, text in pairs.items() if not text.removeprefix("-").isdecimal()}:
         raise BadInput([f"timing: {name} must be a whole number, not {text!r}" for name, text in invalid.items()])
     return {name: int(text) for name, text in pairs.items()}
 
 
-def describe_manager(
+def read_manager_status(
     cluster: ManagedCluster, roles: Mapping[str, str | None]
 ) -> tuple[dict[str, Any], list[LabkitError]]:
     """Return the manager's view of the cluster as JSON values, and a list of problems.
@@ -47,10 +47,10 @@ def describe_manager(
         return status, []  # the whole cluster is stopped
     problems: list[LabkitError] = []
     if record and not record.ready:
-        remedy = cluster.remedy("up", "finishes the adoption")
+        remedy = cluster.make_remedy("up", "finishes the adoption")
         problems.append(ClusterError(f"{cluster.title} was interrupted while adopting the cluster", remedy=remedy))
     if not_working := [f"{title} {state}" for title, state in states.items() if state]:
-        problems.append(ClusterError(", ".join(not_working), remedy=cluster.remedy("up", "starts it again")))
+        problems.append(ClusterError(", ".join(not_working), remedy=cluster.make_remedy("up", "starts it again")))
     try:
         members = cluster.members()
     except ClusterError as error:

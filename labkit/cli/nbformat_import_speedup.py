@@ -14,7 +14,7 @@ from types import ModuleType
 _MODULE_NAME = "rfc3987_syntax"
 
 
-def defer_grammar_import() -> None:
+def import_jsonschema_without_rfc3987() -> None:
     """Import jsonschema with a temporary stub for rfc3987_syntax, which loads the real module on first use.
 
     Call this only from labkit's own commands. In a user's program, another thread could import the stub by accident.

@@ -10,7 +10,7 @@ from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import deprecation
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.remedies import Remedy
 from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
 from labkit.cli.failovers import confirm_discarding_commits
@@ -43,7 +43,9 @@ def rebuild_replicas_command(node: str | None, name: str, provider_name: str) ->
     """
     rebuilder = _require_provider_with_rebuild(provider_name)
     with reserve_existing_cluster(name, provider_name) as cluster:
-        _check_has_no_manager(cluster, cluster.remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE"))
+        _check_has_no_manager(
+            cluster, cluster.make_remedy("rejoin", "makes the manager rejoin a node", node=node or "NODE")
+        )
         reject_exercise_cluster(cluster)
         primary = cluster.find_rebuild_source(node) if node else cluster.primary()
         for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
@@ -53,7 +55,7 @@ def rebuild_replicas_command(node: str | None, name: str, provider_name: str) ->
             if (discarded := rejoining.count_discarded_commits(cluster, target, primary)) != 0:
                 confirm_discarding_commits(target, primary, discarded)
             with rejoining.restore_sync_replication_on_exit(cluster, target, primary):
-                rebuilder.rebuild(name, replica_name)
+                rebuilder.rebuild_replica(name, replica_name)
             click.echo(f"{replica_name} is a new replica of {primary.name}")
 
 
@@ -65,7 +67,7 @@ def stop_replicas_command(name: str, provider_name: str) -> None:
     The primary keeps the WAL they will need. `labkit up` starts them again.
     """
     with reserve_existing_cluster(name, provider_name) as cluster:
-        _check_has_no_manager(cluster, cluster.remedy("down", "stops all nodes"))
+        _check_has_no_manager(cluster, cluster.make_remedy("down", "stops all nodes"))
         primary = cluster.primary()
         for node in cluster.nodes:
             if node is not primary and node.control.running():
@@ -83,14 +85,14 @@ def remove_replicas_command(purge: bool, name: str, provider_name: str) -> None:
     """
     rebuilder = _require_provider_with_rebuild(provider_name)
     with reserve_existing_cluster(name, provider_name) as cluster:
-        _check_has_no_manager(cluster, cluster.remedy("down", "removes all nodes", purge=True))
+        _check_has_no_manager(cluster, cluster.make_remedy("down", "removes all nodes", purge=True))
         reject_exercise_cluster(cluster)
         primary = cluster.primary()
         others = ", ".join(node.name for node in cluster.nodes if node is not primary) or "no node"
         if not purge:
             raise BadInput(
                 f"this deletes the data of {others}; confirm with --purge",
-                remedy=cluster.remedy("stop_replicas", "keeps it"),
+                remedy=cluster.make_remedy("stop_replicas", "keeps it"),
             )
         removed = rebuilder.remove_replicas(name)
     click.echo(f"removed {', '.join(removed) or 'nothing'}; {primary.name} has no replicas now")
@@ -105,7 +107,9 @@ def logs_command(node: str, lines: int, name: str, provider_name: str) -> None:
     text = require_cluster(name, provider_name).node(node).control.log_tail(lines)
     if not text:
         raise ClusterError("there is no log to show: nothing has been logged yet, or the server is attached", node=node)
-    click.echo(escape_controls(text))  # untrusted text: a failed login logs the user name that the client sent
+    click.echo(
+        escape_control_characters(text)
+    )  # untrusted text: a failed login logs the user name that the client sent
 
 
 @click.command("psql", context_settings={"ignore_unknown_options": True})

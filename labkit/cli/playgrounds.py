@@ -7,7 +7,7 @@ from collections.abc import Callable
 import click
 
 from labkit._internal import deprecation
-from labkit.course.playground.settings import DEFAULT_QUESTS, MANAGERS, QUESTS, SWITCHES, PlaygroundOptions
+from labkit.course.playground.settings import DEFAULT_QUESTS, MANAGERS, QUESTS, SWITCHES, PlaygroundStartupOptions
 
 
 def _add_playground_switch_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -53,7 +53,7 @@ def playground_command(
     The last four options set the initial positions of the page's switches.
     """
     initial_switches = {name: value for name, value in switches.items() if value is not None}
-    options = PlaygroundOptions(initial_switches, ",".join(quests) or None, manager, port)
+    options = PlaygroundStartupOptions(initial_switches, ",".join(quests) or None, manager, port)
     # Imported late, because it loads psycopg and uvicorn.
     from labkit.course.playground.ui.web_server import serve_playground
 

@@ -12,7 +12,7 @@ from labkit._internal import paths
 from labkit.course import outline
 
 
-class ReadOnlyOriginalsManager(AsyncLargeFileManager):  # type: ignore[misc]
+class ReadOnlyNotebookContentsManager(AsyncLargeFileManager):  # type: ignore[misc]
     """Makes the original notebooks read-only, regardless of file permissions (which do not restrict root)."""
 
     def is_writable(self, path: str) -> bool:

@@ -15,7 +15,7 @@ from labkit.analysis.summaries import run_comparison
 from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.cli import summary_output, threshold_options
 from labkit.cli.options import as_json_option, full_summary_option, make_output_option, no_report_option, print_result
-from labkit.cli.short_run_names import format_shortest_path, make_short_run_name_finder
+from labkit.cli.short_run_names import format_shortest_path, make_run_name_shortener
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.checkers import completeness
@@ -60,7 +60,7 @@ def report_command(
     expectations.validate([recorded])
     verdicts = expectations.evaluate([recorded])
     if no_report:
-        summary_output.print_run_result(recorded, None, as_json=as_json, full=full, verdicts=verdicts)
+        summary_output.print_result_and_exit_on_failure(recorded, None, as_json=as_json, full=full, verdicts=verdicts)
         return
     if as_pdf:
         pdf.find_browser()  # fail before the slow rendering if no browser is installed
@@ -70,7 +70,7 @@ def report_command(
     if output is not None:
         output.write_bytes(page.read_bytes())
         page = output.resolve()
-    summary_output.print_run_result(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
+    summary_output.print_result_and_exit_on_failure(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
 
 
 def _require_measurements(recorded: Run) -> Run:
@@ -131,7 +131,7 @@ def _print_comparison(
     answer = run_comparison.summarize_comparison(a, b)
     if verdicts is not None:
         answer = run_comparison.apply_threshold_verdict(verdicts.waive_allowed_errors(answer), verdicts, a, b)
-    page = None if no_report else _import_renderer().write_comparison(a, b, answer, verdicts)
+    page = None if no_report else _import_renderer().write_comparison_report(a, b, answer, verdicts)
     report = {"report": format_shortest_path(page)} if page else {}
     if as_json:
         ids = {name: [run.id for run in group] for name, group in (("a", a), ("b", b))}
@@ -148,7 +148,7 @@ def _print_comparison(
             answer, [tables.parameters(a, b), tables.two_runs(a, b)], footer | report, verdicts
         )
     else:
-        name = make_short_run_name_finder()
+        name = make_run_name_shortener()
         names_a, names_b = (",".join(name(run.path) for run in group) for group in (a, b))
         baseline, candidate = answer.sides
         footer = {
@@ -160,7 +160,7 @@ def _print_comparison(
 
 def _print_each_run_result(a: list[Run], b: list[Run]) -> None:
     """Print the result of each run when the runs cannot be compared. Uses stderr, like the error that follows."""
-    find_short_name = make_short_run_name_finder()
+    find_short_name = make_run_name_shortener()
     for group_name, group in compare.pair_display_names_with_runs(a, b):
         for run in group:
             try:

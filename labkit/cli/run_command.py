@@ -102,7 +102,7 @@ def run_experiment_command(
         hint = "any measurements so far are kept: `labkit runs` lists the run"
         click.echo(f"{interrupts.describe_interrupt(error)}; {hint}", err=True)
         click.get_current_context().exit(interrupts.interrupt_exit_code(error))
-    summary_output.print_run_result(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
+    summary_output.print_result_and_exit_on_failure(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
     # Apply the parameter `fail_if`. It can make this call raise RunError if the run is invalid, or if other programs
     # disturbed it by using the CPU.
     catalogue.verdicts(recorded, parameters.fail_if)
@@ -184,9 +184,9 @@ def _validate_arguments(
         experiment = catalogue.get_experiment(name)
         parameters = experiment.parameters.build(quick_preset.apply_preset(experiment.parameters, values))
         if expectations.thresholds:
-            from labkit.experiments.threshold_checks import find_problems_with_parameters
+            from labkit.experiments.threshold_checks import find_threshold_problems_in_parameters
 
-            problems += find_problems_with_parameters(expectations.thresholds, parameters)
+            problems += find_threshold_problems_in_parameters(expectations.thresholds, parameters)
     problems += [*expectations.problems, *run_labels.validate_label_applies_to_new_run(values, label, note)]
     if problems:
         raise BadInput(problems, subject="command")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import format_quantity
 from labkit.cli import error_text
 from labkit.errors import LabkitError
@@ -28,7 +28,7 @@ def build_table_row(path: Path) -> dict[str, Any]:
         elif state != "complete":
             result, note = completeness.explain_incomplete(run), state
         elif answer := _load_or_compute_answer(run):
-            result, note = answer.short, answer.tag
+            result, note = answer.short, answer.short_warning
         else:
             result, note = "nothing was measured", "not valid"
     except LabkitError as error:
@@ -40,11 +40,11 @@ def build_table_row(path: Path) -> dict[str, Any]:
 def build_json_row(path: Path) -> dict[str, Any]:
     """Return a run's row for --json. An unreadable run is listed with the reason."""
     # Imported late, because they load pandas. The text table can usually be built without it.
-    from labkit.analysis.report.run_summary import to_json_records, was_disturbed
+    from labkit.analysis.report.run_summary import had_cpu_interference, to_json_records
     from labkit.experiments import catalogue
 
     row: dict[str, Any] = {
-        "id": escape_controls(f"{path.parent.name}/{path.name}"),
+        "id": escape_control_characters(f"{path.parent.name}/{path.name}"),
         "status": "unreadable",
         "state": "unreadable",
         "when": None,
@@ -69,7 +69,7 @@ def build_json_row(path: Path) -> dict[str, Any]:
             row["answer"] = answer.model_dump(mode="json") if (answer := _load_or_compute_answer(run)) else None
             row["problems"] = list(answer.problems) if answer else ["nothing was measured"]
             row["valid"] = run.state == "complete" and not row["problems"]
-        row["disturbed"] = was_disturbed(run)
+        row["disturbed"] = had_cpu_interference(run)
     except LabkitError as error:
         row |= {"problem": error_text.format_error(error), "valid": False}
     if not row["valid"] and not row["problems"]:

@@ -16,7 +16,7 @@ def format_shortest_path(path: Path) -> str:
     return min(str(path), os.path.relpath(path), key=len)
 
 
-def make_short_run_name_finder() -> Callable[[Path], str]:
+def make_run_name_shortener() -> Callable[[Path], str]:
     """Return a function that gives the shortest unambiguous name of a run, for use in `labkit report NAME`.
 
     That function takes the run's directory. It returns the first of these that identifies the run: the part of the

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit.cli import nbformat_import_speedup
 from labkit.course.site.run_collection import LOCAL_MACHINE, collect_runs
 
@@ -23,7 +23,7 @@ def site_command(runs: tuple[str, ...], output: Path, own: str) -> None:
     RUN is a run, as for `labkit report`, or a folder of runs. For a class, give a folder that holds one folder per
     machine. The samples that come with labkit are always included, because the lessons show them.
     """
-    nbformat_import_speedup.defer_grammar_import()
+    nbformat_import_speedup.import_jsonschema_without_rfc3987()
     # Imported late: Sphinx and nbconvert take seconds to load.
     from labkit.course.site.build import build_site
 
@@ -33,5 +33,5 @@ def site_command(runs: tuple[str, ...], output: Path, own: str) -> None:
         click.echo(f"--own {own}: no run is highlighted; the machines are {', '.join(machines)}", err=True)
     page, warnings = build_site(collected, output, own)
     for warning in warnings:
-        click.echo(escape_controls(warning), err=True)
+        click.echo(escape_control_characters(warning), err=True)
     click.echo(f"site  {page}")

@@ -13,7 +13,7 @@ import pandas as pd
 from labkit.analysis.summaries import plain_text, wide_tables
 from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH
 from labkit.analysis.thresholds.results import ThresholdReport
-from labkit.cli.short_run_names import format_shortest_path, make_short_run_name_finder
+from labkit.cli.short_run_names import format_shortest_path, make_run_name_shortener
 from labkit.experiments import catalogue
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
@@ -22,7 +22,7 @@ MAX_SUMMARY_LINES = 15
 """The summary printed after a run must fit in this many lines of `TERMINAL_WIDTH` columns."""
 
 
-def print_run_result(
+def print_result_and_exit_on_failure(
     run: Run, page: Path | None, *, as_json: bool, full: bool, verdicts: ThresholdReport | None = None
 ) -> None:
     """Print a run's summary. Exit with 1 if the run is not valid or fails its thresholds."""
@@ -42,7 +42,7 @@ def print_run_result(
         if full:
             print_full_summary(answer, [findings.tabulate_results(run)], footer, verdicts)
         else:
-            short_name = make_short_run_name_finder()(run.path)
+            short_name = make_run_name_shortener()(run.path)
             print_summary(answer, {"more": f"labkit report {short_name} --full"} | footer, verdicts)
         valid = not answer.problems
     if not (valid if verdicts is None else verdicts.passed):

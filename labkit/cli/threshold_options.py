@@ -43,7 +43,7 @@ class ThresholdOptions:
         from labkit.experiments import threshold_checks
 
         inapplicable = (
-            threshold_checks.find_problems_with_runs(self.thresholds, runs, against) if self.thresholds else []
+            threshold_checks.find_threshold_problems_in_runs(self.thresholds, runs, against) if self.thresholds else []
         )
         if problems := [*self.problems, *inapplicable]:
             raise BadInput(problems, subject="command")

@@ -84,7 +84,7 @@ class NodeControl(Protocol):
 
     def log_tail(self, lines: int = 20) -> str: ...
 
-    def describe(self) -> Mapping[str, str | int | None]:
+    def describe_location(self) -> Mapping[str, str | int | None]:
         """Return details for locating the server: its process or container, data directory and log."""
         ...
 
@@ -109,7 +109,7 @@ class Isolatable(Protocol):
     def rejoin_network(self) -> None: ...
 
 
-class Network(Protocol):
+class SupportsNetworkFaults(Protocol):
     """The links between the nodes of a cluster, by node name. `heal` without a name heals all of them."""
 
     def partition(self, node: str) -> None: ...
@@ -138,10 +138,10 @@ class CpuLimitable(Protocol):
 class SupportsUsageMetrics(Protocol):
     """A node whose resource usage can be measured."""
 
-    not_measured: Mapping[str, str]
+    unmeasured_metrics: Mapping[str, str]
     """Maps each field of ResourceUsage that cannot be measured on this node to the reason."""
 
-    def usage(self) -> ResourceUsage:
+    def read_resource_usage(self) -> ResourceUsage:
         """Return the node's resource usage since its start. Raises ClusterError if the node is not running."""
         ...
 
@@ -152,10 +152,10 @@ class SupportsUsageMetrics(Protocol):
 
 @runtime_checkable
 class SupportsOnDemandUsageMetrics(Protocol):
-    """A node whose `usage` may be up to 1 s old, but which can also take a fresh reading on request."""
+    """A node whose `read_resource_usage` may be up to 1 s old, but which can also take a fresh reading on request."""
 
-    def usage_now(self) -> ResourceUsage:
-        """Measure the usage right now, if the provider can. This is slower than `usage`. Raises ClusterError."""
+    def read_fresh_resource_usage(self) -> ResourceUsage:
+        """Measure the usage now, if possible. This is slower than `read_resource_usage`. Raises ClusterError."""
         ...
 
 
@@ -164,7 +164,7 @@ class SupportsOfflineFileAccess(Protocol):
     """A node whose data directory can be read and changed while its server is down."""
 
     @property
-    def data(self) -> str:
+    def data_directory_path(self) -> str:
         """The path of the data directory, as this node's programs see it."""
         ...
 
@@ -196,14 +196,14 @@ class SupportsOfflineFileAccess(Protocol):
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
         ...
 
-    def copy_to(self, folder: Path) -> None:
+    def copy_data_directory_to(self, folder: Path) -> None:
         """Copy the data directory of a stopped server into a new folder on this machine.
 
         Raises BadInput if the folder exists. Raises ClusterError if the copy fails, and then leaves no folder behind.
         """
         ...
 
-    def clear(self) -> None:
+    def delete_data_directory(self) -> None:
         """Delete the data directory to make room for a base backup. Raises ClusterError if the server is running."""
         ...
 
@@ -217,7 +217,7 @@ class SupportsFileDamage(Protocol):
         """The user id that the server's files belong to, as the node sees it."""
         ...
 
-    def run_as_root(self, script: str) -> None:
+    def run_shell_script(self, script: str) -> None:
         """Run a shell script in the data directory: as root in a container, or else as labkit's own user.
 
         Raises ClusterError with the script's message if it fails.
@@ -229,7 +229,7 @@ class SupportsFileDamage(Protocol):
 class SupportsReplicaRebuild(Protocol):
     """A provider that can rebuild and remove replicas."""
 
-    def rebuild(self, name: str, node: str) -> None:
+    def rebuild_replica(self, name: str, node: str) -> None:
         """Rebuild a node as a replica, replacing its data by a base backup of the current primary.
 
         Raises ClusterError if the node is the only primary, or if there is no primary.

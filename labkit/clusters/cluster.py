@@ -13,7 +13,7 @@ from labkit._internal import deprecation
 from labkit._internal.lsn import format_lsn
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
-from labkit._internal.sync_replication_setting import Replication, StandbySelectionMode, SyncCommitLevel
+from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import (
     connection_reuse,
     pending_sync_config,
@@ -22,7 +22,7 @@ from labkit.clusters import (
     stall_diagnosis,
     sync_replication,
 )
-from labkit.clusters.capabilities import Network
+from labkit.clusters.capabilities import SupportsNetworkFaults
 from labkit.clusters.node import (
     Node,
     explain_why_not_following_primary,
@@ -53,7 +53,16 @@ class ReplicaLag:
     sync_state: str | None
 
 
-@deprecation.accept_legacy_members(source_for="find_rebuild_source")
+@deprecation.accept_legacy_members(
+    source_for="find_rebuild_source",
+    stopped="stopped_error",
+    remedy="make_remedy",
+    check_owned="check_may_be_changed",
+    replication="read_pg_stat_replication",
+    detached_replicas="find_non_replicating_nodes",
+    cut_from="nodes_partitioned_from",
+    check_connected="check_not_partitioned",
+)
 class Cluster(deprecation.LegacyAttributeSupport):
     """A primary and its replicas, from `labkit.up()`. Roles are queried from the servers on every call.
 
@@ -76,7 +85,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         *,
         binaries: str,
         version: str,
-        network: Network | None = None,
+        network: SupportsNetworkFaults | None = None,
     ) -> None:
         self.name, self.provider, self.nodes = name, provider, nodes
         self.binaries, self.version, self.network = binaries, version, network
@@ -85,15 +94,15 @@ class Cluster(deprecation.LegacyAttributeSupport):
     when_stopped = deprecation.make_legacy_property("when_stopped")
 
     @property
-    def stopped(self) -> ClusterError:
+    def stopped_error(self) -> ClusterError:
         """The error to report when no server is running. It is returned, not raised."""
-        return ClusterError("stopped", remedy=self.remedy("up", "starts it"))
+        return ClusterError("stopped", remedy=self.make_remedy("up", "starts it"))
 
-    def remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
+    def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         """Return a suggested fix for an error message: the labkit command `verb`, such as "up", for this cluster."""
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
-    def check_owned(self, verb: str) -> None:
+    def check_may_be_changed(self, verb: str) -> None:
         """Raise ClusterError if the servers are attached. `verb` is the refused action, such as "failed over"."""
 
     def __repr__(self) -> str:
@@ -127,7 +136,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         if query_role_or_none(target) == "primary":
             remedy = make_text_remedy("promote another node first")
             raise ClusterError("the node cannot become a replica: it is the primary itself", node=name, remedy=remedy)
-        remedy = self.remedy("failover", "promotes one", old="NODE")
+        remedy = self.make_remedy("failover", "promotes one", old="NODE")
         raise ClusterError("the node cannot become a replica: no other node is primary", node=name, remedy=remedy)
 
     def roles(self) -> dict[str, Role | None]:
@@ -143,14 +152,14 @@ class Cluster(deprecation.LegacyAttributeSupport):
         role_list = ", ".join(f"{name} {role or 'does not respond'}" for name, role in roles.items())
         if not primaries:
             old = {"old": "NODE"} if list(roles.values()).count(None) > 1 else {}
-            remedies = [self.remedy("up", "starts the stopped nodes")] if None in roles.values() else []
-            remedies.append(self.remedy("failover", "promotes a replica", **old))
+            remedies = [self.make_remedy("up", "starts the stopped nodes")] if None in roles.values() else []
+            remedies.append(self.make_remedy("failover", "promotes a replica", **old))
             raise ClusterError(f"cluster {self.name} has no primary ({role_list})", remedy=remedies)
         raise ClusterError(
             f"cluster {self.name} has more than one primary ({role_list})",
             remedy=[
-                self.remedy("status", "counts the commits unique to each primary"),
-                self.remedy("rejoin", "makes NODE a replica and discards its own commits", node="NODE"),
+                self.make_remedy("status", "counts the commits unique to each primary"),
+                self.make_remedy("rejoin", "makes NODE a replica and discards its own commits", node="NODE"),
             ],
         )
 
@@ -160,7 +169,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         return [node for node in self.nodes if roles[node.name] == "replica"]
 
     @connection_reuse.reuse_connections()
-    def replication(self) -> list[dict[str, Any]]:
+    def read_pg_stat_replication(self) -> list[dict[str, Any]]:
         """Return the primary's pg_stat_replication, one dict per connected replica. Raises ClusterError."""
         with self.primary().session() as connection:
             return sql.read_pg_stat_replication(connection)
@@ -212,16 +221,16 @@ class Cluster(deprecation.LegacyAttributeSupport):
 
         With `wait=False` it returns {} at once. The setting is applied even with too few replicas; commits then hang.
         """
-        wanted = Replication.from_arguments(mode, k, level)
+        wanted = SyncReplicationSetting.from_arguments(mode, k, level)
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
-            self.check_owned("configured")
+            self.check_may_be_changed("configured")
         with self._operation(f"synchronous {wanted}"):
             if not wait:
                 changed = sync_replication.apply_sync_setting_without_waiting(self.nodes, wanted)
                 pending_sync_config.record_pending_setting(self, wanted, applied_on=changed)
                 return {}
             primary = self.primary()
-            unreachable = self.cut_from(primary)
+            unreachable = self.nodes_partitioned_from(primary)
             states = sync_replication.apply_sync_setting(self.nodes, primary, wanted, deadline_s, unreachable)
             pending_sync_config.record_pending_setting(self, wanted, applied_on={primary.name, *states})
             return states
@@ -245,7 +254,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
                 with contextlib.suppress(WaitTimeout):
                     wait_until(is_streaming, grace_s, awaited, node)
                     continue
-                if detached := self.detached_replicas().get(node.name):
+                if detached := self.find_non_replicating_nodes().get(node.name):
                     raise detached
                 try:
                     wait_until(is_streaming, deadline_s - grace_s, awaited, node)
@@ -259,7 +268,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
                     raise
 
     @connection_reuse.reuse_connections()
-    def detached_replicas(self) -> dict[str, ClusterError]:
+    def find_non_replicating_nodes(self) -> dict[str, ClusterError]:
         """Find the nodes that are not configured or not able to replicate from the primary, such as an old primary.
 
         Stopped nodes are checked too. Return a dict that maps each such node's name to a ClusterError with the reason
@@ -275,7 +284,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         with contextlib.suppress(ClusterError):  # the primary has failed meanwhile
             reasons |= find_streaming_failures(primary, configured)
         return {
-            name: ClusterError(reason, node=name, remedy=self.remedy("rejoin", "makes it a replica", node=name))
+            name: ClusterError(reason, node=name, remedy=self.make_remedy("rejoin", "makes it a replica", node=name))
             for name, reason in reasons.items()
             if reason
         }
@@ -286,7 +295,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
 
         Raises WaitTimeout; ClusterError if the primary is partitioned.
         """
-        self.check_connected(primary := self.primary(), "no replica catches up")
+        self.check_not_partitioned(primary := self.primary(), "no replica catches up")
         with primary.session() as connection:
             target = sql.flush_wal(connection)
         deadline = time.monotonic() + deadline_s
@@ -356,22 +365,22 @@ class Cluster(deprecation.LegacyAttributeSupport):
         """Return the names of the nodes that `partition` has separated from the others."""
         return self.network.partitioned() if self.network else set()
 
-    def cut_from(self, primary: Node) -> set[str]:
+    def nodes_partitioned_from(self, primary: Node) -> set[str]:
         """Return the nodes that are partitioned from `primary`; pg_stat_replication may still list them."""
         partitioned = self.partitioned()
         return {
             node.name for node in self.nodes if node.name != primary.name and partitioned & {node.name, primary.name}
         }
 
-    def check_connected(self, node: Node, consequence: str) -> None:
+    def check_not_partitioned(self, node: Node, consequence: str) -> None:
         """Raise ClusterError if `node` is partitioned, with the message "the node is partitioned, so CONSEQUENCE"."""
         if node.name in self.partitioned():
             remedy = make_text_remedy(f"`cluster.heal({node.name!r})` ends the partition")
             raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)
 
-    def _require_network(self, verb: str) -> Network:
+    def _require_network(self, verb: str) -> SupportsNetworkFaults:
         if self.network is None:
-            self.check_owned(verb)
+            self.check_may_be_changed(verb)
             raise ClusterError(f"cluster {self.name} cannot be {verb}: it has no relays between its nodes")
         return self.network
 
@@ -408,9 +417,9 @@ class Cluster(deprecation.LegacyAttributeSupport):
         call `rejoin` for one of them. `on_promoted` is called with the new primary as soon as it accepts writes, before
         replicas follow it.
         """
-        from labkit.ha.failover import Policy, cluster_operations, switchover
+        from labkit.ha.failover import Policy, entry_points, switchover
 
-        self.check_owned("failed over")
+        self.check_may_be_changed("failed over")
         successor, failed = self._resolve_node_name(to), self._resolve_node_name(old)
         policy = Policy(
             accept_data_loss=accept_data_loss,
@@ -418,7 +427,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
             fences=fence,
         )
         with self._operation("failover"):
-            return cluster_operations.fail_over(self, successor, failed, policy, on_promoted)
+            return entry_points.fail_over(self, successor, failed, policy, on_promoted)
 
     def switchover(self, to: Node | str | None = None) -> Node:
         """Make `to`, or any replica, the primary without losing a commit, and return it. The old primary follows it.
@@ -429,11 +438,11 @@ class Cluster(deprecation.LegacyAttributeSupport):
         changed, if a node is frozen or partitioned, or if fewer replicas are streaming than synchronous replication
         requires.
         """
-        from labkit.ha.failover import cluster_operations
+        from labkit.ha.failover import entry_points
 
-        self.check_owned("switched over")
+        self.check_may_be_changed("switched over")
         with self._operation("switchover"):
-            return cluster_operations.switch_over(self, self._resolve_node_name(to))
+            return entry_points.switch_over(self, self._resolve_node_name(to))
 
     def rejoin(self, node: Node | str) -> str:
         """Make `node` a replica of the primary again, whatever fault it suffered, and wait until it streams.
@@ -443,12 +452,12 @@ class Cluster(deprecation.LegacyAttributeSupport):
         The node is healed, resumed, started or rewound as needed. Commits that only it has are discarded. Returns a
         description of the steps taken, with the number of discarded commits.
         """
-        from labkit.ha.failover import cluster_operations
+        from labkit.ha.failover import entry_points
 
-        self.check_owned("changed")
+        self.check_may_be_changed("changed")
         target = self.node(node)
         with self._operation(f"rejoin {target.name}"):
-            return cluster_operations.rejoin(self, target)
+            return entry_points.rejoin(self, target)
 
     def _resolve_node_name(self, node: Node | str | None) -> str:
         return "" if node is None or node == "" else self.node(node).name

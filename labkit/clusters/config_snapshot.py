@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.progress import print_notice
 from labkit.clusters import sql
 from labkit.clusters.node import Node
@@ -65,7 +65,7 @@ def _read_configuration(connection: sql.Connection) -> ServerConfiguration:
     ((version, is_replica),) = connection.execute(query).fetchall()
     rows = [] if is_replica else connection.execute(_INDEXES_QUERY, [MAX_INDEXES + 1]).fetchall()
     # Escape control characters in index names, because labkit refuses to open a run.json that contains them.
-    indexes = {escape_controls(name, ""): definition for name, definition in rows}
+    indexes = {escape_control_characters(name, ""): definition for name, definition in rows}
     return ServerConfiguration(
         version=version.partition(" ")[0],
         tls=connection.pgconn.ssl_in_use,

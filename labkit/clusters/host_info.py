@@ -13,7 +13,7 @@ from labkit._internal import distribution, paths
 from labkit.clusters import resource_limits
 from labkit.clusters.system import external_commands
 from labkit.results.sanitize import anonymize_paths as anonymize_paths
-from labkit.results.schema import Git, Host, UpdatableRunFields
+from labkit.results.schema import GitCheckout, Host, UpdatableRunFields
 
 
 def collect_software_versions() -> dict[str, str]:
@@ -27,7 +27,7 @@ def collect_software_versions() -> dict[str, str]:
     }
 
 
-def read_git_commit() -> Git | None:
+def read_git_commit() -> GitCheckout | None:
     """Return the checkout's commit and whether it has uncommitted changes; None outside a git checkout."""
 
     def run_git(*arguments: str) -> str:
@@ -35,7 +35,7 @@ def read_git_commit() -> Git | None:
         return result.stdout.strip()
 
     try:
-        return Git(commit=run_git("rev-parse", "HEAD"), dirty=bool(run_git("status", "--porcelain")))
+        return GitCheckout(commit=run_git("rev-parse", "HEAD"), dirty=bool(run_git("status", "--porcelain")))
     except (OSError, subprocess.SubprocessError):
         return None
 

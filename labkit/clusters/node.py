@@ -45,7 +45,9 @@ _RECONNECT_S = 10.0
 _LABKIT_CONNECTION_OPTIONS = ("application_name", "connect_timeout")
 
 
-@deprecation.accept_legacy_members(following="build_replication_settings")
+@deprecation.accept_legacy_members(
+    following="build_replication_settings", upstream="replication_address", follow="repoint_without_waiting"
+)
 class Node:
     """One server of a cluster, such as `cluster.primary()` or `cluster.node("pg2")`.
 
@@ -94,7 +96,7 @@ class Node:
         self._peer = address
 
     @property
-    def upstream(self) -> tuple[str, int]:
+    def replication_address(self) -> tuple[str, int]:
         """The host and port that replicas, pg_basebackup and pg_rewind use to connect to this node.
 
         This is normally `peer`. Before PostgreSQL 16, the host is the folder of the server's Unix socket instead, to
@@ -107,7 +109,7 @@ class Node:
     @property
     def addresses(self) -> set[tuple[str, int]]:
         """Every host and port that a replica's primary_conninfo may use for this node."""
-        return {self.peer, self.upstream}
+        return {self.peer, self.replication_address}
 
     @property
     def url(self) -> Url:
@@ -118,7 +120,7 @@ class Node:
         """Return the URL for `user`, without labkit's own connection options. The user `admin` is a superuser."""
         keywords = conninfo_to_dict(self.conninfo(user))
         omitted = (*_LABKIT_CONNECTION_OPTIONS, *self._options)
-        return Url.of({name: value for name, value in keywords.items() if name not in omitted})
+        return Url.from_libpq_keywords({name: value for name, value in keywords.items() if name not in omitted})
 
     def sql(self, query: str, params: Sequence[Any] | Mapping[str, Any] | None = None) -> pd.DataFrame | Any:
         """Run SQL as the administrator, in autocommit mode; return its rows as a DataFrame, or None if it has none.
@@ -287,7 +289,7 @@ class Node:
                 self._restart_with_settings(values)
                 return
             with self.session() as connection:
-                sql.configure(connection, values)
+                sql.alter_system_and_reload(connection, values)
                 pending = sql.list_pending_restart_settings(connection, values)
         if pending:
             problem = f"{self.name}: a change of {', '.join(pending)} takes effect only after a restart"
@@ -302,7 +304,7 @@ class Node:
         with self.session() as connection:
             old_auto_conf = self.control.read_file(_AUTO_CONF, 0, 2**20).decode()
             replicas = sql.list_streaming_replicas(connection, 0)
-            sql.configure(connection, settings)
+            sql.alter_system_and_reload(connection, settings)
         self.stop()
         try:
             self.start()
@@ -319,7 +321,7 @@ class Node:
     def reload(self) -> None:
         """Reload the server's configuration files, with pg_reload_conf()."""
         with self.session() as connection:
-            sql.reload(connection)
+            sql.reload_configuration(connection)
 
     def wait_ready(self, deadline_s: float = 60.0, database: str = DATABASE) -> None:
         """Wait until the server responds to a query in `database`.
@@ -364,10 +366,10 @@ class Node:
             if sql.read_role(connection) == "primary":
                 remedy = make_text_remedy("rewind it or rebuild it as a replica first")
                 raise ClusterError("a primary cannot be repointed", remedy=remedy)
-            self.follow(to, connection, source)
+            self.repoint_without_waiting(to, connection, source)
             self.wait_following(to, connection, deadline_s, source)
 
-    def follow(self, to: Node, connection: Connection, source: Connection | None = None) -> None:
+    def repoint_without_waiting(self, to: Node, connection: Connection, source: Connection | None = None) -> None:
         """Configure this replica to stream from `to`, over the superuser connection `connection`, without waiting.
 
         `source` is a connection to the node `to`. It is used to create this replica's slot there, because replication
@@ -375,7 +377,7 @@ class Node:
         """
         if source is not None:
             sql.create_slot(source, self.name)
-        sql.configure(connection, self.build_replication_settings(to))
+        sql.alter_system_and_reload(connection, self.build_replication_settings(to))
 
     def build_replication_settings(self, to: Node) -> dict[str, str]:
         """Return the settings that make this node stream from `to`: primary_conninfo and primary_slot_name."""
@@ -387,7 +389,7 @@ class Node:
         PostgreSQL logs primary_conninfo whenever it changes. To keep the password out of the log, the value names the
         node's passfile instead, if the node has one.
         """
-        host, port = primary.upstream
+        host, port = primary.replication_address
         keywords = conninfo_to_dict(primary.conninfo("replication", application_name=self.name, host=host, port=port))
         if self.passfile is not None:
             del keywords["password"]

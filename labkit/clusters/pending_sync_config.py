@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from labkit._internal import files
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
 
 
-def record_pending_setting(cluster: Cluster, wanted: Replication, applied_on: Collection[str]) -> None:
+def record_pending_setting(cluster: Cluster, wanted: SyncReplicationSetting, applied_on: Collection[str]) -> None:
     """Save `wanted` as the pending setting of every node, except those in `applied_on`, which already have it."""
     if not PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
         return
@@ -33,10 +33,10 @@ def record_pending_setting(cluster: Cluster, wanted: Replication, applied_on: Co
             files.write_atomically(file, json.dumps(asdict(wanted)), durable=False)
 
 
-def read_pending_setting(cluster: Cluster, node: str) -> Replication | None:
+def read_pending_setting(cluster: Cluster, node: str) -> SyncReplicationSetting | None:
     """Return the synchronous replication setting that is pending for `node`; None if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        return Replication(**json.loads(_pending_setting_path(cluster, node).read_text(encoding="utf-8")))
+        return SyncReplicationSetting(**json.loads(_pending_setting_path(cluster, node).read_text(encoding="utf-8")))
     return None
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.remedies import Remedy
 from labkit.clusters import sql, wal
@@ -48,7 +48,7 @@ def find_settings_lower_than_pg_control(control: NodeControl, connection: sql.Co
     if not isinstance(control, SupportsOfflineFileAccess):
         return {}
     try:
-        text = control.run_program("pg_controldata", f"--pgdata={control.data}")
+        text = control.run_program("pg_controldata", f"--pgdata={control.data_directory_path}")
     except ClusterError:
         return {}
     recorded = dict(re.findall(r"^(\w+) setting:\s+(\d+)$", text, re.MULTILINE))
@@ -128,7 +128,8 @@ def find_recovery_conflict(connection: sql.Connection, node: str) -> ClusterErro
     if not sessions:
         return None
     listing = join_with_and(
-        escape_controls(f"session {pid} ({', '.join(filter(None, details))})", "") for pid, *details in sessions
+        escape_control_characters(f"session {pid} ({', '.join(filter(None, details))})", "")
+        for pid, *details in sessions
     )
     statement = "SELECT " + ", ".join(f"pg_terminate_backend({pid})" for pid, *_ in sessions)
     return ClusterError(

@@ -64,13 +64,13 @@ def reserve_cluster(
     if wait_s and files.is_locked(lock):
         print_notice(f"an experiment uses cluster {cluster} now; waiting up to {wait_s:g} s for it to finish")
     with files.hold_lock(lock, make_busy_error, max(wait_s, _MIN_LOCK_WAIT_S)):
-        if read_marker(provider, cluster, "run"):
+        if read_run_id_marker(provider, cluster, "run"):
             with _hold_guard_lock(provider, cluster):  # wait until any teardown in progress has finished
                 pass
         yield
 
 
-def read_wait_timeout_s() -> float:
+def read_reservation_timeout_s() -> float:
     """Return $LABKIT_WAIT_S, the time that an experiment waits for a cluster that is in use. Raises BadInput."""
     value = os.environ.get("LABKIT_WAIT_S") or "0"
     if not value.isdecimal():
@@ -100,7 +100,7 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
     ) as guard:
         try:
             for cluster in clusters:
-                write_marker(provider, cluster, "run", run)
+                write_run_id_marker(provider, cluster, "run", run)
             assert guard.stdin is not None
             with files.drop_descriptor_on_fork(guard.stdin.fileno()):
                 yield
@@ -112,7 +112,7 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
 
 def find_killed_run_of_cluster(provider: ProviderName, cluster: str) -> str:
     """Return the ID of the run that was killed before it could take the cluster down; empty if there is none."""
-    run = read_marker(provider, cluster, "run")
+    run = read_run_id_marker(provider, cluster, "run")
     return "" if run and files.is_locked(_lock_or_marker_path(provider, cluster, "experiment.lock")) else run
 
 
@@ -131,13 +131,13 @@ def mark_as_user_owned(provider: ProviderName, cluster: str) -> None:
 MarkerKind = Literal["run", "unfinished", "own"]
 
 
-def write_marker(provider: ProviderName, cluster: str, marker: MarkerKind, run: str) -> None:
+def write_run_id_marker(provider: ProviderName, cluster: str, marker: MarkerKind, run: str) -> None:
     if PROVIDER_DECLARATIONS[provider].owns_servers:
         private_folders.create_private_folder(PROVIDER_DECLARATIONS[provider].root())
         files.write_atomically(_lock_or_marker_path(provider, cluster, marker), run, durable=False)
 
 
-def read_marker(provider: ProviderName, cluster: str, marker: MarkerKind) -> str:
+def read_run_id_marker(provider: ProviderName, cluster: str, marker: MarkerKind) -> str:
     """Return the run ID stored in one of a cluster's marker files; empty if that file does not exist."""
     try:
         return _lock_or_marker_path(provider, cluster, marker).read_text(encoding="utf-8")
@@ -156,7 +156,7 @@ def remove_locks_and_markers(provider: ProviderName, cluster: str) -> None:
         file.unlink(missing_ok=True)
 
 
-def take_down_abandoned_clusters(provider: ProviderName) -> None:
+def delete_abandoned_temporary_clusters(provider: ProviderName) -> None:
     """Delete the temporary clusters of runs that were killed along with their guard process.
 
     This happens when the container that labkit runs in is stopped, for example.
@@ -192,7 +192,7 @@ def _tear_down_clusters(provider_name: str, run: str, action: str, *clusters: st
                 remove_markers(name, cluster, "run")
                 if action == "purge":
                     remove_markers(name, cluster, "own", "unfinished")
-            if run == cluster and cluster not in provider.names():
+            if run == cluster and cluster not in provider.list_cluster_names():
                 remove_locks_and_markers(name, cluster)
 
 

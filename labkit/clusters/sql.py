@@ -24,6 +24,7 @@ from psycopg.rows import class_row, dict_row
 from psycopg.sql import SQL, Identifier
 from psycopg.sql import Literal as Quoted
 
+from labkit._internal import deprecation
 from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.remedies import Remedy
 from labkit.clusters import connection_reuse
@@ -67,6 +68,7 @@ def hide_pgservice() -> Iterator[None]:
             os.putenv(SERVICE_VARIABLE, service)
 
 
+@deprecation.accept_legacy_members(furthest="highest_lsn")
 @dataclass(frozen=True)
 class WalPosition:
     """One server's WAL position, as integer LSNs.
@@ -82,7 +84,7 @@ class WalPosition:
     replayed: int | None = None
 
     @property
-    def furthest(self) -> int:
+    def highest_lsn(self) -> int:
         """The highest of the known LSNs; 0 if none is known."""
         return max((self.written or 0, self.flushed or 0, self.received or 0, self.replayed or 0))
 
@@ -152,7 +154,7 @@ def read_settings_fast(connection: Connection, names: Iterable[str]) -> dict[str
     return dict(zip(wanted, values, strict=True))
 
 
-def configure(connection: Connection, changes: Mapping[str, str | None]) -> None:
+def alter_system_and_reload(connection: Connection, changes: Mapping[str, str | None]) -> None:
     """Run ALTER SYSTEM for each change (None resets it), then reload. Raises ClusterError if one is rejected."""
     for name, value in changes.items():
         items = [] if value is None else [value]
@@ -167,7 +169,7 @@ def configure(connection: Connection, changes: Mapping[str, str | None]) -> None
             connection.execute(statement)
         except psycopg.Error as error:
             raise ClusterError(f"{name} cannot be set to {value!r}: {error.diag.message_primary or error}") from error
-    reload(connection)
+    reload_configuration(connection)
 
 
 _QUOTED_LIST = re.compile(r"\w+_libraries|search_path|temp_tablespaces|unix_socket_directories", re.IGNORECASE)
@@ -177,7 +179,7 @@ No view shows that flag, so the names are hard-coded here, as they are in pg_dum
 """
 
 
-def reload(connection: Connection) -> None:
+def reload_configuration(connection: Connection) -> None:
     """Call pg_reload_conf(). The server applies the new configuration shortly afterwards, not immediately."""
     connection_reuse.invalidate_connections(connection)
     connection.execute("SELECT pg_reload_conf()")
@@ -369,7 +371,7 @@ def ensure_login_role(connection: Connection, name: str, password: str, attribut
     connection.execute(SQL("{} ROLE {} {} PASSWORD {}").format(verb, Identifier(name), options, verifier))
 
 
-def create_roles(connection: Connection, database: str, passwords: Mapping[str, str]) -> None:
+def create_database_and_roles(connection: Connection, database: str, passwords: Mapping[str, str]) -> None:
     """Create the database and its roles: labkit_app may only read and write rows, labkit_replication only replicate."""
     ensure_login_role(connection, "labkit_admin", passwords["labkit_admin"])
     ensure_login_role(connection, "labkit_app", passwords["labkit_app"])

@@ -21,7 +21,7 @@ SELECT pg_is_wal_replay_paused(),
        coalesce(extract(epoch FROM now() - pg_last_xact_replay_timestamp())::float8, 0)"""
 
 
-def check_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> None:
+def check_enough_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> None:
     """Raise ClusterError if commits would hang, because too few synchronous replicas connect by the deadline."""
     with primary.session() as connection:
         needed = sync_replication.read_sync_setting(connection).guaranteed_replicas

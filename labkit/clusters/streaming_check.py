@@ -44,8 +44,8 @@ class StreamingCheck:
         position = sql.read_wal_position(self._replica)
         if divergence := describe_divergence(position.replayed or 0, self._find_common_wal_end(), source):
             return divergence
-        if position.furthest != self._last_lsn:
-            self._last_lsn, self._last_progress_at = position.furthest, time.monotonic()
+        if position.highest_lsn != self._last_lsn:
+            self._last_lsn, self._last_progress_at = position.highest_lsn, time.monotonic()
         self._needs_removed_wal = self._last_lsn < sql.read_oldest_wal_lsn(self._source)
         if self._needs_removed_wal and time.monotonic() - self._last_progress_at >= _STALLED_S:
             return describe_missing_wal(self._last_lsn, source)

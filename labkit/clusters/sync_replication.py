@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
-from labkit._internal.sync_replication_setting import REMOTE_LEVELS, Replication
+from labkit._internal.sync_replication_setting import REMOTE_LEVELS, SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
@@ -23,7 +23,11 @@ SYNC_STANDBY_LOG_LINE = re.compile(
 
 
 def apply_sync_setting(
-    nodes: Sequence[Node], primary: Node, wanted: Replication, deadline_s: float = 15.0, cut: Collection[str] = ()
+    nodes: Sequence[Node],
+    primary: Node,
+    wanted: SyncReplicationSetting,
+    deadline_s: float = 15.0,
+    cut: Collection[str] = (),
 ) -> dict[str, str]:
     """Set synchronous replication on every node, so that it survives a failover; wait until the primary enforces it.
 
@@ -42,12 +46,12 @@ def apply_sync_setting(
     running = [node for node in nodes if node is primary or query_role_or_none(node) is not None]
     replicas = [node for node in running if node is not primary]
     names = [node.name for node in replicas if node.name not in cut]
-    wanted.check(len(names), [node.name for node in nodes if node not in running], sorted(cut))
-    expected = wanted.sync_states(names)
+    wanted.check_satisfiable(len(names), [node.name for node in nodes if node not in running], sorted(cut))
+    expected = wanted.expected_sync_states(names)
     deadline = time.monotonic() + deadline_s
     standby_order = sorted((node.name for node in nodes), key=lambda name: name in cut)
 
-    def configure_node(node: Node, setting: Replication) -> None:
+    def configure_node(node: Node, setting: SyncReplicationSetting) -> None:
         node.configure(build_node_settings(setting, [name for name in standby_order if name != node.name]))
 
     with primary.session() as connection, restore_sync_settings_on_timeout(running) as previous:
@@ -111,14 +115,14 @@ def _warn_if_statements_keep_old_level(primary: Node, connection: sql.Connection
         )
 
 
-def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replication) -> set[str]:
+def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: SyncReplicationSetting) -> set[str]:
     """Apply `wanted` to every reachable primary, even with too few replicas. Return the names of the changed nodes.
 
     A replica gets the new setting only if that does not raise the required number of synchronous replicas. A failover
     reads this number on the replicas to rule out data loss. It may therefore rise there only once the primary enforces
     it, which this function does not wait for. Raises BadInput, ClusterError.
     """
-    wanted.check(len(nodes) - 1)
+    wanted.check_satisfiable(len(nodes) - 1)
     roles, configured = {node: query_role_or_none(node) for node in nodes}, set()
     for node in sorted((node for node in nodes if roles[node]), key=lambda node: roles[node] == "primary"):
         with node.session() as connection:
@@ -127,12 +131,14 @@ def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: Replicatio
                 or read_sync_setting(connection).guaranteed_replicas >= wanted.guaranteed_replicas
             ):
                 others = [other.name for other in nodes if other is not node]
-                sql.configure(connection, build_node_settings(wanted, others))
+                sql.alter_system_and_reload(connection, build_node_settings(wanted, others))
                 configured.add(node.name)
     return configured
 
 
-def wait_until_enforced(primary: Node, connection: sql.Connection, setting: Replication, deadline_s: float) -> None:
+def wait_until_enforced(
+    primary: Node, connection: sql.Connection, setting: SyncReplicationSetting, deadline_s: float
+) -> None:
     """Wait until the primary enforces `setting`, and until earlier commits have reached its k replicas too.
 
     A failover relies on the setting to mean that every acknowledged commit is on k replicas. Raises WaitTimeout.
@@ -164,7 +170,7 @@ def _is_sync_candidate(row: Mapping[str, object]) -> bool:
 
 
 @contextlib.contextmanager
-def restore_sync_settings_on_timeout(nodes: Sequence[Node]) -> Iterator[dict[str, Replication]]:
+def restore_sync_settings_on_timeout(nodes: Sequence[Node]) -> Iterator[dict[str, SyncReplicationSetting]]:
     """Yield each node's synchronous replication setting; restore it on WaitTimeout, so that commits do not hang."""
     before = {node.name: node.settings(_SETTINGS) for node in nodes}
     try:
@@ -180,9 +186,9 @@ _SYNCHRONOUS_STATES = ("sync", "quorum")
 _SETTINGS = ("synchronous_standby_names", "synchronous_commit")
 
 
-def build_node_settings(wanted: Replication, others: Sequence[str]) -> Mapping[str, str | None]:
+def build_node_settings(wanted: SyncReplicationSetting, others: Sequence[str]) -> Mapping[str, str | None]:
     """Return synchronous_standby_names and synchronous_commit for a node whose possible replicas are `others`."""
-    return {"synchronous_standby_names": wanted.standby_names(others), "synchronous_commit": wanted.level}
+    return {"synchronous_standby_names": wanted.format_standby_names(others), "synchronous_commit": wanted.level}
 
 
 def read_logged_sync_standbys(node: Node) -> list[str]:
@@ -190,10 +196,10 @@ def read_logged_sync_standbys(node: Node) -> list[str]:
     return [match[1] for match in SYNC_STANDBY_LOG_LINE.finditer(node.control.log_tail(2000))]
 
 
-def read_sync_setting(connection: sql.Connection) -> Replication:
+def read_sync_setting(connection: sql.Connection) -> SyncReplicationSetting:
     """Return a server's synchronous replication setting. Raises BadInput for a value that PostgreSQL would reject."""
     return _parse_settings(sql.read_settings(connection, _SETTINGS))
 
 
-def _parse_settings(values: Mapping[str, str]) -> Replication:
-    return Replication.from_setting(values["synchronous_standby_names"], values["synchronous_commit"])
+def _parse_settings(values: Mapping[str, str]) -> SyncReplicationSetting:
+    return SyncReplicationSetting.from_standby_names(values["synchronous_standby_names"], values["synchronous_commit"])

@@ -19,7 +19,7 @@ class Url(str):
     __slots__ = ()
 
     @classmethod
-    def of(cls, keywords: Mapping[str, object]) -> Url:
+    def from_libpq_keywords(cls, keywords: Mapping[str, object]) -> Url:
         """Build a URL from libpq keywords. Those without a fixed position in a URL become query parameters."""
         rest = {name: str(value) for name, value in keywords.items()}
         user, password, host, port, database = (

@@ -47,4 +47,4 @@ def run_waldump(
     parts = [divmod(lsn // segment_bytes, 2**32 // segment_bytes) for lsn in (start, end - 1)]
     names = [f"{timeline:08X}{high:08X}{low:08X}" for high, low in parts]
     span = [f"--start={format_lsn(start)}", f"--end={format_lsn(end)}"]
-    return control.run_program("pg_waldump", f"--path={control.data}/pg_wal", *options, *span, *names)
+    return control.run_program("pg_waldump", f"--path={control.data_directory_path}/pg_wal", *options, *span, *names)

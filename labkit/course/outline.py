@@ -45,7 +45,7 @@ def list_lab_notebooks() -> list[Path]:
     return [paths.notebooks_folder() / paths.LABS / lab for lab in LABS]
 
 
-def read_lesson_question(notebook: str) -> str:
+def read_lesson_title(notebook: str) -> str:
     """Return the question that a lesson investigates, which is the first heading of its notebook."""
     # Parse the file as JSON, because nbformat takes a second to import.
     cells = json.loads((paths.notebooks_folder() / notebook).read_text(encoding="utf-8"))["cells"]

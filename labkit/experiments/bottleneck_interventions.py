@@ -17,11 +17,11 @@ from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.errors import ClusterError, LoadError
 from labkit.experiments.capacity_checks import query_connection_limit
 from labkit.experiments.cpu_quota import get_cpu_limit
-from labkit.experiments.load_parameters import InterventionParameters
+from labkit.experiments.load_parameters import BottleneckDiagnosisParameters
 from labkit.experiments.measured_rounds import run_block
 from labkit.experiments.metrics_sampling import record_host_cpu
-from labkit.experiments.paired_rounds import order_in_round
-from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
+from labkit.experiments.read_load import PreparedReadLoad
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -44,7 +44,9 @@ MIN_SECONDS_PER_ARM = 9.0
 _WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38
 
 
-def run_interventions(reads: ReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: InterventionParameters) -> None:
+def rerun_with_one_factor_changed(
+    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: BottleneckDiagnosisParameters
+) -> None:
     """Rerun the planned loads in short rounds, changing one factor at a time, for about `interventions_s` in total.
 
     Start with the first arm, and continue with the others as time permits. For a sweep, use the highest user count.
@@ -61,7 +63,7 @@ def run_interventions(reads: ReadLoad, plan: Sequence[ScheduledBlock[ServingNode
 
 
 def _select_loads_to_examine(
-    reads: ReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]]
+    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]]
 ) -> list[ScheduledBlock[ServingNodes]]:
     """Return one planned block for each workload and arm whose bottleneck is still unknown, ordered by arm."""
     with_most_users: dict[tuple[str, str], ScheduledBlock[ServingNodes]] = {}
@@ -81,7 +83,7 @@ def _is_bottleneck_unknown(blocks: Sequence[LoadBlock]) -> bool:
     clients did not send more load.
     """
     usages = [(block.host_cpu, block.measured_s) for block in blocks if block.host_cpu is not None]
-    disturbed = bool(usages) and compute_average_usage(usages).disturbed
+    disturbed = bool(usages) and compute_average_usage(usages).has_interference
     return (
         not disturbed
         and not offered_load.has_too_many_errors(blocks)
@@ -93,7 +95,7 @@ def _count_users(arrivals: Arrivals) -> int:
     return arrivals.users if isinstance(arrivals, ClosedLoop) else 0
 
 
-def _find_measured_blocks(reads: ReadLoad, planned: ScheduledBlock[ServingNodes]) -> list[LoadBlock]:
+def _find_measured_blocks(reads: PreparedReadLoad, planned: ScheduledBlock[ServingNodes]) -> list[LoadBlock]:
     """Return the finished blocks that have the same workload and arm as the block `planned`.
 
     If some of them also have the same number of users, return only those.
@@ -105,9 +107,9 @@ def _find_measured_blocks(reads: ReadLoad, planned: ScheduledBlock[ServingNodes]
 
 
 def _run_intervention_rounds(
-    reads: ReadLoad,
+    reads: PreparedReadLoad,
     planned: ScheduledBlock[ServingNodes],
-    p: InterventionParameters,
+    p: BottleneckDiagnosisParameters,
     seconds: float,
     larger_pool: GeneratorPool | None,
 ) -> None:
@@ -120,8 +122,8 @@ def _run_intervention_rounds(
     for number in range(ROUNDS):
         if number >= MIN_ROUNDS and (time.monotonic() - started_at) * (number + 1) / number > seconds:
             return
-        for name in order_in_round(number, interventions):
-            cell = planned.cell.changed(round=number, phase="intervention", intervention=name)
+        for name in reverse_in_odd_rounds(number, interventions):
+            cell = planned.cell.with_changes(round=number, phase="intervention", intervention=name)
             short_block = dataclasses.replace(interventions[name], cell=cell, duration_s=_MEASURED_SHARE * slot_s)
             generators = larger_pool if larger_pool and name == "one load generator more" else reads.generators
             block_context = (
@@ -135,7 +137,10 @@ def _run_intervention_rounds(
 
 
 def _plan_applicable_interventions(
-    reads: ReadLoad, planned: ScheduledBlock[ServingNodes], larger_pool: GeneratorPool | None, provider: ProviderName
+    reads: PreparedReadLoad,
+    planned: ScheduledBlock[ServingNodes],
+    larger_pool: GeneratorPool | None,
+    provider: ProviderName,
 ) -> dict[Intervention, ScheduledBlock[ServingNodes]]:
     """Plan an unchanged control block, then one block per factor that can be changed, such as the connections."""
     interventions: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
@@ -159,7 +164,7 @@ def _can_be_sharded(planned: ScheduledBlock[ServingNodes], generators: int) -> b
 
 
 @contextlib.contextmanager
-def _open_pool_with_extra_generator(reads: ReadLoad) -> Iterator[GeneratorPool | None]:
+def _open_pool_with_extra_generator(reads: PreparedReadLoad) -> Iterator[GeneratorPool | None]:
     """Yield a process pool with one more load generator; None if the load does not run in labkit's own processes."""
     if not reads.generators.is_local or reads.generators.uses_external_generator:
         yield None

@@ -66,11 +66,11 @@ def resolve_nodes_per_arm(p: ReadLoadParameters, cluster: Cluster) -> Mapping[Ar
     Raises BadInput if an arm is invalid for this cluster, or has too few or too many connections for its nodes.
     """
     arms = {arm: resolve_arm(arm, cluster, p.connections, p.balancing_policy) for arm in p.measured_arms}
-    check_connections(p, arms)
+    check_connection_counts(p, arms)
     return arms
 
 
-def check_connections(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -> None:
+def check_connection_counts(p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes]) -> None:
     """Raise BadInput if an arm has too few connections to divide among its nodes, or more than a server allows.
 
     On an attached server, a load may use at most half of the free connections.

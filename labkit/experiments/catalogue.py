@@ -14,13 +14,13 @@ from weakref import WeakKeyDictionary
 from labkit._internal import deprecation
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
-from labkit.analysis.formatting import Sentences
+from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
+from labkit.analysis.formatting import SentenceList
 from labkit.analysis.report import run_summary as summaries
 from labkit.analysis.summaries import html, plain_text
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
 from labkit.experiments import notebook_results, sensitive_parameters
-from labkit.experiments.experiment_declaration import RUN_KINDS, Experiment, RunKind
+from labkit.experiments.experiment_declaration import RUN_KINDS, Experiment, NonExperimentRunKind
 from labkit.experiments.parameters import FailIf
 from labkit.results.checkers import completeness
 from labkit.results.schema import Scalar, Summary
@@ -66,8 +66,8 @@ def get_experiment(name: str) -> Experiment:
     raise BadInput(f"unknown experiment {name!r}; {hint}")
 
 
-def get_run_kind(run: Run) -> Experiment | RunKind:
-    """Return the Experiment or RunKind that analyses this run. Raises BadInput if its experiment is unknown."""
+def get_run_kind(run: Run) -> Experiment | NonExperimentRunKind:
+    """Return the Experiment or NonExperimentRunKind that analyses this run. Raises BadInput if there is none."""
     return RUN_KINDS.get(run.experiment) or get_experiment(run.experiment)
 
 
@@ -97,7 +97,7 @@ def _build_with_cache(run: Run, build: Callable[[Run], T]) -> T:
     return cast(T, cache[key])
 
 
-def verdicts(run: Run, fail_if: FailIf = "never") -> Sentences:
+def verdicts(run: Run, fail_if: FailIf = "never") -> SentenceList:
     """Return the conclusions of a run as a list of sentences.
 
     With `fail_if="invalid"`, raise RunError for an invalid run. With "disturbed", also raise it if other programs used
@@ -107,7 +107,7 @@ def verdicts(run: Run, fail_if: FailIf = "never") -> Sentences:
         raise BadInput(f"fail_if: {fail_if!r} is not among {', '.join(get_args(FailIf))}")
     run_answer = run.answer
     reasons = [f"is not valid: {'; '.join(run_answer.problems)}"] if run_answer.problems and fail_if != "never" else []
-    if fail_if == "disturbed" and summaries.was_disturbed(run):
+    if fail_if == "disturbed" and summaries.had_cpu_interference(run):
         reasons.append("was disturbed: other programs used CPU during the measurement")
     if reasons:
         error = RunError(f"run {run.id} {', and '.join(reasons)} (fail_if is {fail_if})")
@@ -144,10 +144,10 @@ def display_run(run: Run, bundle: Mapping[str, Any]) -> None:
         display_outputs([CellOutput(bundle)])
         return
     run_answer, figure = build_answer(run), build_answer_chart(run)
-    question = CellOutput({**bundle, **html_output(tag("em", run_answer.question)).data})
-    images = figure.outputs() if figure else []
+    question = CellOutput({**bundle, **build_html_output(tag("em", run_answer.question)).data})
+    images = figure.to_cell_outputs() if figure else []
     summary = html.build_summary_output(run_answer)
-    follow_ups = html.build_follow_ups_output(run_answer, _format_status_line(run))
+    follow_ups = html.build_follow_up_questions_output(run_answer, _format_status_line(run))
     display_outputs([question, summary, *images, follow_ups])
 
 
@@ -208,20 +208,22 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
     try:
         if no_results := completeness.make_no_results_error(run):
             raise no_results
-        executed = pages.execute_notebook(notebook, {"run_id": run}, run.notebook)
+        executed = pages.execute_notebook(notebook, {"run_id": run}, run.notebook_path)
         return notebook_results.HtmlPagePath(
             pages.save_summary_and_report(
                 executed, run, build_summary(run), build_answer_chart(run), build_rerun_command(run), judged
             )
         )
     except LabkitError as error:
-        if problems := completeness.find_problems(run):
+        if problems := completeness.find_missing_or_damaged_data(run):
             error.exit_code = RunDamaged.exit_code
             for problem in problems:
                 if problem != error.reason:
                     error.add_note(f"Not valid: {problem}.")
             run.save_summary(summaries.build_damaged_run_summary(run, error.reason))
-            run.page.unlink(missing_ok=True)  # an earlier HTML report would show results that are no longer valid
+            run.report_path.unlink(
+                missing_ok=True
+            )  # an earlier HTML report would show results that are no longer valid
         raise
 
 

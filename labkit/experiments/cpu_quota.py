@@ -64,7 +64,7 @@ def choose_connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float
     return min(max(2, generators, math.ceil(_CONNECTIONS_PER_CPU * cpus)), available)
 
 
-def with_connections_per_node(serving: ServingNodes, per_node: int | None) -> ServingNodes:
+def copy_with_connections_per_node(serving: ServingNodes, per_node: int | None) -> ServingNodes:
     return serving if per_node is None else dataclasses.replace(serving, connections=per_node * len(serving.nodes))
 
 

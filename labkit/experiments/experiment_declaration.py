@@ -17,7 +17,7 @@ from labkit.experiments.server_parameters import ServerParameters
 from labkit.results.schema import IMPORTED, Block, LoadBlock
 
 if TYPE_CHECKING:  # imports pandas, which the parameter modules must not load
-    from labkit.analysis.report.run_summary import Findings, SummaryModule
+    from labkit.analysis.report.run_summary import FindingsModule, SummaryModule
 
 
 @dataclass(frozen=True)
@@ -45,8 +45,8 @@ class Experiment:
         return self.parameters.__module__.removesuffix(".parameters")
 
     @property
-    def findings(self) -> Findings:
-        return cast("Findings", importlib.import_module(f"{self.package}.findings"))
+    def findings(self) -> FindingsModule:
+        return cast("FindingsModule", importlib.import_module(f"{self.package}.findings"))
 
     @property
     def summary_module(self) -> SummaryModule:
@@ -62,7 +62,7 @@ class Experiment:
 
 
 @dataclass(frozen=True)
-class RunKind:
+class NonExperimentRunKind:
     """Metadata of runs that are not experiments: imported logs and load tests. Their report code is in `folder`."""
 
     folder: str
@@ -74,8 +74,8 @@ class RunKind:
         return Path(__file__).with_name(self.folder) / "report.md"
 
     @property
-    def findings(self) -> Findings:
-        return cast("Findings", importlib.import_module(f"labkit.experiments.{self.folder}.findings"))
+    def findings(self) -> FindingsModule:
+        return cast("FindingsModule", importlib.import_module(f"labkit.experiments.{self.folder}.findings"))
 
     @property
     def summary_module(self) -> SummaryModule:
@@ -83,6 +83,8 @@ class RunKind:
 
 
 RUN_KINDS = {
-    IMPORTED: RunKind("imported", "What do these requests show?", ("tool",)),
-    LOAD_TEST: RunKind("load_test", "How does this load perform?", ("workload", "on", "vus", "rate", "connections")),
+    IMPORTED: NonExperimentRunKind("imported", "What do these requests show?", ("tool",)),
+    LOAD_TEST: NonExperimentRunKind(
+        "load_test", "How does this load perform?", ("workload", "on", "vus", "rate", "connections")
+    ),
 }

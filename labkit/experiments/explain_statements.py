@@ -22,11 +22,11 @@ from labkit.loadgen.workloads.script import parameter_types, validation
 from labkit.loadgen.workloads.script.steps import Statement
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.schema import LoadBlock
-from labkit.results.schema.events import ExplainSkipped, ServerLoadStats, ServersCompared
+from labkit.results.schema.events import CacheAndCpuCompared, ExplainSkipped, ServerLoadStats
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
-    from labkit.analysis.summaries.explain_diagnosis import Explanation
+    from labkit.analysis.summaries.explain_diagnosis import TimingDiagnosis
 
 EXPLAIN_BUDGET_S = 4.0
 """The time budget for explaining all statements of a run."""
@@ -45,7 +45,9 @@ BufferCounts = Mapping[str, tuple[int, int]]
 """Each node's cumulative page counts, by node name: (hits in shared_buffers, reads from the operating system)."""
 
 
-def explain(cluster: Cluster | str, statement: str, *, seconds: float = 5.0, timeout_s: float = 30.0) -> Explanation:
+def explain(
+    cluster: Cluster | str, statement: str, *, seconds: float = 5.0, timeout_s: float = 30.0
+) -> TimingDiagnosis:
     """Measure whether a read-only statement is slower on a replica, and find the cause if EXPLAIN shows it.
 
         found = labkit.explain(cluster, "SELECT count(*) FROM orders WHERE region = 3")
@@ -107,7 +109,7 @@ def find_slowest_replica(run: Run, replicas: Sequence[Node]) -> Node:
     return max(replicas, key=lambda node: elapsed_ns[node.name] / max(responses[node.name], 1))
 
 
-def record_server_comparison(
+def record_primary_replica_comparison(
     run: Run, nodes: Sequence[Node], pages: tuple[BufferCounts, BufferCounts], timeout_s: float, *, crowds: bool
 ) -> None:
     """Record the shared_buffers hits and page reads of a primary and a replica during the load.
@@ -127,11 +129,11 @@ def record_server_comparison(
         server_stats.append(
             ServerLoadStats(node=node.name, hit=hit * is_known, read=read * is_known, crowd_ms=cpu_test_ms)
         )
-    run.record_event(ServersCompared(primary=server_stats[0], replica=server_stats[1], sessions=sessions))
+    run.record_event(CacheAndCpuCompared(primary=server_stats[0], replica=server_stats[1], sessions=sessions))
 
 
 def _choose_cpu_test_session_count(run: Run, primary: Node, replica: Node) -> int:
-    """Return how many concurrent sessions the CPU speed test of `record_server_comparison` uses.
+    """Return how many concurrent sessions the CPU speed test of `record_primary_replica_comparison` uses.
 
     Return 0 to skip the test, if the two nodes had similar throughput or too few rounds were measured.
     """

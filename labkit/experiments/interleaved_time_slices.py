@@ -11,8 +11,8 @@ from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.experiments.capacity_checks import query_connection_limit
 from labkit.experiments.cpu_quota import get_cpu_limit
 from labkit.experiments.measured_rounds import measure_rounds
-from labkit.experiments.paired_rounds import InterleavingParameters, order_in_round
-from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.paired_rounds import InterleavingParameters, reverse_in_odd_rounds
+from labkit.experiments.read_load import PreparedReadLoad
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import RoutingStrategy, ScheduledBlock, TargetProvider, build_block_spec
 from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleaved_loads
@@ -25,7 +25,7 @@ _FALLBACK_ROUNDS = 6
 
 
 def compare_arms_per_workload(
-    reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
+    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
     """Compare the arms on each workload by alternating them in short time slices. Raises LoadError.
 
@@ -44,7 +44,7 @@ def compare_arms_per_workload(
 
 
 def run_arms_in_alternating_time_slices(
-    reads: ReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
+    reads: PreparedReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> InterleavedResult:
     """Run one workload with the arms alternating in time slices. Record the result, or why this was not possible."""
     first, run = arms[0], reads.run
@@ -57,7 +57,7 @@ def run_arms_in_alternating_time_slices(
     }
     node_cpus = min(filter(None, limits), default=None)
     length_s = len(arms) * (reads.warmup_s + p.interleaved_duration_s)
-    started_at, done_s = time.monotonic(), reads.bar.done
+    started_at, done_s = time.monotonic(), reads.bar.completed_units
     if reason := _explain_why_not_interleavable(reads, arms, p):
         result = InterleavedResult(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
     else:
@@ -72,7 +72,7 @@ def run_arms_in_alternating_time_slices(
     return result
 
 
-def _build_load_spec(reads: ReadLoad, arm: ScheduledBlock[TargetProvider]) -> LoadSpec:
+def _build_load_spec(reads: PreparedReadLoad, arm: ScheduledBlock[TargetProvider]) -> LoadSpec:
     run, targets = reads.run, arm.target_provider.targets
     load = build_block_spec(
         run, len(run.blocks), arm.load, targets, arm.arrivals, arm.duration_s, reads.timeout_s, reads.seed
@@ -82,7 +82,7 @@ def _build_load_spec(reads: ReadLoad, arm: ScheduledBlock[TargetProvider]) -> Lo
 
 
 def _explain_why_not_interleavable(
-    reads: ReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
+    reads: PreparedReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> str:
     """Explain why these arms cannot be interleaved, or return an empty string if they can."""
     arrivals, generators = arms[0].arrivals, reads.generators
@@ -101,15 +101,15 @@ def _explain_why_not_interleavable(
 
 
 def _add_fallback_rounds(
-    reads: ReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
+    reads: PreparedReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
     """Measure extra rounds of all arms, using the time that was reserved for interleaving them."""
     block_s = max(p.min_block_s, p.interleaved_duration_s / _FALLBACK_ROUNDS)
     first_round = 1 + max(block.round for block in reads.run.record.blocks)
     plan = [
-        dataclasses.replace(arm, cell=arm.cell.changed(round=number), duration_s=block_s)
+        dataclasses.replace(arm, cell=arm.cell.with_changes(round=number), duration_s=block_s)
         for number in range(first_round, first_round + _FALLBACK_ROUNDS)
-        for arm in order_in_round(number, arms)
+        for arm in reverse_in_odd_rounds(number, arms)
     ]
     reads.bar.add_to_total(len(plan) * (reads.warmup_s + block_s))
     measure_rounds(reads, plan, repeats=0)

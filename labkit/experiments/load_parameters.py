@@ -16,7 +16,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
-from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
+from labkit.experiments.parameter_types import OneOrMore, build_choice_conversion, join_list
 from labkit.experiments.parameters import param
 from labkit.experiments.server_parameters import ClusterParameters
 from labkit.loadgen.dataset.rows import Locale
@@ -26,13 +26,13 @@ from labkit.loadgen.workloads.script.script_files import (
     ScriptMix,
     parse_variable_definitions,
     read_script_mix,
-    read_setup,
+    read_setup_file,
 )
 from labkit.results.checkers import arm_comparisons
 
-ReadArm = Annotated[Arm, one_of(PRIMARY_ONLY, REPLICAS, ALL_NODES, PRIMARY_ONLY_MORE, REPLICAS_MORE)]
-ReadWorkload = Annotated[str, one_of(*READ_WORKLOADS)]
-HttpServiceWorkload = Annotated[str, one_of(*SERVICE_ENDPOINTS)]
+ReadArm = Annotated[Arm, build_choice_conversion(PRIMARY_ONLY, REPLICAS, ALL_NODES, PRIMARY_ONLY_MORE, REPLICAS_MORE)]
+ReadWorkload = Annotated[str, build_choice_conversion(*READ_WORKLOADS)]
+HttpServiceWorkload = Annotated[str, build_choice_conversion(*SERVICE_ENDPOINTS)]
 UserCount = Annotated[int, Field(ge=1)]
 
 SCRIPTS_HELP = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
@@ -162,14 +162,14 @@ class ReadLoadParameters(ClusterParameters):
     def _find_confounded_arms(self) -> list[str]:
         """Return a problem for each arm that differs from its baseline in both its nodes and its connection count."""
         roles = {
-            arm: ["primary"] * arm.primary + ["replica"] * (arm.nodes(self.replicas) - arm.primary)
+            arm: ["primary"] * arm.primary + ["replica"] * (arm.count_nodes(self.replicas) - arm.primary)
             for arm in self.measured_arms
         }
         settings_by_arm: arm_comparisons.SettingsByArm = {
             str(arm): {
                 0: {
                     arm_comparisons.NODES: ", ".join(roles[arm]),
-                    arm_comparisons.CONNECTIONS: arm.connections(self.connections, self.replicas),
+                    arm_comparisons.CONNECTIONS: arm.count_connections(self.connections, self.replicas),
                 }
             }
             for arm in self.measured_arms
@@ -178,20 +178,20 @@ class ReadLoadParameters(ClusterParameters):
             f"arms: {comparison.arm} differs from {comparison.against} in {len(comparison.differs)} settings "
             f"({comparison.differences_text}), so a difference could not be attributed to one of them; "
             "add an intermediate arm"
-            for comparison in arm_comparisons.compare_read_arms(settings_by_arm)
+            for comparison in arm_comparisons.pair_read_arms_with_baselines(settings_by_arm)
             if len(comparison.differs) > 1
         ]
 
     def _find_connection_problems(self) -> list[str]:
         per_arm = {
-            arm: (arm.connections(self.connections, self.replicas), arm.nodes(self.replicas))
+            arm: (arm.count_connections(self.connections, self.replicas), arm.count_nodes(self.replicas))
             for arm in self.measured_arms
             # Skip arms that need more replicas than the cluster has.
-            if arm.nodes(self.replicas) and arm.connections(1, self.replicas)
+            if arm.count_nodes(self.replicas) and arm.count_connections(1, self.replicas)
         }
         problems = find_connection_count_problems(self.connections, per_arm, self.generator_count)
         per_node = {arm: math.ceil(total / nodes) for arm, (total, nodes) in per_arm.items()}
-        # The `max_connections` of attached servers is not known yet; `check_connections` checks it when the run starts.
+        # The `max_connections` of attached servers is not known yet; `check_connection_counts` checks it later.
         if not per_node or not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             return problems
         arm, allowed = max(per_node, key=per_node.__getitem__), read_configured_max_connections()
@@ -215,13 +215,13 @@ class MultiProcessParameters(ReadLoadParameters):
         return self.processes
 
 
-class SearchParameters(ReadLoadParameters):
+class SearchWorkloadParameters(ReadLoadParameters):
     """Parameters of a read load that may include searches by name."""
 
     hit_ratio: float = param(0.0, "fraction of searches that look for a name that exists", low=0, high=1)
 
 
-class RepeatDisturbedParameters(ReadLoadParameters):
+class RepeatDisturbedRoundsParameters(ReadLoadParameters):
     """Parameters of a read load whose rounds are repeated if other programs disturbed them."""
 
     repeat_disturbed: int = param(
@@ -229,7 +229,7 @@ class RepeatDisturbedParameters(ReadLoadParameters):
     )
 
 
-class InterventionParameters(RepeatDisturbedParameters):
+class BottleneckDiagnosisParameters(RepeatDisturbedRoundsParameters):
     """Parameters of a read load whose measured rounds are followed by short rounds that find the bottleneck."""
 
     policy: Policy = param("round-robin", "how requests are balanced among an arm's nodes")
@@ -269,7 +269,7 @@ class SingleWorkloadParameters(WorkloadOrScriptParameters):
     workload: str = param(GET_USER, f"the workload: {', '.join(READ_WORKLOADS)}, or your own: {SCRIPTS_HELP}")
 
 
-class MultiWorkloadParameters(WorkloadOrScriptParameters, SearchParameters):
+class MultiWorkloadParameters(WorkloadOrScriptParameters, SearchWorkloadParameters):
     """Parameters of an experiment that measures several workloads, one after another."""
 
     workloads: OneOrMore[ReadWorkload] = param(join_list((GET_USER, SEARCH_USERS)), "built-in workloads to run")
@@ -295,7 +295,7 @@ def _check_setup(tables_from: str) -> None:
         if not int(tables_from):
             raise BadInput("a scale of 0 makes empty tables; use at least 1")
     elif tables_from:
-        read_setup(tables_from)
+        read_setup_file(tables_from)
 
 
 def find_replica_count_problems(replicas: int, arms: Iterable[Arm]) -> list[str]:

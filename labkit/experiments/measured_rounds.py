@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
 from labkit.experiments.metrics_sampling import record_host_cpu
-from labkit.experiments.paired_rounds import order_in_round
-from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
+from labkit.experiments.read_load import PreparedReadLoad
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing import ServingNodes
@@ -19,7 +19,7 @@ BlockVariant = Callable[[ScheduledBlock[ServingNodes]], ScheduledBlock[ServingNo
 
 
 def plan_rounds(
-    reads: ReadLoad,
+    reads: PreparedReadLoad,
     rounds: int,
     when: Arrivals,
     duration_s: float,
@@ -32,14 +32,14 @@ def plan_rounds(
     """
     plan = []
     for (name, load), number in itertools.product(reads.workloads.items(), range(rounds)):
-        for variant in order_in_round(number, variants):
-            for arm in order_in_round(number, reads.serving):
+        for variant in reverse_in_odd_rounds(number, variants):
+            for arm in reverse_in_odd_rounds(number, reads.serving):
                 position = BlockSchedulePosition(workload=name, arm=str(arm), round=number)
                 plan.append(variant(ScheduledBlock(position, load, reads.serving[arm], when, duration_s)))
     return plan
 
 
-def measure_rounds(reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], repeats: int) -> None:
+def measure_rounds(reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], repeats: int) -> None:
     """Run the planned blocks, then repeat up to `repeats` rounds that other programs disturbed.
 
     A round consists of one block per arm, all with the same load. A disturbed round is repeated on all arms under a new
@@ -49,7 +49,7 @@ def measure_rounds(reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider
 
 
 def measure_rounds_incrementally(
-    reads: ReadLoad, parts: Iterable[Sequence[ScheduledBlock[TargetProvider]]], repeats: int
+    reads: PreparedReadLoad, parts: Iterable[Sequence[ScheduledBlock[TargetProvider]]], repeats: int
 ) -> None:
     """Run and repeat blocks like `measure_rounds`, but take them in batches from the iterable `parts`.
 
@@ -75,7 +75,7 @@ def measure_rounds_incrementally(
         original = rounds.pop(disturbed[0])
         repeat = []
         for planned, _ in original:
-            renumbered = dataclasses.replace(planned, cell=planned.cell.changed(round=number))
+            renumbered = dataclasses.replace(planned, cell=planned.cell.with_changes(round=number))
             reads.bar.add_to_total(reads.warmup_s + planned.duration_s)
             repeat.append((renumbered, run_block(reads, renumbered).block))
         record_host_cpu(reads.run, reads.sampler)
@@ -85,20 +85,20 @@ def measure_rounds_incrementally(
         )
         rounds[disturbed[0]] = kept
         for block in _get_blocks_by_number(reads, (block for _, block in discarded)):
-            reads.run.record_blocks(block.changed(replaced=True))
+            reads.run.record_blocks(block.with_changes(replaced=True))
 
 
-def run_block(reads: ReadLoad, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
+def run_block(reads: PreparedReadLoad, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
     """Run one block, then sample the metrics before the next one starts. Raises LoadError and LoadInterrupted."""
     block = reads.run_block(planned)
     reads.sampler.sample_between_loads()
     return block
 
 
-def _is_any_block_disturbed(reads: ReadLoad, numbers: Iterable[int]) -> bool:
+def _is_any_block_disturbed(reads: PreparedReadLoad, numbers: Iterable[int]) -> bool:
     return any(block.disturbed for block in _get_blocks_by_number(reads, numbers))
 
 
-def _get_blocks_by_number(reads: ReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
+def _get_blocks_by_number(reads: PreparedReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
     wanted = set(numbers)
     return [block for block in reads.run.blocks_of(LoadBlock) if block.block in wanted]

@@ -10,7 +10,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.errors import ClusterError
 from labkit.metrics.probe import Probe
 from labkit.metrics.sampler import Sampler
-from labkit.results.checkers.host_cpu import GENERATOR, find_disturbed_blocks
+from labkit.results.checkers.host_cpu import GENERATOR, find_blocks_with_cpu_interference
 from labkit.results.schema import ReplicationStatRow
 from labkit.results.store import Run
 
@@ -21,11 +21,11 @@ HOST_CPU_INTERVAL_S = 0.1
 
 @contextlib.contextmanager
 def sample_all_metrics(
-    run: Run, cluster: Cluster, interval_s: float, generators: Sequence[int], beside: ExtraSampling | None = None
+    run: Run, cluster: Cluster, interval_s: float, generators: Sequence[int], beside: ExtraMetricSources | None = None
 ) -> Iterator[Sampler]:
     """Sample the servers, the host and the generators (given by pid). Record `pg_stat_replication` before and after."""
     run.update(replication=_read_replication_status(cluster))
-    extra = beside or ExtraSampling()
+    extra = beside or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
     with _sample_and_record_host_cpu(
         run, Sampler(cluster.nodes, run, interval_s, pids=pids, probes=extra.probes)
@@ -34,7 +34,7 @@ def sample_all_metrics(
     run.update(
         replication_after=_read_replication_status(cluster),
         not_measured=sampler.not_measured,
-        sampler=sampler.summary(),
+        sampler=sampler.summarize_overhead(),
     )
 
 
@@ -74,29 +74,29 @@ def record_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None
         for block in run.blocks:
             if block.block == only and (span := block.measured_span_ns):
                 usage = counters.usage_between(*span)
-                is_disturbed = find_disturbed_blocks([(block, usage)]) if usage else {}
-                run.record_blocks(block.changed(host_cpu=usage, disturbed=is_disturbed.get(only)))
+                is_disturbed = find_blocks_with_cpu_interference([(block, usage)]) if usage else {}
+                run.record_blocks(block.with_changes(host_cpu=usage, disturbed=is_disturbed.get(only)))
         return
     blocks = [
-        block.changed(host_cpu=counters.usage_between(*block.measured_span_ns) or block.host_cpu)
+        block.with_changes(host_cpu=counters.usage_between(*block.measured_span_ns) or block.host_cpu)
         if block.measured_span_ns and (block.host_cpu is None or block.host_cpu.others is None)
         else block
         for block in run.blocks
     ]
-    disturbed_by_block = find_disturbed_blocks(
+    disturbed_by_block = find_blocks_with_cpu_interference(
         [(block, block.host_cpu) for block in blocks if block.host_cpu is not None]
     )
-    run.update(blocks=[block.changed(disturbed=disturbed_by_block.get(block.block)) for block in blocks])
+    run.update(blocks=[block.with_changes(disturbed=disturbed_by_block.get(block.block)) for block in blocks])
 
 
 def _read_replication_status(cluster: Cluster) -> list[ReplicationStatRow]:
     with contextlib.suppress(ClusterError):  # a load test may run while the primary is down
-        return [ReplicationStatRow(**row) for row in cluster.replication()]
+        return [ReplicationStatRow(**row) for row in cluster.read_pg_stat_replication()]
     return []
 
 
 @dataclasses.dataclass(frozen=True)
-class ExtraSampling:
+class ExtraMetricSources:
     """Processes and probes to sample in addition to the servers and the load generators.
 
     `pids` maps a name, which appears in the metrics like a node's name, to a list of pids. The caller may add pids to a

@@ -31,7 +31,7 @@ OLD_NOTEBOOK_DEFAULTS: Mapping[str, Mapping[str, object]] = {
 
 
 @dataclass(frozen=True)
-class CellParameters:
+class NotebookParameterValues:
     """The parameters found in a notebook, and where each was set.
 
     Attributes:
@@ -52,7 +52,7 @@ class CellParameters:
     """
 
 
-def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellParameters:
+def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> NotebookParameterValues:
     """Extract the parameters from a notebook's variables. `known` lists the valid parameter names.
 
     The parameter cell is the last executed cell that sets `known[0]` or, if there is no such cell, any name in `known`.
@@ -83,7 +83,7 @@ def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> CellP
         else ()
     )
     by_papermill = frozenset(name for name in injected if namespace.get(name) is not None)
-    return CellParameters(
+    return NotebookParameterValues(
         values, frozenset(cell), by_papermill, frozenset(stale), bool(_V03_PARAMETER_CELL.search(source))
     )
 

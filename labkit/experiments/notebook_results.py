@@ -41,7 +41,7 @@ def build_run_metadata(run: Run, answer: Answer, changed: Mapping[str, Scalar]) 
         "experiment": run.experiment,
         "valid": not answer.problems,
         "problems": list(answer.problems),
-        "disturbed": run_summary.was_disturbed(run),
+        "disturbed": run_summary.had_cpu_interference(run),
         "parameters": run.parameters,
         "changed": list(changed),
         "figures": [_build_figure_record(row, answer.sides) for row in answer.rows],

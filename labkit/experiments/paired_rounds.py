@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
 from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
-from labkit.experiments.load_parameters import RepeatDisturbedParameters
+from labkit.experiments.load_parameters import RepeatDisturbedRoundsParameters
 from labkit.experiments.parameters import DefaultAdjustment, param
 
 MIN_ROUND_S = 0.5
@@ -19,13 +19,13 @@ _MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds
 T = TypeVar("T")
 
 
-def order_in_round(number: int, items: Iterable[T]) -> list[T]:
+def reverse_in_odd_rounds(number: int, items: Iterable[T]) -> list[T]:
     """Return the items in their order for a round: reversed in odd rounds, so that no item is always first."""
     return list(items)[:: -1 if number % 2 else 1]
 
 
 @deprecation.accept_legacy_members(least_s="min_block_s")
-class PairedRoundsParameters(RepeatDisturbedParameters):
+class PairedRoundsParameters(RepeatDisturbedRoundsParameters):
     """Parameters of a load whose `duration_s` is divided into `rounds` rounds, each of which measures every arm."""
 
     if TYPE_CHECKING:  # each experiment declares these fields itself

@@ -1,9 +1,9 @@
 """Field types for parameters that are given as text, parsed once, and serialized back to the same text.
 
-level: Level                                               one value of a Literal
-fault: Annotated[PrimaryFault, one_of(*FAULTS)]            one of the given objects, written as its `str`
-mode: Annotated[Replication, TextConversion(parse)]        the result of a parse function
-levels: OneOrMore[Level]                                   a tuple of any of these, separated by commas
+level: Level                                                      one value of a Literal
+fault: Annotated[PrimaryFault, build_choice_conversion(*FAULTS)]  one of the given objects, written as its `str`
+mode: Annotated[SyncReplicationSetting, TextConversion(parse)]    the result of a parse function
+levels: OneOrMore[Level]                                          a tuple of any of these, separated by commas
 
 Wrap a single non-string type in `Parsed[…]`, so that type checkers allow callers to pass its text.
 
@@ -64,7 +64,7 @@ class TextConversion:
         return core_schema.no_info_plain_validator_function(parse_value, serialization=serializer)
 
 
-def one_of(*values: object) -> TextConversion:
+def build_choice_conversion(*values: object) -> TextConversion:
     """Return a `TextConversion` that accepts exactly these values, each written as its `str`."""
     value_by_text = {str(value): value for value in values}
 

@@ -14,8 +14,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments import user_scripts
 from labkit.experiments.capacity_checks import resolve_nodes_per_arm
-from labkit.experiments.load_parameters import ReadLoadParameters, SearchParameters
-from labkit.experiments.metrics_sampling import ExtraSampling, sample_all_metrics
+from labkit.experiments.load_parameters import ReadLoadParameters, SearchWorkloadParameters
+from labkit.experiments.metrics_sampling import ExtraMetricSources, sample_all_metrics
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.block_runner import BlockRunner
 from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -34,7 +34,7 @@ _SEED_ROWS_PER_S = 60_000
 
 
 @dataclasses.dataclass(frozen=True)
-class ReadLoad(BlockRunner):
+class PreparedReadLoad(BlockRunner):
     """A prepared read load: each arm's nodes (`serving`), the dataset, the workloads and the metrics sampler."""
 
     serving: Mapping[Arm, ServingNodes]
@@ -49,7 +49,7 @@ class ReadLoad(BlockRunner):
     """Called for each block with the time at which its warm-up ends and measuring begins, in monotonic nanoseconds."""
 
     def on_block_start(self, from_ns: int, to_ns: int) -> None:
-        self.sampler.align(from_ns, to_ns)
+        self.sampler.align_to_block(from_ns, to_ns)
         if self.on_start:
             self.on_start(from_ns)
 
@@ -61,11 +61,11 @@ def prepare_read_load(
     cluster: Cluster,
     seconds: float,
     executor: Executor | None = None,
-    beside: ExtraSampling | None = None,
+    beside: ExtraMetricSources | None = None,
     made: Callable[[], GeneratorPool] | None = None,
     doing: str = "measuring",
-) -> Iterator[ReadLoad]:
-    """Check the connection counts, seed and warm the users table, and yield a `ReadLoad` while sampling metrics.
+) -> Iterator[PreparedReadLoad]:
+    """Check the connection counts, seed and warm the users table, and yield the prepared load while sampling metrics.
 
     The user's scripts use their own tables instead, and are validated on the servers first.
 
@@ -77,7 +77,7 @@ def prepare_read_load(
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
     scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_nodes_per_arm(p, cluster))
-    hit_ratio = p.hit_ratio if isinstance(p, SearchParameters) else 0.0
+    hit_ratio = p.hit_ratio if isinstance(p, SearchWorkloadParameters) else 0.0
     loads = {name: scripts or create_workload(name, data, hit_ratio=hit_ratio) for name in p.workload_names}
     if scripts is None and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         primary = cluster.primary().name
@@ -109,9 +109,9 @@ def start_measurement(
     serving: Mapping[Arm, ServingNodes],
     data: dataset.DatasetSpec,
     loads: Mapping[str, Workload],
-    beside: ExtraSampling | None = None,
-) -> Iterator[ReadLoad]:
-    """Record the servers' settings, and yield a `ReadLoad` while sampling metrics. Then mark the run "measured"."""
+    beside: ExtraMetricSources | None = None,
+) -> Iterator[PreparedReadLoad]:
+    """Record the servers' settings, yield the prepared load while sampling metrics, and mark the run "measured"."""
     running = [cluster.node(server.name) for server in run.record.nodes if server.role]
     run.update(configured=config_snapshot.read_configurations(running))
     scripts = next((load for load in loads.values() if isinstance(load, ScriptWorkload)), None)
@@ -122,7 +122,7 @@ def start_measurement(
             pids += generators.pids
         options, live = (p.warmup_s, p.timeout_s, p.seed), create_live_view(run.path)
         try:
-            yield ReadLoad(run, generators, bar, *options, live, serving, data, loads, sampler, pids, scripts)
+            yield PreparedReadLoad(run, generators, bar, *options, live, serving, data, loads, sampler, pids, scripts)
         finally:
             if live is not None:
                 live.close()

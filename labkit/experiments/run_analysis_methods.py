@@ -39,7 +39,7 @@ def build_answer(run: Run) -> Answer:
             question=catalogue.get_run_kind(run).question,
             says="The run is still running." if run.state == "running" else conclusion,
             short="no answer",
-            problems=tuple(completeness.find_problems(run)) or (error.reason,),
+            problems=tuple(completeness.find_missing_or_damaged_data(run)) or (error.reason,),
         )
 
 
@@ -60,7 +60,7 @@ def describe_lost_rows(run: Run) -> list[str]:
     lost = [trial.counts.lost for trial in trials if trial.counts is not None and trial.counts.lost]
     if not lost:
         return []
-    where = f"in {len(lost)} of {len(trials)} trials" if len(trials) > 1 else f"({trials[0].conditions_key})"
+    where = f"in {len(lost)} of {len(trials)} trials" if len(trials) > 1 else f"({trials[0].comparison_group_key})"
     return [f"{format_quantity(sum(lost), 'acknowledged row is', 'acknowledged rows are')} lost {where}"]
 
 
@@ -91,7 +91,7 @@ def tabulate_main_results(run: Run) -> pd.DataFrame:
     """Return the run's main results, one row per workload, arm and step of a sweep. Warn if there are none."""
     frame = (
         _compute_figures_or_block_medians(run, tabulate_sweep_steps)
-        if block_timeline.is_sweep(run)
+        if block_timeline.is_concurrency_sweep(run)
         else _build_experiment_headline(run)
     )
     if frame.empty:

@@ -50,7 +50,7 @@ def run(
     else:
         raise BadInput(f"{name!r} is not the name of an experiment; there are: {', '.join(catalogue.EXPERIMENTS)}")
     thresholds, problems = parser.parse_thresholds([expect] if isinstance(expect, str) else expect)
-    problems += threshold_checks.find_problems_with_parameters(thresholds, validated) if thresholds else []
+    problems += threshold_checks.find_threshold_problems_in_parameters(thresholds, validated) if thresholds else []
     problems += run_labels.validate_label_and_note(label, note)
     problems += run_labels.validate_label_applies_to_new_run(validated.as_dict(), label, note)
     if problems:

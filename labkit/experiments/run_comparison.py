@@ -91,10 +91,10 @@ def compare(
         warnings.warn(message, stacklevel=_find_caller_stacklevel())
     metrics = [name for name in _METRICS if all(name in table and table[name].notna().any() for table in tables)]
     loads = [block for run in all_runs for block in run.blocks if isinstance(block, LoadBlock) and not by_run]
-    factor = max((block.interval_widening_factor for block in loads), default=1.0)
+    factor = max((block.ci_widening_factor for block in loads), default=1.0)
     rows = [
         {"metric": metric, "workload": keys[0][0], "arm": " → ".join(dict.fromkeys(key[1] for key in keys))}
-        | ({"vus": keys[0][2]} if block_timeline.is_sweep(all_runs[0]) else {})
+        | ({"vus": keys[0][2]} if block_timeline.is_concurrency_sweep(all_runs[0]) else {})
         | _compute_change_columns(
             _extract_metric_values(tables, keys, metric),
             _extract_metric_values(units, keys, metric),
@@ -132,7 +132,7 @@ def _check_comparable(before: Sequence[Run], after: Sequence[Run]) -> None:
 def _explain_why_not_comparable(run: Run) -> str | None:
     if no_results := completeness.make_no_results_error(run):
         return no_results.reason
-    if problems := completeness.find_problems(run):
+    if problems := completeness.find_missing_or_damaged_data(run):
         return f"{run.id} is not complete: {'; '.join(problems)}"
     if run.answer.problems and not describe_lost_rows(run):
         return f"{run.id} is not valid: {'; '.join(run.answer.problems)}"
@@ -175,7 +175,7 @@ def _list_row_keys(table: pd.DataFrame) -> list[RowKey]:
 
 def _build_normalized_table(run: Run) -> pd.DataFrame:
     table = run.table()
-    table["step"] = table["vus"] if block_timeline.is_sweep(run) else 0.0
+    table["step"] = table["vus"] if block_timeline.is_concurrency_sweep(run) else 0.0
     return table.assign(**{metric: table[column] for metric, column in reversed(_METRIC_ALIASES) if column in table})
 
 
@@ -186,7 +186,7 @@ def _build_per_round_table(run: Run) -> pd.DataFrame:
         # A run can have several phases, such as the fault scenarios of read-consistency. Keep only the first phase, as
         # `run.table()` does.
         return blocks[blocks["phase"].isin(blocks["phase"].head(1))]
-    is_sweep = block_timeline.is_sweep(run)
+    is_sweep = block_timeline.is_concurrency_sweep(run)
     rows = [
         {"workload": workload, "arm": arm, "step": step} | compute_request_stats(round_blocks)
         for workload, arm, blocks in group_blocks_by_workload_and_arm(run)

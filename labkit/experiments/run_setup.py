@@ -31,7 +31,7 @@ from labkit.experiments.server_parameters import ClusterParameters, ServerParame
 from labkit.ha import cluster_leases, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results import layout
-from labkit.results.schema import Postgresql, Server
+from labkit.results.schema import PostgresqlInstallation, ServerRoleAndSettings
 from labkit.results.store import Run, RunStore, open_run
 
 T = TypeVar("T")
@@ -155,7 +155,7 @@ def _check_no_ha_manager_interferes(p: ServerParameters) -> None:
 
     Experiments that stop no server can use a managed cluster.
     """
-    cluster = up_down.find(p.cluster, provider=p.provider) if p.required_capabilities() else None
+    cluster = up_down.find_cluster(p.cluster, provider=p.provider) if p.required_capabilities() else None
     if isinstance(cluster, ManagedCluster):
         needs = ", ".join(p.required_capabilities().values())
         reason = f"cluster: {cluster.title} manages {p.cluster} and would react when the run stops servers ({needs})"
@@ -198,16 +198,16 @@ def run_on_fresh_clusters(
     """
     if p.provider == EMBEDDED.name:
         cloner = TemplateCloner(f"{p.cluster}-spare")
-        return run_on_custom_clusters(p, cloner.up, resumed, [cloner.template_name])
+        return open_run_with_cluster_factory(p, cloner.start_clone, resumed, [cloner.template_name])
 
     def start_cluster(name: str, replicas: int) -> Cluster:
         return providers.get_provider(p.provider).up(ClusterSpec(name, replicas))
 
-    return run_on_custom_clusters(p, start_cluster, resumed)
+    return open_run_with_cluster_factory(p, start_cluster, resumed)
 
 
 @contextlib.contextmanager
-def run_on_custom_clusters(
+def open_run_with_cluster_factory(
     p: ServerParameters, make: Callable[[str, T], C], resumed: Run | None = None, names: Sequence[str] = ()
 ) -> Iterator[tuple[Run, Callable[..., C]]]:
     """Yield a new run (or `resumed`) and a function `recreate` that replaces a cluster with a fresh one.
@@ -248,9 +248,13 @@ def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
     run.update(
         provider=p.provider,
         cluster=cluster.name,
-        postgresql=Postgresql(version=cluster.version, binaries=host_info.anonymize_paths(cluster.binaries)),
+        postgresql=PostgresqlInstallation(
+            version=cluster.version, binaries=host_info.anonymize_paths(cluster.binaries)
+        ),
         nodes=[
-            Server(name=name, role=role, settings=cluster.node(name).settings(_RECORDED_SETTINGS) if role else {})
+            ServerRoleAndSettings(
+                name=name, role=role, settings=cluster.node(name).settings(_RECORDED_SETTINGS) if role else {}
+            )
             for name, role in cluster.roles().items()
         ],
     )

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
 from labkit._internal import deprecation
-from labkit._internal.sync_replication_setting import ASYNC, Replication
+from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import (
     ATTACH,
@@ -16,12 +16,15 @@ from labkit.clusters.providers.provider_metadata import (
     describe_missing_capabilities,
 )
 from labkit.errors import BadInput
-from labkit.experiments.parameter_types import one_of
+from labkit.experiments.parameter_types import build_choice_conversion
 from labkit.experiments.parameters import Parameters, param
 from labkit.ha.failover.fault_spec import FAULTS, REQUIRED_CAPABILITY, PrimaryFault
 
-AnyFault = Annotated[PrimaryFault, one_of(*FAULTS)]
-SyncMode = Annotated[Replication, one_of(*map(Replication.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2")))]
+AnyFault = Annotated[PrimaryFault, build_choice_conversion(*FAULTS)]
+SyncMode = Annotated[
+    SyncReplicationSetting,
+    build_choice_conversion(*map(SyncReplicationSetting.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2"))),
+]
 """The synchronous replication mode, as in `synchronous_standby_names`. `synchronous_commit` is a separate parameter."""
 
 
@@ -79,12 +82,12 @@ class ClusterParameters(ServerParameters):
         return False
 
 
-def find_sync_mode_problems(name: str, modes: Iterable[Replication], replicas: int) -> list[str]:
+def find_sync_mode_problems(name: str, modes: Iterable[SyncReplicationSetting], replicas: int) -> list[str]:
     """Return a problem for each mode that waits for more replicas than exist. `name` is the parameter's name."""
     problems = []
     for mode in modes:
         try:
-            mode.check(replicas)
+            mode.check_satisfiable(replicas)
         except BadInput as error:
             problems += [f"{name}: {problem}" for problem in error.problems]
     return problems

@@ -52,13 +52,13 @@ def expect(
     runs = [open_exact_run(run)] if isinstance(run, str) and not baseline_runs else resolve_runs(run, open_exact_run)
     problems += ["specify a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["specify a run"] * (not runs)
     if runs:
-        problems += find_problems_with_runs(parsed, runs, baseline_runs)
+        problems += find_threshold_problems_in_runs(parsed, runs, baseline_runs)
     if problems:
         raise BadInput(problems, subject="thresholds")
     return evaluation.evaluate_thresholds(parsed, runs, baseline_runs, strict=strict)
 
 
-def find_problems_with_runs(
+def find_threshold_problems_in_runs(
     thresholds: Sequence[Threshold], runs: Sequence[Run], against: Sequence[Run] = ()
 ) -> list[str]:
     """Return the reasons why the thresholds cannot be evaluated on these recorded runs. Raises RunUnreadable."""
@@ -70,11 +70,11 @@ def find_problems_with_runs(
     return duplicates + evaluation.list_unmatched_threshold_errors(thresholds, runs, against)
 
 
-def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerParameters) -> list[str]:
+def find_threshold_problems_in_parameters(thresholds: Sequence[Threshold], p: ServerParameters) -> list[str]:
     """Return the reasons why the thresholds could not be evaluated on a future run with these parameters."""
     if p.run_id:
         open_exact_run(p.run_id, p.experiment)
-        return find_problems_with_runs(thresholds, [open_recorded_run(p)])
+        return find_threshold_problems_in_runs(thresholds, [open_recorded_run(p)])
     if getattr(p, "resume", ""):
         return targets.list_unmatched_threshold_errors(thresholds, p.experiment, None, None)
     planned, compared = _list_planned_targets(p), None
@@ -94,7 +94,9 @@ def find_problems_with_parameters(thresholds: Sequence[Threshold], p: ServerPara
         )
         unit = "rounds" if name == "rounds" else "trials"
         message = f"this threshold is evaluated with a confidence interval, which needs {MIN_ROUNDS} {unit}; {remedy}"
-        problems += [parser.format_threshold_error(item.text, message) for item in thresholds if not item.is_exact]
+        problems += [
+            parser.format_threshold_error(item.text, message) for item in thresholds if not item.is_count_or_maximum
+        ]
     return problems
 
 

@@ -14,7 +14,11 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput, ClusterError
-from labkit.experiments.capacity_checks import check_connections, check_session_connection_limit, resolve_nodes_per_arm
+from labkit.experiments.capacity_checks import (
+    check_connection_counts,
+    check_session_connection_limit,
+    resolve_nodes_per_arm,
+)
 from labkit.experiments.load_parameters import ReadLoadParameters, ScriptParameters, WorkloadOrScriptParameters
 from labkit.experiments.server_parameters import ClusterParameters
 from labkit.ha import up_down
@@ -26,7 +30,7 @@ from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads.script import validation
 from labkit.loadgen.workloads.script.builtin_scripts import PGBENCH_BUILTIN_SCRIPTS
-from labkit.loadgen.workloads.script.script_files import parse_variable_definitions, read_setup
+from labkit.loadgen.workloads.script.script_files import parse_variable_definitions, read_setup_file
 from labkit.loadgen.workloads.script.setup_runner import mark_pages_all_visible, run_setup
 from labkit.loadgen.workloads.script.steps import Script, ValuesFromQuery
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
@@ -161,7 +165,7 @@ def validate_and_route_scripts(
         raise BadInput(write_messages, remedy=make_text_remedy(f"omit arms with replicas, which are read-only: {arms}"))
     if replicas and write_messages:
         serving = {arm: _split_reads_and_writes(arm_nodes, primary) for arm, arm_nodes in serving.items()}
-        check_connections(p, serving)
+        check_connection_counts(p, serving)
     return load, serving
 
 
@@ -193,13 +197,13 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
         problems = [f"{message}; without `setup` labkit only reads on attached servers" for message in write_messages]
         raise BadInput(problems, remedy=remedy)
     if write_messages:
-        stall_diagnosis.check_sync_replicas(primary)
+        stall_diagnosis.check_enough_sync_replicas(primary)
     load = ScriptWorkload(
         mix.name,
         validated.scripts,
         mix.weights,
         tuple(variables.items()),
-        writes_by_script=validated.writes,
+        writes_by_script=validated.writes_by_script,
         session_statements=build_connection_setup_statements(primary, timeout_s, writes=owned or bool(write_messages)),
     )
     return load, write_messages
@@ -249,7 +253,7 @@ def dry_run(p: ScriptParameters) -> str:
         check_session_connection_limit(p, cluster)
     if setup := _choose_table_source(p, cluster):
         lines = [f"Before the load, setup {setup} creates tables on {cluster.primary().name}."]
-        scripts = [*([] if setup.isdigit() else [read_setup(setup)]), *p.script_mix.scripts]
+        scripts = [*([] if setup.isdigit() else [read_setup_file(setup)]), *p.script_mix.scripts]
         lines += [line for script in scripts for line in (f"{script.name}:", *_describe_statements(script))]
         closing_line = "Nothing was sent: the statements are validated once these tables exist."
         return "\n".join([*lines, *_describe_load(p, serving, cluster), closing_line])
@@ -301,7 +305,7 @@ def _require_running_cluster(p: ScriptParameters) -> Cluster:
         return up_down.up(
             p.cluster, p.replicas, provider=p.provider, makes_tables=p.creates_tables, seeds=p.seeds_users_table
         )
-    cluster = up_down.find(p.cluster, provider=p.provider)
+    cluster = up_down.find_cluster(p.cluster, provider=p.provider)
     if cluster is None or not all(node.control.running() for node in cluster.nodes):
         remedy = Remedy("up", "starts it", name=p.cluster, provider=p.provider, replicas=p.replicas)
         raise ClusterError(f"cluster {p.cluster} is not running", remedy=remedy)
@@ -314,12 +318,12 @@ def create_tables(setup: str, cluster: Cluster) -> None:
     `setup` is a pgbench scale, such as "10", or the path of an SQL file.
     """
     primary = cluster.primary()
-    stall_diagnosis.check_sync_replicas(primary)
+    stall_diagnosis.check_enough_sync_replicas(primary)
     if setup.isdigit():
         pgbench.create_tables(primary, int(setup))
     else:
         owned = PROVIDER_DECLARATIONS[cluster.provider].owns_servers
-        run_setup(read_setup(setup), primary, owned=owned, embedded=cluster.provider == "embedded")
+        run_setup(read_setup_file(setup), primary, owned=owned, embedded=cluster.provider == "embedded")
         if owned:
             cluster.wait_for_catchup(_CATCHUP_TIMEOUT_S)
             mark_pages_all_visible(primary)

@@ -24,11 +24,11 @@ from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.clusters.providers.startup_checks import TooManyReplicas
 from labkit.clusters.reservation import (
     ensure_teardown_if_killed,
-    read_marker,
-    read_wait_timeout_s,
+    read_reservation_timeout_s,
+    read_run_id_marker,
     remove_markers,
     reserve_cluster,
-    write_marker,
+    write_run_id_marker,
 )
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
 from labkit.ha import up_down
@@ -44,7 +44,9 @@ def reserve_clusters(provider: ProviderName, *names: str) -> Iterator[None]:
     with contextlib.ExitStack() as reservations:
         for name in names:
             reservations.enter_context(
-                reserve_cluster(provider, name, f"set LABKIT_WAIT_S, or {_USE_ANOTHER_CLUSTER}", read_wait_timeout_s())
+                reserve_cluster(
+                    provider, name, f"set LABKIT_WAIT_S, or {_USE_ANOTHER_CLUSTER}", read_reservation_timeout_s()
+                )
             )
         yield
 
@@ -71,10 +73,10 @@ def lease_cluster(
         else:
             cleanup.enter_context(ensure_teardown_if_killed(provider, run, name, purge=False))
             cleanup.callback(interrupts.defer_sigterm()(cluster_provider.down), name)
-        cluster = _start_healthy_cluster(provider, spec, run)
+        cluster = _start_or_recreate_cluster(provider, spec, run)
         if stays or by_hand:
             remove_markers(provider, name, "own")
-        write_marker(provider, name, "unfinished", run)
+        write_run_id_marker(provider, name, "unfinished", run)
         try:
             yield cluster
         except (BadInput, Declined):  # these errors only reject a request, so the cluster is still healthy
@@ -83,37 +85,37 @@ def lease_cluster(
     remove_markers(provider, name, "unfinished")
 
 
-def _start_healthy_cluster(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
+def _start_or_recreate_cluster(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
     """Start the cluster. Recreate it first if an earlier run did not finish and the user has never worked on it.
 
     A failed run may have left two primaries, a delayed replica or a half-finished pg_rewind.
     """
     cluster_provider, name = providers.get_provider(provider), spec.name
-    if last_run := read_marker(provider, name, "unfinished"):
-        if read_marker(provider, name, "own"):
+    if last_run := read_run_id_marker(provider, name, "unfinished"):
+        if read_run_id_marker(provider, name, "own"):
             print_notice(f"Run {last_run} did not finish. Cluster {name} is recreated: only labkit runs have used it.")
             cluster_provider.down(name, purge=True)
         else:
             print_notice(f"Run {last_run} did not finish. You have used cluster {name}, so it is not recreated.")
-    existing = up_down.find(name, provider=provider)
+    existing = up_down.find_cluster(name, provider=provider)
     if isinstance(existing, ManagedCluster):
         return up_down.up(name, spec.replicas, provider=provider)
     # Do not rely on `existing` here: it is None for a Docker cluster that has data but no containers.
-    if is_new := name not in cluster_provider.names():
-        write_marker(provider, name, "own", run)
-        write_marker(provider, name, "unfinished", run)
+    if is_new := name not in cluster_provider.list_cluster_names():
+        write_run_id_marker(provider, name, "own", run)
+        write_run_id_marker(provider, name, "unfinished", run)
     elif existing and (interrupted := describe_unfinished_operation(existing)):
         raise ClusterError(f"cluster {name} is not healthy: {interrupted.reason}", remedy=interrupted.remedies)
     try:
         return cluster_provider.up(spec)
     except TooManyReplicas:
-        if not read_marker(provider, name, "own"):
+        if not read_run_id_marker(provider, name, "own"):
             raise
         print_notice(
             f"Cluster {name} is recreated: it has more replicas than this run needs, and only labkit runs have used it."
         )
         cluster_provider.down(name, purge=True)
-        return _start_healthy_cluster(provider, spec, run)
+        return _start_or_recreate_cluster(provider, spec, run)
     except LabkitError:
         if is_new:  # after a failed creation, the provider has already deleted the cluster
             remove_markers(provider, name, "own", "unfinished")
@@ -128,8 +130,8 @@ def lease_disposable_clusters(provider: ProviderName, run: str, *names: str) -> 
     """
     cluster_provider = providers.get_provider(provider)
     for name in names:
-        is_disposable = read_marker(provider, name, "own") and not up_down.was_started_by_user(name, provider)
-        if not is_disposable and name in cluster_provider.names():
+        is_disposable = read_run_id_marker(provider, name, "own") and not up_down.was_started_by_user(name, provider)
+        if not is_disposable and name in cluster_provider.list_cluster_names():
             remedies = [
                 make_text_remedy(_USE_ANOTHER_CLUSTER),
                 Remedy("down", "deletes it", purge=True, name=name, provider=provider),
@@ -140,8 +142,8 @@ def lease_disposable_clusters(provider: ProviderName, run: str, *names: str) -> 
     with ensure_teardown_if_killed(provider, run, *names):
         try:
             for name in names:
-                write_marker(provider, name, "own", run)
-                write_marker(provider, name, "unfinished", run)
+                write_run_id_marker(provider, name, "own", run)
+                write_run_id_marker(provider, name, "unfinished", run)
             yield
         finally:
             # An error while deleting one cluster must not prevent the deletion of the others.
@@ -160,7 +162,7 @@ def make_temporary_cluster_name() -> str:
 def reserve_temporary_cluster(provider: ProviderName, name: str) -> Iterator[None]:
     """Reserve the name of a temporary cluster. Afterwards, remove the cluster, its locks and its marker files."""
     data, cleanup = paths.data_folder(), contextlib.ExitStack()
-    reservation.take_down_abandoned_clusters(provider)
+    reservation.delete_abandoned_temporary_clusters(provider)
     try:
         cleanup.callback(reservation.remove_locks_and_markers, provider, name)
         cleanup.enter_context(reserve_clusters(provider, name))

@@ -19,7 +19,7 @@ from labkit.clusters.providers.provider_metadata import EMBEDDED, ProviderName
 from labkit.clusters.reservation import (
     cancel_teardown,
     mark_as_user_owned,
-    read_marker,
+    read_run_id_marker,
     remove_markers,
     reserve_cluster,
 )
@@ -138,7 +138,7 @@ def _build_current_cluster_spec(
     )
 
 
-def find(name: str = "lab", *, provider: str = EMBEDDED.name) -> Cluster | None:
+def find_cluster(name: str = "lab", *, provider: str = EMBEDDED.name) -> Cluster | None:
     """Return the cluster, running or not, or None if it does not exist. With a manager, it is a ManagedCluster.
 
     Raises BadInput, ClusterError.
@@ -159,7 +159,7 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
     cluster_provider = providers.get_provider(provider)
     provider_name = cluster_provider.declaration.name
     with reserve_cluster(provider_name, name):
-        if not purge and read_marker(provider_name, name, "own") and was_started_by_user(name, provider_name):
+        if not purge and read_run_id_marker(provider_name, name, "own") and was_started_by_user(name, provider_name):
             mark_as_user_owned(provider_name, name)
         cluster_provider.down(name, purge=purge)
         remove_markers(provider_name, name, "run")
@@ -169,7 +169,7 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
 
 def was_started_by_user(name: str, provider: ProviderName) -> bool:
     """Return whether the cluster is running and was not started for an experiment. The caller must hold its lock."""
-    existing = None if read_marker(provider, name, "run") else providers.get_provider(provider).find(name)
+    existing = None if read_run_id_marker(provider, name, "run") else providers.get_provider(provider).find(name)
     return existing is not None and any(node.control.running() for node in existing.nodes)
 
 
@@ -188,7 +188,10 @@ def read_last_use_time(name: str, provider: ProviderName) -> float:
     activity_files = [cluster_provider.declaration.root() / f".{name}.lock"]
     if provider == EMBEDDED.name and (cluster_state := state.read_cluster_state(paths.clusters_folder(), name)):
         for node in (node for node in cluster_state.nodes if node.has_data):
-            activity_files += [node.data / "global" / "pg_control", *(node.data / "pg_wal").iterdir()]
+            activity_files += [
+                node.data_directory / "global" / "pg_control",
+                *(node.data_directory / "pg_wal").iterdir(),
+            ]
     existing = cluster_provider.find(name)
     nodes = existing.nodes if existing else []
     exit_times = [node.control.read_exit_time() for node in nodes if isinstance(node.control, _HasExitTime)]

@@ -5,6 +5,6 @@ records LSNs separately, at a higher rate.
 """
 
 from labkit.metrics.sampler import Sampler
-from labkit.metrics.service_probe import ServiceProbe
+from labkit.metrics.service_probe import ServicePoolProbe
 
-__all__ = ["Sampler", "ServiceProbe"]
+__all__ = ["Sampler", "ServicePoolProbe"]

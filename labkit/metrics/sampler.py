@@ -59,7 +59,7 @@ _BEFORE_END_S = 0.1
 """A block's last sample is taken up to this many seconds before its end, while the load is still connected."""
 
 
-class TickSchedule:
+class SampleSchedule:
     """The times at which samples are due ("ticks"), in monotonic seconds. `missed` counts the skipped ticks."""
 
     def __init__(self, interval_s: float, start: float) -> None:
@@ -77,7 +77,7 @@ class TickSchedule:
     def is_at_block_start(self) -> bool:
         return self.next_due == self._block_start
 
-    def align(self, start: float, end: float) -> None:
+    def align_to_block(self, start: float, end: float) -> None:
         """Schedule samples at a block's start and end, and evenly in between at about the usual interval."""
         spans = max(1, round((end - start) / self._interval_s))
         # Count the samples that fit into the warm-up. Adding 0.5 leaves at least half an interval between the last
@@ -91,7 +91,8 @@ class TickSchedule:
     def advance(self, began: float, ended: float) -> None:
         """Advance the schedule after a sample that lasted from `began` to `ended`.
 
-        A regular tick that became due during that sample is skipped. A tick that `align` scheduled runs late instead.
+        A regular tick that became due during that sample is skipped. A tick that `align_to_block` scheduled runs late
+        instead.
         """
         was_due, elapsed_ticks = self.next_due <= began, 0
         while self._in_block and self._in_block[0] <= began:
@@ -109,17 +110,17 @@ class Sampler:
 
     `pids` maps the name of a process group, such as `generator`, to its process ids. The caller may add ids later. The
     name appears in the table's `node` column. All other CPU use of this process and its children appears there as
-    `lab`. `probes` are extra probes to read at every tick, such as a ServiceProbe.
+    `lab`. `probes` are extra probes to read at every tick, such as a ServicePoolProbe.
 
-    A sample is due every `interval_s`. One that cannot be taken in time is skipped and counted. `align` moves the ticks
-    to the boundaries of a block, so that even a short block has a rate for every counter. A probe that fails records no
-    values and logs one `probe_failed` event (node, probe, reason). It is retried at every tick, and logs
+    A sample is due every `interval_s`. One that cannot be taken in time is skipped and counted. `align_to_block` moves
+    the ticks to the boundaries of a block, so that even a short block has a rate for every counter. A probe that fails
+    records no values and logs one `probe_failed` event (node, probe, reason). It is retried at every tick, and logs
     `probe_recovered` when it succeeds.
 
     With `cpu_only`, the servers are not queried and nothing is written: only the CPU counters are kept, in memory.
 
-    `cpu_counters()` returns the CPU use so far, and `summary()` the sampler's own cost. An error in the sampler itself
-    is raised on exit.
+    `cpu_counters()` returns the CPU use so far, and `summarize_overhead()` the sampler's own cost. An error in the
+    sampler itself is raised on exit.
     """
 
     def __init__(
@@ -134,7 +135,7 @@ class Sampler:
     ) -> None:
         self.interval_s, self._run, self._cpu_only = interval_s, run, cpu_only
         self.ticks = self.rows = 0
-        self._schedule = TickSchedule(interval_s, time.monotonic())
+        self._schedule = SampleSchedule(interval_s, time.monotonic())
         self._block: tuple[float, float] | None = None
         self.not_measured: dict[str, dict[str, str]] = {}
         """For each node, the metrics that are missing from this run's samples, each with the reason."""
@@ -202,7 +203,7 @@ class Sampler:
         if self._thread.is_alive():
             taken.wait(2 * PROBE_TIMEOUT_S)
 
-    def align(self, from_ns: int, to_ns: int) -> None:
+    def align_to_block(self, from_ns: int, to_ns: int) -> None:
         """Sample at both boundaries of a block's measured part, and evenly in between. Times are monotonic."""
         self._block = from_ns / 1e9, to_ns / 1e9
         self._wake_sampler_thread()
@@ -223,23 +224,23 @@ class Sampler:
         return CpuCounters(counters, psutil.cpu_count() or 1, blind=self._has_unmeasured_servers, late=late)
 
     @property
-    def missed(self) -> int:
+    def missed_sample_count(self) -> int:
         return self._schedule.missed
 
     @property
-    def cost_fraction(self) -> float:
+    def cpu_cost_fraction(self) -> float:
         """The CPU time of the sampler's thread, as a fraction of its elapsed time."""
         return self._cpu_s / self._duration_s if self._duration_s else 0.0
 
-    def summary(self) -> SamplerOverhead:
+    def summarize_overhead(self) -> SamplerOverhead:
         """Return the counts of samples taken and missed and of rows written, and the sampler's CPU cost so far."""
         return SamplerOverhead(
             interval_s=self.interval_s,
             ticks=self.ticks,
-            missed=self.missed,
+            missed=self.missed_sample_count,
             rows=self.rows,
             cpu_s=self._cpu_s,
-            cost_fraction=self.cost_fraction,
+            cost_fraction=self.cpu_cost_fraction,
         )
 
     def _wake_sampler_thread(self) -> None:
@@ -261,7 +262,7 @@ class Sampler:
     async def _sample_until_stopped(self) -> None:
         self._loop, self._wake_event = asyncio.get_running_loop(), asyncio.Event()
         start, start_cpu = time.monotonic(), time.thread_time()
-        self._schedule, disk_due = TickSchedule(self.interval_s, start), start
+        self._schedule, disk_due = SampleSchedule(self.interval_s, start), start
         try:
             while True:
                 began, ending, requests = time.monotonic(), self._ending, len(self._sample_requests)
@@ -294,7 +295,7 @@ class Sampler:
             wake_event.clear()
             if (block := self._block) is not None:
                 self._block = None
-                self._schedule.align(*block)
+                self._schedule.align_to_block(*block)
             if self._ending or self._sample_requests or (left_s := self._schedule.next_due - time.monotonic()) <= 0:
                 return
             with contextlib.suppress(TimeoutError):
@@ -369,7 +370,7 @@ class Sampler:
             return
         times = [t_ns for t_ns, _ in self._buffer]
         nodes, metrics, values = zip(*(reading for _, reading in self._buffer), strict=True)
-        with self._run.writer("samples") as writer:
+        with self._run.open_table_writer("samples") as writer:
             writer.write({"t_ns": times, "node": list(nodes), "metric": list(metrics), "value": list(values)})
         self.rows += len(times)
         self._buffer.clear()

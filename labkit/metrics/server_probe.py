@@ -64,14 +64,16 @@ class ResourceUsageProbe(Probe):
     def __init__(self, node: str, control: SupportsUsageMetrics, *, fresh: bool = False) -> None:
         self.node, self._control = node, control
         self._on_demand = control if fresh and isinstance(control, SupportsOnDemandUsageMetrics) else None
-        self.not_measured = {USAGE_METRICS.get(name, name): reason for name, reason in control.not_measured.items()}
+        self.not_measured = {
+            USAGE_METRICS.get(name, name): reason for name, reason in control.unmeasured_metrics.items()
+        }
 
     async def read(self) -> list[Reading]:
         if self._on_demand is not None:
             # Use a thread, so that a slow Docker call does not block the other probes.
-            usage = await asyncio.to_thread(self._on_demand.usage_now)
+            usage = await asyncio.to_thread(self._on_demand.read_fresh_resource_usage)
         else:
-            usage = self._control.usage()
+            usage = self._control.read_resource_usage()
         values = ((metric, getattr(usage, name)) for name, metric in USAGE_METRICS.items())
         readings: list[Reading] = [(self.node, metric, float(value)) for metric, value in values if value is not None]
         return readings if usage.read_at_ns is None else TimestampedReadings(readings, usage.read_at_ns)

@@ -30,7 +30,7 @@ SAMPLE_NAME_BY_PROMETHEUS_METRIC = {
 _TIMEOUT_S = 2.0
 
 
-class ServiceProbe(Probe):
+class ServicePoolProbe(Probe):
     """A probe of the service's connection pools. Each pool is reported under the database node that it connects to.
 
     `url` is called at every reading, so the service can change during a run. An empty URL means that no service is

@@ -17,11 +17,11 @@ from typing import NamedTuple, Self
 import psycopg
 from psycopg import pq
 
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
-from labkit.results.parquet import PartWriter
+from labkit.results.parquet import ParquetFileWriter
 from labkit.results.store import Run
 
 INTERVAL_S = 0.05
@@ -73,7 +73,7 @@ class WalPositionRecorder:
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._record_until_stopped, name="labkit-positions", daemon=True)
         self._buffer: list[_WalPositionRow] = []
-        self._writer: PartWriter | None = None
+        self._writer: ParquetFileWriter | None = None
         self._error: Exception | None = None
         self.rows, self.cpu_s = 0, 0.0
 
@@ -132,7 +132,7 @@ class WalPositionRecorder:
     def _write_buffered_rows(self) -> None:
         rows, self._buffer = self._buffer, []
         if rows:
-            self._writer = self._writer or self._run.writer("positions", self._block)
+            self._writer = self._writer or self._run.open_table_writer("positions", self._block)
             columns = dict(zip(_WalPositionRow._fields, map(list, zip(*rows, strict=True)), strict=True))
             self._writer.write({"block": [self._block] * len(rows), **columns})
 
@@ -239,6 +239,8 @@ def _parse_row(asked_ns: int, t_ns: int, node: str, values: Sequence[bytes | Non
 @functools.lru_cache(maxsize=16)
 def _count_sync_standbys(names: bytes, level: bytes) -> int:
     try:
-        return Replication.from_setting(names.decode(errors="replace"), level.decode()).guaranteed_replicas
+        return SyncReplicationSetting.from_standby_names(
+            names.decode(errors="replace"), level.decode()
+        ).guaranteed_replicas
     except BadInput:
         return 0

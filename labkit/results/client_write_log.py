@@ -38,11 +38,11 @@ INTENT = 255
 _MAGIC = b"labkit ledger 1\n"
 
 
-class Ledger:
+class WriteLogFile:
     """The writer of the client-side transaction log. Times are ns since the run's epoch. `close` fsyncs the file.
 
     If `most_transactions` is given, the file is replaced by an empty one after that many transactions. The older
-    records are then lost, unless a `LedgerTail` is following the file.
+    records are then lost, unless a `WriteLogTail` is following the file.
     """
 
     def __init__(self, path: Path, nodes: Sequence[str], epoch_ns: int, most_transactions: int | None = None) -> None:
@@ -93,7 +93,7 @@ class Ledger:
             os.fsync(self._file)
 
 
-class LedgerEntry(NamedTuple):
+class WriteLogEntry(NamedTuple):
     """One record of the client-side write log. `kind` is INTENT or the transaction's outcome."""
 
     key: int
@@ -103,7 +103,7 @@ class LedgerEntry(NamedTuple):
     kind: int
 
 
-class LedgerTail:
+class WriteLogTail:
     """Follows the client-side write log as any process appends to it, like `tail -F`. The file need not exist yet."""
 
     def __init__(self, path: Path) -> None:
@@ -111,7 +111,7 @@ class LedgerTail:
         self._file: int | None = None
         self._nodes: list[str] | None = None
 
-    def read_new(self) -> list[LedgerEntry]:
+    def read_new(self) -> list[WriteLogEntry]:
         """Return the complete records added since the last call, in order. Raises RunUnreadable."""
         try:
             # Look up the inode before reading. If the file has been replaced by now, the read below gets all that is
@@ -133,7 +133,7 @@ class LedgerTail:
             os.close(self._file)
         self._file, self._nodes, self._unread = None, None, b""
 
-    def _read_new_entries(self, file: int) -> list[LedgerEntry]:
+    def _read_new_entries(self, file: int) -> list[WriteLogEntry]:
         while more := os.read(file, 2**16):
             self._unread += more
         if self._nodes is None:
@@ -145,10 +145,10 @@ class LedgerTail:
             self._nodes, self._unread = json.loads(names), rest
         complete = len(self._unread) - len(self._unread) % _RECORD.size
         records, self._unread = _RECORD.iter_unpack(self._unread[:complete]), self._unread[complete:]
-        return [LedgerEntry(key, t_ns, rows, self._nodes[node], kind) for key, t_ns, rows, _, node, kind in records]
+        return [WriteLogEntry(key, t_ns, rows, self._nodes[node], kind) for key, t_ns, rows, _, node, kind in records]
 
 
-def read_ledger_columns(path: Path) -> tuple[dict[str, Any], int]:
+def read_write_log_columns(path: Path) -> tuple[dict[str, Any], int]:
     """Convert a write log to columns for the `writes` table. Also return the number of transactions with no outcome.
 
     The column `block` is not included. Each transaction has two records: an intent before it is sent, and an outcome.
@@ -241,10 +241,10 @@ def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], lis
     return np.frombuffer(content, dtype=_DTYPE, count=len(content) // _DTYPE.itemsize), json.loads(names)
 
 
-def move_ledger_to_table(path: Path, run: Run, block: int) -> int:
+def move_write_log_to_table(path: Path, run: Run, block: int) -> int:
     """Move a finished write log into the run's `writes` table. Return the number of transactions with no outcome."""
-    columns, without_outcome = read_ledger_columns(path)
-    with run.writer("writes", block) as writer:
+    columns, without_outcome = read_write_log_columns(path)
+    with run.open_table_writer("writes", block) as writer:
         writer.write({"block": np.full(len(columns["key"]), block, np.int32), **columns})
     path.unlink()
     return without_outcome
@@ -252,7 +252,7 @@ def move_ledger_to_table(path: Path, run: Run, block: int) -> int:
 
 def has_writes(run: Run) -> bool:
     """Return whether the run has a record of its writes, in the `writes` table or in a leftover write log file."""
-    return run.has("writes") or bool(layout.list_ledgers(run.path))
+    return run.has_table("writes") or bool(layout.list_write_logs(run.path))
 
 
 def read_writes(run: Run, block: int | None = None) -> pd.DataFrame:
@@ -262,9 +262,9 @@ def read_writes(run: Run, block: int | None = None) -> pd.DataFrame:
     """
     import pandas as pd  # imported late: load generators do not need it
 
-    frames = [run.table("writes", block=block)] if run.has("writes", block) else []
-    for path in layout.list_ledgers(run.path, layout.optional_block_prefix(block)):
-        columns, _ = read_ledger_columns(path)
+    frames = [run.table("writes", block=block)] if run.has_table("writes", block) else []
+    for path in layout.list_write_logs(run.path, layout.optional_block_prefix(block)):
+        columns, _ = read_write_log_columns(path)
         frame_columns = {
             name: pd.Categorical.from_codes(value[0], value[1]) if isinstance(value, tuple) else value
             for name, value in columns.items()

@@ -28,7 +28,7 @@ _MAX_PROBLEMS = 3
 _MAX_VALUE_LENGTH = 60
 
 
-def read_record(file: Path) -> RunRecord[Any]:
+def read_run_json(file: Path) -> RunRecord[Any]:
     """Read run.json. Raises RunUnreadable (also for a newer schema version), or RunDamaged if it was modified."""
     content = _read_bytes(file)
     fields = _parse_object(content, str(file))

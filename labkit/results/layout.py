@@ -48,12 +48,12 @@ def optional_block_prefix(block: int | str | None, view: View | None = None) -> 
     return "" if block is None else block if isinstance(block, str) else block_prefix(block, view)
 
 
-def part_path(folder: Path, table: Table, name: str) -> Path:
+def parquet_file_path(folder: Path, table: Table, name: str) -> Path:
     """Return the path of a part, one of a table's Parquet files."""
     return folder / table / f"{name}{_PART}"
 
 
-def list_parts(folder: Path, table: Table, prefix: str = "") -> list[Path]:
+def list_parquet_files(folder: Path, table: Table, prefix: str = "") -> list[Path]:
     """Return a table's finished Parquet files whose names start with `prefix`, sorted."""
     with contextlib.suppress(FileNotFoundError):
         # This runs for each block on thousands of files. Building a Path for each would take four times as long.
@@ -64,10 +64,10 @@ def list_parts(folder: Path, table: Table, prefix: str = "") -> list[Path]:
 
 def list_tables(folder: Path) -> list[Table]:
     """Return the tables that have at least one Parquet file."""
-    return [table for table in get_args(Table) if list_parts(folder, table)]
+    return [table for table in get_args(Table) if list_parquet_files(folder, table)]
 
 
-def partial_part_path(path: Path) -> Path:
+def partial_parquet_file_path(path: Path) -> Path:
     """Return the temporary path of a Parquet file that is still being written."""
     return path.with_suffix(_PARTIAL)
 
@@ -83,17 +83,17 @@ def is_shard(part: Path, of: Path) -> bool:
     return part.parent == of.parent and is_load_table and part.stem.removeprefix(f"{of.stem}-").isdecimal()
 
 
-def ledger_path(folder: Path, block: int) -> Path:
+def write_log_path(folder: Path, block: int) -> Path:
     """Return the path of the client-side transaction log (ledger) of a block in progress."""
     return folder / LEDGERS / f"{block_prefix(block)}{_LEDGER}"
 
 
-def list_ledgers(folder: Path, prefix: str = "") -> list[Path]:
+def list_write_logs(folder: Path, prefix: str = "") -> list[Path]:
     """Return the client-side transaction logs still on disk whose names start with `prefix`, sorted."""
     return sorted((folder / LEDGERS).glob(f"{prefix}*{_LEDGER}"))
 
 
-def writer_route_path(folder: Path, block: int) -> Path:
+def writer_target_file_path(folder: Path, block: int) -> Path:
     """Return the path of the file that tells a block's writers which node to use."""
     return folder / LEDGERS / f"{block_prefix(block)}{_ROUTE}"
 

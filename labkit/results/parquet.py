@@ -18,6 +18,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from labkit._internal import deprecation
 from labkit.errors import RunDamaged, RunUnreadable
 from labkit.results import digests, layout, sanitize
 from labkit.results.layout import Table, View
@@ -169,7 +170,10 @@ class RowGroupLocation:
     group: int
 
 
-class Tables:
+@deprecation.accept_legacy_members(
+    new="reserve_file_path", has="has_table", table="read_table", batches="iter_batches", damaged="find_damaged_files"
+)
+class RunTables:
     """The tables of a run directory. Each is a folder of Parquet files ("parts"), and every block has its own parts.
 
     If `record` has digests, each part is verified once, before it is first read. A part that has no digest is not
@@ -181,22 +185,22 @@ class Tables:
         self._verified: set[str] = set()  # files that match their digests
         self._created: set[Path] = set()  # files that this process writes; they get digests when their block ends
 
-    def new(self, table: Table, part: int | str | None = None, view: View | None = None) -> Path:
+    def reserve_file_path(self, table: Table, part: int | str | None = None, view: View | None = None) -> Path:
         """Return the path for a new Parquet file of `table`.
 
         `part` is a block number, a file name, or None for the next number. `view` is the node that rows were read from.
         Raises RunUnreadable if the file already exists.
         """
         if part is None:
-            part = f"{len(layout.list_parts(self._folder, table)):05d}"
+            part = f"{len(layout.list_parquet_files(self._folder, table)):05d}"
         name = part if isinstance(part, str) else layout.block_prefix(part, view)
-        path = layout.part_path(self._folder, table, name)
+        path = layout.parquet_file_path(self._folder, table, name)
         if path.exists():
             raise RunUnreadable(f"{path} is already written; raw files are never reopened")
         self._created.add(path)
         return path
 
-    def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
+    def has_table(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
         """Return whether a table has a file, optionally for one block or node (`view`).
 
         A file that run.json lists counts even if it is missing, unless the table's whole folder was deleted.
@@ -204,11 +208,11 @@ class Tables:
         prefix = layout.optional_block_prefix(block, view)
         folder_exists = (self._folder / table).exists()
         return bool(
-            layout.list_parts(self._folder, table, prefix)
+            layout.list_parquet_files(self._folder, table, prefix)
             or (folder_exists and self._list_parts_with_digest(table, prefix))
         )
 
-    def table(
+    def read_table(
         self, table: Table, columns: Sequence[str] | None = None, block: int | None = None, view: View | None = None
     ) -> pd.DataFrame:
         """Read a table, or one block of it, into one frame. Text columns are categories.
@@ -225,7 +229,7 @@ class Tables:
         rows = combined.to_pandas(use_threads=len(combined) >= _MIN_ROWS_FOR_THREADS)
         return sanitize.check_text_columns(rows, self._folder / table)
 
-    def batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
+    def iter_batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
         """Read a table, or one block of it, one row group at a time, to limit memory use.
 
         Raises RunUnreadable if the table has no files, and RunDamaged if one differs from what was recorded.
@@ -235,7 +239,7 @@ class Tables:
     def iter_batches_with_location(
         self, table: Table, columns: Sequence[str], block: int | None = None
     ) -> Iterator[tuple[RowGroupLocation, pd.DataFrame]]:
-        """Yield the same frames as `batches`, each with its location for `read_row_group_at`."""
+        """Yield the same frames as `iter_batches`, each with its location for `read_row_group_at`."""
         for part in self._list_verified_parts(table, block):
             with _open_part(part) as file:
                 _check_columns(part, table, file)
@@ -262,7 +266,7 @@ class Tables:
                 self._verified.add(name)
         return by_part
 
-    def damaged(self) -> list[RunDamaged]:
+    def find_damaged_files(self) -> list[RunDamaged]:
         """Return an error for each Parquet file that does not match its digest, or that lacks a required digest."""
         errors = []
         for name in self._digests:
@@ -276,12 +280,12 @@ class Tables:
             if not self._is_unfinished(part)
         ]
 
-    def list_unfinished_parts(self) -> list[Path]:
+    def list_unfinished_files(self) -> list[Path]:
         """Return the Parquet files that have no digest because their block did not finish. They are never read."""
         return [part for part in self._filter_parts_without_digest(self._list_all_parts()) if self._is_unfinished(part)]
 
     def _list_all_parts(self) -> list[Path]:
-        return [part for table in SCHEMAS for part in layout.list_parts(self._folder, table)]
+        return [part for table in SCHEMAS for part in layout.list_parquet_files(self._folder, table)]
 
     @property
     def _digests(self) -> Mapping[str, str]:
@@ -319,7 +323,7 @@ class Tables:
         listed = self._list_parts_with_digest(table, prefix)
         for name in listed:
             self._verify_part_digest(name)
-        parts = layout.list_parts(self._folder, table, prefix)
+        parts = layout.list_parquet_files(self._folder, table, prefix)
         unlisted = self._filter_parts_without_digest(parts)
         for part in unlisted:
             if not self._is_unfinished(part):
@@ -375,7 +379,7 @@ def _build_numeric_array(values: npt.ArrayLike, kind: pa.DataType) -> pa.Array:
 
 
 def _to_arrow(values: Any, kind: pa.DataType) -> pa.Array:
-    """Convert a column passed to `PartWriter.write` to an Arrow array."""
+    """Convert a column passed to `ParquetFileWriter.write` to an Arrow array."""
     if isinstance(values, tuple):
         return _build_dictionary_array(*values)
     if kind == TEXT:
@@ -437,14 +441,14 @@ def _get_value_type(kind: pa.DataType) -> pa.DataType:
     return kind.value_type if pa.types.is_dictionary(kind) else kind
 
 
-class PartWriter:
+class ParquetFileWriter:
     """A context manager that writes one Parquet file of a table, row group by row group.
 
     The file appears under its final name only when closed, so a reader never sees a file without a footer.
     """
 
     def __init__(self, path: Path, table: Table) -> None:
-        self.path, self._schema, self._partial = path, SCHEMAS[table], layout.partial_part_path(path)
+        self.path, self._schema, self._partial = path, SCHEMAS[table], layout.partial_parquet_file_path(path)
         path.parent.mkdir(parents=True, exist_ok=True)
         self._writer = pq.ParquetWriter(
             self._partial,

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from labkit._internal import paths
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit.errors import BadInput, RunUnreadable
 from labkit.results import layout, sanitize
 
@@ -34,7 +34,7 @@ def validate_label_and_note(label: object, note: object = "") -> list[str]:
             messages.append(f"{name}: {text!r} is not a string")
         elif len(text.strip()) > max_length:
             messages.append(f"{name}: {len(text.strip()):,} characters exceed the limit of {max_length:,}")
-        elif escape_controls(text.strip(), keep) != text.strip():
+        elif escape_control_characters(text.strip(), keep) != text.strip():
             messages.append(f"{name}: {text!r:.60} holds a control character")
     if isinstance(label, str) and _is_existing_run_name(label.strip()):
         messages.append(f"label: {label!r} already names a run; choose another")

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from labkit._internal import paths
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import GIB, MIB
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import RunUnreadable
@@ -90,7 +90,7 @@ def escape_control_characters_in_json(content: bytes, where: Path | str) -> byte
         if isinstance(value, list):
             return [escape_value(item, key) for item in value]
         if isinstance(value, str):
-            return _check_name(value, where) if key in _NAME_FIELDS else escape_controls(value)
+            return _check_name(value, where) if key in _NAME_FIELDS else escape_control_characters(value)
         return value
 
     return json.dumps(escape_value(json.loads(content), "")).encode() if _MAY_HOLD_CONTROL.search(content) else content
@@ -105,7 +105,7 @@ def check_text_columns(rows: pd.DataFrame, part: Path) -> pd.DataFrame:
 
 
 def _check_name(name: str, where: Path | str) -> str:
-    if escape_controls(name, keep="") != name:
+    if escape_control_characters(name, keep="") != name:
         raise RunUnreadable(f"{where}: the name {name!r:.80} holds a control character")
     return name
 

@@ -29,15 +29,15 @@ from labkit.results.analysis_methods import RUN_MIME as RUN_MIME
 from labkit.results.analysis_methods import AnalysisMixin
 from labkit.results.json_files import EventLog, P, RunRecordWriter
 from labkit.results.layout import Table, View
-from labkit.results.parquet import PartWriter, Tables
+from labkit.results.parquet import ParquetFileWriter, RunTables
 from labkit.results.schema import (
     BLOCK_CLASSES,
     SCHEMA_VERSION,
     STATUSES,
     Block,
-    Epoch,
     Event,
     RunRecord,
+    RunStartTime,
     Scalar,
     State,
     Status,
@@ -63,6 +63,14 @@ E = TypeVar("E", bound=Event)
     damaged="find_damaged_files",
     keep_log="save_log",
     keep_summary="save_summary",
+    has="has_table",
+    batches="iter_table_batches",
+    writer="open_table_writer",
+    drop_unfinished="delete_unfinished_block_files",
+    events_are_torn="is_last_event_truncated",
+    notebook="notebook_path",
+    page="report_path",
+    comparison="get_comparison_paths",
 )
 class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     """One run of any experiment. Start with `answer`, `passed`, `table()`, `requests()`, `per_second()`, `report()`.
@@ -72,7 +80,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     """
 
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
-        self.path, self.record, self.tables = path, record, Tables(path, record)
+        self.path, self.record, self.tables = path, record, RunTables(path, record)
         self._file, self._log = RunRecordWriter(path / layout.RECORD, record), EventLog(path / layout.EVENTS, record)
         self._lock = threading.RLock()  # several threads may execute blocks of the same run
 
@@ -162,7 +170,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
                     "%s: block %d has ended%s",
                     self.experiment,
                     block.block,
-                    block.conditions_key and f": {block.conditions_key}",
+                    block.comparison_group_key and f": {block.comparison_group_key}",
                 )
             recorded[index : index + 1] = [block]
         self._update_digests()
@@ -225,24 +233,26 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         return self._log.to_dataframe()
 
     @property
-    def events_are_torn(self) -> bool:
+    def is_last_event_truncated(self) -> bool:
         """Whether the last event was only partly written. Readers skip such an event."""
         return json_files.has_truncated_last_line(self.path / layout.EVENTS)
 
     def find_damaged_files(self) -> list[RunDamaged]:
         """Return an error for each file that differs from what was recorded; none if the run has no digests."""
-        return [*self.tables.damaged(), *self._log.find_damage()]
+        return [*self.tables.find_damaged_files(), *self._log.find_damage()]
 
     # --- tables ---------------------------------------------------------------------------------------------------
 
-    def writer(self, table: Table, part: int | str | None = None, view: View | None = None) -> PartWriter:
-        """Return a writer for a new Parquet file of `table`. `Tables.new` describes how the file is named."""
-        return PartWriter(self.tables.new(table, part, view), table)
+    def open_table_writer(
+        self, table: Table, part: int | str | None = None, view: View | None = None
+    ) -> ParquetFileWriter:
+        """Return a writer for a new Parquet file of `table`. `RunTables.reserve_file_path` names the file."""
+        return ParquetFileWriter(self.tables.reserve_file_path(table, part, view), table)
 
     @deprecation.accept_legacy_arguments(prefix="block")
-    def has(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
+    def has_table(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
         """Return whether the run has data in a table, optionally for one block or source node (`view`)."""
-        return self.tables.has(table, block, view)
+        return self.tables.has_table(table, block, view)
 
     @deprecation.accept_legacy_arguments(prefix="block")
     def table(
@@ -262,14 +272,16 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         """
         if table is None:
             return self._figures()[list(columns)] if columns else self._figures()
-        return self.tables.table(table, columns, block, view)
+        return self.tables.read_table(table, columns, block, view)
 
     @deprecation.accept_legacy_arguments(prefix="block")
-    def batches(self, table: Table, columns: Sequence[str], block: int | None = None) -> Iterator[pd.DataFrame]:
+    def iter_table_batches(
+        self, table: Table, columns: Sequence[str], block: int | None = None
+    ) -> Iterator[pd.DataFrame]:
         """Read a raw table, or one block of it, one row group at a time, to limit memory use."""
-        return self.tables.batches(table, columns, block)
+        return self.tables.iter_batches(table, columns, block)
 
-    def drop_unfinished(self, block: int | None = None) -> None:
+    def delete_unfinished_block_files(self, block: int | None = None) -> None:
         """Delete the files of unfinished blocks, so that they can be rerun. `block` limits this to one block.
 
         A block is unfinished if run.json does not list it.
@@ -290,7 +302,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
                 file.unlink()
         if damaged := self.find_damaged_files():
             raise damaged[0]
-        if any(not self.has("writes", number) for number in finished):
+        if any(not self.has_table("writes", number) for number in finished):
             raise RunUnreadable(f"{self.id} lacks the ledger of a finished trial; it cannot be resumed")
 
     # --- logs and derived files -----------------------------------------------------------------------------------
@@ -310,16 +322,16 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         return json_files.read_summary(self.path / layout.DERIVED / layout.SUMMARY)
 
     @property
-    def notebook(self) -> Path:
+    def notebook_path(self) -> Path:
         """The path of the executed notebook, which may not exist yet."""
         return self.derived_folder / layout.NOTEBOOK
 
     @property
-    def page(self) -> Path:
+    def report_path(self) -> Path:
         """The path of the HTML report, which may not exist yet."""
         return self.derived_folder / layout.PAGE
 
-    def comparison(self, others: Sequence[Run]) -> tuple[Path, Path]:
+    def get_comparison_paths(self, others: Sequence[Run]) -> tuple[Path, Path]:
         """Return the paths of the notebook and HTML page that compare this run with others. They may not exist yet."""
         path = layout.comparison_path(self.derived_folder, [other.path.name for other in others])
         return path.with_suffix(layout.NOTEBOOK_SUFFIX), path.with_suffix(layout.PAGE_SUFFIX)
@@ -339,7 +351,7 @@ class RunStore:
         folder.mkdir(parents=True, exist_ok=True)
         path.mkdir(mode=0o700)  # parameters, logs and rows are private to the owner
         (path / layout.DISK_RESERVE_FILE).write_bytes(bytes(_RESERVE_BYTES))
-        epoch = Epoch(utc=now.isoformat(timespec="milliseconds"), monotonic_ns=time.monotonic_ns())
+        epoch = RunStartTime(utc=now.isoformat(timespec="milliseconds"), monotonic_ns=time.monotonic_ns())
         record = get_run_record_class(experiment)(
             schema=SCHEMA_VERSION,
             experiment=experiment,
@@ -398,7 +410,7 @@ class RunStore:
 def read_run(path: Path) -> Run:
     """Open the run in a directory. Raises RunUnreadable for a damaged or too new run.json, or a symlink in the run."""
     sanitize.check_run_folder(path)
-    return Run(path, json_files.read_record(path / layout.RECORD))
+    return Run(path, json_files.read_run_json(path / layout.RECORD))
 
 
 def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:

@@ -29,17 +29,17 @@ PLACES: dict[str, tuple[Any, str, bool]] = {
     "fence, marked": (EmbeddedServer, "write_file", True),
     "promote, not asked": (sql, "begin_promotion", False),
     "promote, asked": (sql, "begin_promotion", True),  # the promotion is irreversible: usable once
-    "repair": (sql, "reload", False),
+    "repair": (sql, "reload_configuration", False),
     "route": (FailoverSteps, "run", True),
     "repoint, slot made": (sql, "create_slot", True),
-    "repoint, one configured": (Node, "follow", True),
+    "repoint, one configured": (Node, "repoint_without_waiting", True),
     "repoint, one streams": (Node, "wait_following", True),
 }
 REJOIN_PLACES: dict[str, tuple[Any, str, bool]] = {
     # the same for a rejoin: each place leaves a different partial state
     "stopped cleanly": (rejoining, "_stop_cleanly", True),
     "rewound": (rejoining, "_rewind", True),
-    "data deleted": (EmbeddedServer, "clear", True),
+    "data deleted": (EmbeddedServer, "delete_data_directory", True),
     "copied": (rejoining, "_replace_with_base_backup", True),
     "streams": (Node, "wait_following", True),
     "sync replication set on one node": (Node, "configure", True),

@@ -26,7 +26,7 @@ from labkit.loadgen.generator.sessions import registers
 from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.store import RunStore
@@ -70,7 +70,7 @@ def waiting(node: Node) -> list[int]:
 def primary(cluster: Cluster) -> Iterator[Node]:
     node = cluster.primary()
     with node.session() as connection:
-        for statement in AppendRows().schema:
+        for statement in AppendRowsWorkload().create_table_statements:
             connection.execute(statement)
     yield node
     with node.session() as connection:
@@ -80,7 +80,9 @@ def primary(cluster: Cluster) -> Iterator[Node]:
 @pytest.fixture
 def writes(primary: Node, tmp_path: Path) -> LoadSpec:
     part, stop = tmp_path / "run" / "ops" / "part.parquet", tmp_path / "stop"
-    return LoadSpec(AppendRows(), targets([primary], WRITERS), ClosedLoop(WRITERS), 50, 0, 0.3, 1, part, stop_file=stop)
+    return LoadSpec(
+        AppendRowsWorkload(), targets([primary], WRITERS), ClosedLoop(WRITERS), 50, 0, 0.3, 1, part, stop_file=stop
+    )
 
 
 @pytest.mark.parametrize(

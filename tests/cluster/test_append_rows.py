@@ -15,9 +15,9 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import LoadError, WaitTimeout
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.spec import ClientSpec
+from labkit.loadgen.generator.spec import MultiHostClientSpec
 from labkit.loadgen.generator.write_load import WriteLoad
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results import client_write_log
 from labkit.results.schema import WRITE_OUTCOMES
 from labkit.results.store import Run, RunStore
@@ -41,7 +41,7 @@ def begin(cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator[Beg
     """`begin(rows_per_tx=…, writers=…)` on the shared cluster."""
 
     def start(rows_per_tx: int = 1, **options: float) -> WriteLoad:
-        workload = AppendRows(rows_per_tx)
+        workload = AppendRowsWorkload(rows_per_tx)
         write_load.recreate_append_table(cluster, workload)
         load = write_load.start_writers(cluster, run, generators, workload, **options)  # type: ignore[arg-type]
         load.wait_acknowledged(deadline_s=40)
@@ -52,12 +52,12 @@ def begin(cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator[Beg
     for node in cluster.nodes:
         node.configure({"synchronous_standby_names": None, "synchronous_commit": None})
     with cluster.primary().session() as connection:
-        connection.execute(f"DROP TABLE {AppendRows.table}")
+        connection.execute(f"DROP TABLE {AppendRowsWorkload.table}")
 
 
 def _keys(cluster: Cluster) -> list[int]:
     with cluster.primary().session() as connection:
-        return [int(row[0]) for row in connection.execute(f"SELECT key FROM {AppendRows.table} ORDER BY key")]
+        return [int(row[0]) for row in connection.execute(f"SELECT key FROM {AppendRowsWorkload.table} ORDER BY key")]
 
 
 def test_client_write_log_keys_match_the_rows_in_the_table(cluster: Cluster, run: Run, begin: Begin) -> None:
@@ -105,7 +105,7 @@ def test_cancelled_sync_rep_wait_is_recorded_as_ok_with_warning(cluster: Cluster
 
 def _outcomes(load: WriteLoad) -> set[int]:
     assert load.spec.ledger is not None
-    return set(client_write_log.read_ledger_columns(load.spec.ledger)[0]["outcome"][0].tolist())
+    return set(client_write_log.read_write_log_columns(load.spec.ledger)[0]["outcome"][0].tolist())
 
 
 def test_client_write_log_keeps_every_attempt_and_marks_in_flight_writes_after_sigkill(
@@ -114,14 +114,14 @@ def test_client_write_log_keeps_every_attempt_and_marks_in_flight_writes_after_s
     load = begin(writers=4, timeout_s=5)
     assert load.spec.ledger is not None
     path = load.spec.ledger
-    wait_until(lambda: len(client_write_log.read_ledger_columns(path)[0]["key"]) > 200, 30, "200 transactions")
+    wait_until(lambda: len(client_write_log.read_write_log_columns(path)[0]["key"]) > 200, 30, "200 transactions")
     for pid in generators.pids:
         os.kill(pid, signal.SIGKILL)
     with pytest.raises(LoadError, match="ledger is kept"):
         load.stop()
     with cluster.primary().session() as connection:
         wait_until(lambda: _no_writer(connection), 30, "the last transaction to end")
-    columns, open_ended = client_write_log.read_ledger_columns(path)
+    columns, open_ended = client_write_log.read_write_log_columns(path)
     assert set(_keys(cluster)) <= set(columns["key"].tolist()), "a row without an intent"
     assert 0 <= open_ended <= 4
     words = [columns["sqlstate"][1][code] for code in columns["sqlstate"][0]]
@@ -174,7 +174,7 @@ def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
     For every kind of writer, successive commits fail, lose their connection, are terminated while they wait for a
     replica, and succeed.
     """
-    cluster, workload = make_cluster(replicas=0), AppendRows()
+    cluster, workload = make_cluster(replicas=0), AppendRowsWorkload()
     primary = cluster.primary()
     write_load.recreate_append_table(cluster, workload)
     # Wait for the backend to exit, or the next poll could find the same commit again.
@@ -183,7 +183,7 @@ def test_an_insert_whose_commit_does_not_succeed_is_not_acknowledged(
         connection.execute(_AT_COMMIT)
         primary.configure({"synchronous_commit": "local", "synchronous_standby_names": "absent"})
         found = []
-        for writers in (1, ClientSpec(1), ClientSpec(1, balancer_conninfo=primary.conninfo("app"))):
+        for writers in (1, MultiHostClientSpec(1), MultiHostClientSpec(1, balancer_conninfo=primary.conninfo("app"))):
             run = RunStore(tmp_path).create("managed-failover", {})
             with write_load.start_writers(cluster, run, generators, workload, writers=writers, think_s=0.01):
                 wait_until(lambda: connection.execute(end).fetchall(), 60, "a commit that waits")

@@ -39,7 +39,7 @@ HOSTS = ("127.0.0.1", "localhost")
 
 
 def server_pids(owned: Cluster) -> list[object]:
-    return [node.control.describe()["pid"] for node in owned.nodes]
+    return [node.control.describe_location()["pid"] for node in owned.nodes]
 
 
 # --- supported operations ----------------------------------------------------------------------------------------
@@ -100,7 +100,11 @@ def test_read_load_on_attached_servers_lists_the_metrics_that_cannot_be_measured
     # The CPU use of attached servers on this machine cannot be distinguished from that of other programs.
     assert {(block.host_cpu.servers, block.host_cpu.others, block.disturbed) for block in run.blocks} == {(None,) * 3}
     assert not labkit.bottleneck(run)["reason"].str.contains("nan").any()
-    seen = {pair for batch in run.batches("samples", ["node", "metric"]) for pair in batch.itertuples(index=False)}
+    seen = {
+        pair
+        for batch in run.iter_table_batches("samples", ["node", "metric"])
+        for pair in batch.itertuples(index=False)
+    }
     for node in ("pg1", "pg2", "pg3"):
         assert {(node, "connections_active"), (node, "connections_idle")} <= seen
         missing = run.record.not_measured[node]
@@ -123,7 +127,9 @@ def test_replicas_with_the_same_application_name_have_no_lag_metric(owned: Clust
         node.configure({"primary_conninfo": f"{kept[name]} application_name=walreceiver"})
     try:
         labkit.clusters.cluster.wait_until(
-            lambda: [row["application_name"] for row in owned.replication()] == ["walreceiver"] * 2, 30, "the new names"
+            lambda: [row["application_name"] for row in owned.read_pg_stat_replication()] == ["walreceiver"] * 2,
+            30,
+            "the new names",
         )
         found = AttachProvider().up(ClusterSpec())
         assert [(lag.state, lag.lag_bytes) for lag in found.lag()] == [("streaming", None)] * 2
@@ -328,9 +334,9 @@ def test_no_rejoin_is_advised_for_an_attached_replica_that_does_not_stream(
     monkeypatch.setenv("LABKIT_ATTACH", " ".join(uri(owned, name) for name in ("pg1", "pg3")))
     pg3 = owned.node("pg3")
     with pg3.session() as connection:
-        sql.configure(connection, {"primary_conninfo": ""})
+        sql.alter_system_and_reload(connection, {"primary_conninfo": ""})
     try:
-        remedy = owned.detached_replicas()["pg3"].remedy
+        remedy = owned.find_non_replicating_nodes()["pg3"].remedy
         assert (remedy.verb, remedy.arguments["node"]) == ("rejoin", "pg3"), "a replica that labkit owns needs a rejoin"
         shown = command("status").stdout
         assert "replica" in shown
@@ -340,7 +346,7 @@ def test_no_rejoin_is_advised_for_an_attached_replica_that_does_not_stream(
             AttachProvider().up(ClusterSpec(replicas=1))
     finally:
         with pg3.session() as connection:
-            pg3.follow(owned.node("pg1"), connection)
+            pg3.repoint_without_waiting(owned.node("pg1"), connection)
         owned.wait_streaming(CATCHUP_S)
 
 
@@ -348,7 +354,7 @@ def test_missing_sync_standby_and_apply_delay_are_reported_instead_of_waited_for
     owned: Cluster, attached: Cluster
 ) -> None:
     primary, late = owned.primary(), owned.node("pg3")
-    stall_diagnosis.check_sync_replicas(attached.primary())
+    stall_diagnosis.check_enough_sync_replicas(attached.primary())
     waiting = {"synchronous_standby_names": "gone", "synchronous_commit": "on"}
     changes = {primary: waiting, late: {"recovery_min_apply_delay": "5min"}}
     try:
@@ -356,7 +362,7 @@ def test_missing_sync_standby_and_apply_delay_are_reported_instead_of_waited_for
             node.configure(settings)
             wait_until(lambda node=node, settings=settings: node.settings(settings) == settings, 30, "the setting")
         with pytest.raises(ClusterError, match=r"commits hang.*'gone'"):
-            stall_diagnosis.check_sync_replicas(attached.primary())
+            stall_diagnosis.check_enough_sync_replicas(attached.primary())
         with pytest.raises(ClusterError, match=rf"(?s)300 s late.*{late.port} out of LABKIT_ATTACH"):
             attached.wait_for_catchup(60)
     finally:

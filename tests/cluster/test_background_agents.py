@@ -39,8 +39,8 @@ def test_kill_all_kills_the_orphaned_child_of_a_killed_agent(tmp_path: Path) -> 
 
 def test_kill_all_finds_an_agent_whose_pid_was_not_recorded(tmp_path: Path) -> None:
     agent, process, child = start_agent(tmp_path)
-    record = json.loads(agent.record_file.read_text(encoding="utf-8"))
-    agent.record_file.write_text(
+    record = json.loads(agent.launch_record_file.read_text(encoding="utf-8"))
+    agent.launch_record_file.write_text(
         json.dumps({key: record[key] for key in record.keys() - {"pid", "created"}}), encoding="utf-8"
     )
     assert not agent.running()

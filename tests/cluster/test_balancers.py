@@ -56,7 +56,7 @@ CLIENTS = 20
 @pytest.fixture(scope="module")
 def fronted(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
     assert paths.clusters_folder().is_relative_to(lab_data)
-    prepared.copy(paths.clusters_folder(), "fronted")
+    prepared.create_clone(paths.clusters_folder(), "fronted")
     yield EmbeddedProvider().up(ClusterSpec("fronted"))
     EmbeddedProvider().down("fronted", purge=True)
 
@@ -102,7 +102,7 @@ def test_each_balancer_spreads_reads_over_the_replicas(
 ) -> None:
     running = fronts[name]
     wait_routes_to(fronted, running.read(), "pg2", "pg3")
-    held = running.connections()
+    held = running.count_connections_by_node()
     assert held.keys() >= {"pg2", "pg3"}
     assert psutil.pid_exists(running.pids[0])
     assert running.log.stat().st_size
@@ -213,11 +213,11 @@ def test_envoy_keeps_a_backend_after_one_failed_health_check(
     monkeypatch.setattr(workdir, "run_sidecar", fake_sidecar)
     with balancer("envoy").start(fronted, tmp_path, "leastconn") as running:
         all_active = {endpoint: ["pg1", "pg2", "pg3"] for endpoint in ("read", "write")}
-        wait_until(lambda: running.active_backends() == all_active, 20, "Envoy to lead to all")
+        wait_until(lambda: running.list_active_backends() == all_active, 20, "Envoy to lead to all")
         answers += [503, 200, 200, 200]
 
         def answered() -> bool:
-            assert running.active_backends() == all_active
+            assert running.list_active_backends() == all_active
             return not answers
 
         wait_until(answered, 20, "four checks", interval_s=0.05)
@@ -312,14 +312,14 @@ def test_balancer_startup_errors_name_their_cause(
         program.chmod(0o755)
         old.setattr(workdir, "find_executable", lambda _: str(program))
         with pytest.raises(ProviderUnavailable, match=r"too old, 1\.16 or later"):
-            balancer("pgbouncer").check()
+            balancer("pgbouncer").check_installed_version()
         old.setattr(program_versions, "check_version", lambda *_, **__: "1.18.0")
         with pytest.raises(ProviderUnavailable, match=r"1\.18\.0.*prepared statements"):
-            balancer("pgbouncer").check("transaction")
+            balancer("pgbouncer").check_installed_version("transaction")
     monkeypatch.setattr(workdir, "find_executable", lambda _: None)
     for name in NAMES:
         with pytest.raises(ProviderUnavailable, match=rf"is not installed.*{name}"):
-            balancer(name).check()
+            balancer(name).check_installed_version()
 
 
 def test_balancer_command_routes_reads_and_writes_until_ctrl_c(fronted: Cluster) -> None:

@@ -62,13 +62,13 @@ def test_lost_primary_is_replaced_and_rejoins_as_a_replica(cluster: ManagedClust
     """Every acknowledged row survives, and the log records each phase."""
     cluster.synchronous("ANY", 1)
     fault, began_s = ManagedFault.parse(name), time.time()
-    old = cluster.fault_target(fault)
+    old = cluster.find_fault_target(fault)
     with old.session() as connection:
         connection.execute("DROP TABLE IF EXISTS healed")
         connection.execute("CREATE TABLE healed (key int)")
         for key in range(50):
             connection.execute("INSERT INTO healed VALUES (%s)", (key,))
-    cluster.inject(fault, old)
+    cluster.inject_fault(fault, old)
     new = new_primary(cluster, old.name)
     with cluster.node(new).session() as connection:
         assert connection.execute("SELECT count(*) FROM healed").fetchone() == (50,)
@@ -81,7 +81,9 @@ def test_lost_primary_is_replaced_and_rejoins_as_a_replica(cluster: ManagedClust
         ("elected", new),
         ("promoted", new),
     ]
-    assert {row["sync_state"] for row in cluster.replication()} == {"quorum"}, "all replicas are in the quorum again"
+    assert {row["sync_state"] for row in cluster.read_pg_stat_replication()} == {"quorum"}, (
+        "all replicas are in the quorum again"
+    )
     cluster.synchronous("off")
 
 
@@ -111,7 +113,7 @@ def test_delayed_replica_does_not_block_the_failover(cluster: ManagedCluster) ->
     with old.session() as connection:
         connection.execute("CREATE TABLE waited ()")
     cluster.without(late.name).wait_for_catchup(20)
-    cluster.inject(ManagedFault.parse("node-killed"), old)
+    cluster.inject_fault(ManagedFault.parse("node-killed"), old)
     assert new_primary(cluster, old.name) == other.name
     with other.session() as connection:
         connection.execute("CREATE TABLE after ()")
@@ -139,8 +141,8 @@ def test_a_primary_that_fails_soon_after_its_promotion_is_replaced_as_well(clust
 
 def test_partitioned_primary_is_fenced_before_another_is_promoted(cluster: ManagedCluster) -> None:
     fault = ManagedFault.parse("primary-cut-off")
-    old = cluster.fault_target(fault)
-    cluster.inject(fault, old)
+    old = cluster.find_fault_target(fault)
+    cluster.inject_fault(fault, old)
     with old.session() as connection:  # its clients still reach it
         assert connection.execute("SELECT 1").fetchone() == (1,)
     try:
@@ -156,8 +158,8 @@ def test_partitioned_primary_is_fenced_before_another_is_promoted(cluster: Manag
 
 def test_partitioned_replica_triggers_no_failover(cluster: ManagedCluster) -> None:
     fault, began_s = ManagedFault.parse("replica-cut-off"), time.time()
-    primary, replica = cluster.primary(), cluster.fault_target(fault)
-    cluster.inject(fault, replica)
+    primary, replica = cluster.primary(), cluster.find_fault_target(fault)
+    cluster.inject_fault(fault, replica)
     with primary.session() as connection:
         connection.execute("CREATE TABLE meanwhile ()")
     wait_for_checks(cluster, 3)
@@ -173,11 +175,11 @@ def test_partitioned_replica_triggers_no_failover(cluster: ManagedCluster) -> No
 def test_no_failover_happens_while_the_failover_watcher_is_down(cluster: ManagedCluster) -> None:
     """After its restart, the watcher finds the primary down and has no reason to replace it."""
     gone, killed = ManagedFault.parse("store-gone"), ManagedFault.parse("postgres-killed")
-    primary = cluster.fault_target(gone)
-    cluster.inject(gone, primary)
+    primary = cluster.find_fault_target(gone)
+    cluster.inject_fault(gone, primary)
     with pytest.raises(ClusterError, match=r"watcher.*not run"):
         cluster.members()
-    cluster.inject(killed, primary)
+    cluster.inject_fault(killed, primary)
     assert "primary" not in cluster.roles().values()
     cluster.heal(gone, primary)
     cluster.wait_healthy(HEALTHY_S)
@@ -206,7 +208,7 @@ def test_agent_faults_pause_or_kill_the_agent_but_not_its_server(
     """A `sleep` process stands in for the agent that other managers have."""
     node = cluster.primary()
     with pytest.raises(BadInput, match="one watcher"):
-        cluster.inject(ManagedFault.parse("agent-killed"), node)
+        cluster.inject_fault(ManagedFault.parse("agent-killed"), node)
     assert isinstance(node.control, EmbeddedServer)
     agent = background_agents.BackgroundAgent("agent", node.control.state.folder)
     agent.start(["sleep", "600"], node.control.account)
@@ -220,7 +222,7 @@ def test_agent_faults_pause_or_kill_the_agent_but_not_its_server(
 
     for text, state in (("agent-paused", "stopped"), ("agent-killed", "gone")):
         fault = ManagedFault.parse(text)
-        cluster.inject(fault, node)
+        cluster.inject_fault(fault, node)
         wait_until(lambda state=state: status() == state, 20, f"the agent to be {state}")  # type: ignore[misc]
         cluster.heal(fault, node)
         wait_until(lambda: status() == "sleeping", 20, "the agent to go on")

@@ -47,7 +47,7 @@ def test_up_status_and_down_report_each_stage_of_the_cluster_lifecycle(provider:
 
     assert invoke_json("down", "--name", "own", "--purge") == [{"name": "own", "state": "removed"}]
     assert invoke_json("down", "--name", "own") == [{"name": "own", "state": "absent"}]
-    assert "own" not in provider.names()
+    assert "own" not in provider.list_cluster_names()
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from fix_load import DATA, drive, targets
 
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.workloads.get_user import GetUser
-from labkit.loadgen.workloads.search_users import SearchUsers
+from labkit.loadgen.workloads.get_user import GetUserWorkload
+from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 
 
 def test_recorded_requests_and_rows_match_pg_stat_statements(load: LoadSpec, make_cluster: MakeCluster) -> None:
@@ -24,7 +24,7 @@ def test_recorded_requests_and_rows_match_pg_stat_statements(load: LoadSpec, mak
     by_the_app = "SELECT sum(calls)::bigint, sum(rows)::bigint FROM pg_stat_statements WHERE userid = %s::regrole"
     with primary.connect() as connection:
         connection.execute("CREATE EXTENSION pg_stat_statements")
-        for workload in (GetUser(DATA), SearchUsers(DATA, hit_ratio=0.5)):
+        for workload in (GetUserWorkload(DATA), SearchUsersWorkload(DATA, hit_ratio=0.5)):
             connection.execute("SELECT pg_stat_statements_reset()")
             part = load.part.parent.parent.parent / workload.name / "ops" / "part.parquet"
             result, ops = drive(replace(load, workload=workload, targets=targets([primary]), part=part))

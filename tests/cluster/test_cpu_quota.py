@@ -67,12 +67,12 @@ def test_a_busy_server_is_throttled_until_the_quota_is_lifted(node):
     with kept_busy(node) as backend:
         node.limit_cpu(0.1)
         wait_until(lambda: is_stopped(backend), 30, "the backend to be throttled")
-        wait_until(lambda: node.control.usage().throttled_s, 30, "the throttling to be counted")
-        usage = node.control.usage()
+        wait_until(lambda: node.control.read_resource_usage().throttled_s, 30, "the throttling to be counted")
+        usage = node.control.read_resource_usage()
         assert (usage.cpu_limit, usage.throttled_s > 0) == (0.1, True)
         node.limit_cpu(None)
         assert runs_freely(backend)
-    assert node.control.usage().cpu_limit is None
+    assert node.control.read_resource_usage().cpu_limit is None
     assert not throttles()
 
 

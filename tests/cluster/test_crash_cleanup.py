@@ -79,14 +79,14 @@ def test_up_recovers_a_cluster_after_an_earlier_up_was_killed(
 ) -> None:
     interrupt_up(labkit, moment, signal.SIGKILL)
     made = make_cluster()
-    assert {row["application_name"]: row["state"] for row in made.replication()} == {
+    assert {row["application_name"]: row["state"] for row in made.read_pg_stat_replication()} == {
         "pg2": "streaming",
         "pg3": "streaming",
     }
     members = {
         member.pid
         for node in made.nodes
-        if (postmaster := processes.find_postmaster(control(made, node.name).state.data))
+        if (postmaster := processes.find_postmaster(control(made, node.name).state.data_directory))
         for member in processes.list_process_tree(postmaster)
     }
     assert {process.pid for process in programs() if process.is_running()} <= members
@@ -134,7 +134,7 @@ def test_up_adds_the_replicas_that_a_killed_up_left_unfinished(
     assert [node.name for node in found.nodes] == ["pg1", "pg2"]
     assert control(found, "pg1").pid() == control(made, "pg1").pid()
     again = make_cluster(replicas=3)
-    assert [row["application_name"] for row in again.replication()] == ["pg2", "pg3", "pg4"]
+    assert [row["application_name"] for row in again.read_pg_stat_replication()] == ["pg2", "pg3", "pg4"]
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_kill_ends_the_process_tree_and_the_server_recovers_on_restart(make_clus
         connection.execute("CREATE TABLE kept AS SELECT 1 AS id")
     made.wait_for_catchup(20)  # with synchronous_commit off, the newest commit may be lost in a crash
     idle = [node.connect() for _ in range(5)]
-    postmaster = processes.find_postmaster(server.state.data)
+    postmaster = processes.find_postmaster(server.state.data_directory)
     assert postmaster is not None
     members = processes.list_process_tree(postmaster)
     assert len(members) > 8
@@ -231,7 +231,7 @@ def test_stale_pid_file_naming_another_process_is_ignored(make_cluster: MakeClus
     made = make_cluster(replicas=0)
     server = control(made, "pg1")
     server.kill()
-    pid_file = server.state.data / "postmaster.pid"
+    pid_file = server.state.data_directory / "postmaster.pid"
     lines = pid_file.read_text(encoding="utf-8").split("\n")
     pid_file.write_text("\n".join([str(os.getpid()), *lines[1:]]), encoding="utf-8")
     assert server.running() is False
@@ -244,7 +244,7 @@ def test_up_revives_paused_and_killed_servers_and_down_stops_paused_ones(
     made = make_cluster(replicas=1)
     server = control(made, "pg2")
     server.pause()
-    postmaster = processes.find_postmaster(server.state.data)
+    postmaster = processes.find_postmaster(server.state.data_directory)
     assert postmaster is not None
     standing = (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)  # the paused postmaster reaps no backend
     wait_until(

@@ -49,7 +49,7 @@ def attached_cluster(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch)
         connection.execute("GRANT USAGE ON SCHEMA public TO reader")
         connection.execute("GRANT SELECT, INSERT ON towns TO reader")
     for node in made.nodes:
-        folder = Path(str(node.control.describe()["log"])).parent
+        folder = Path(str(node.control.describe_location()["log"])).parent
         with (folder / "pg_hba.conf").open("a", encoding="utf-8") as file:
             file.write("host all all samehost scram-sha-256\n")
         node.reload()

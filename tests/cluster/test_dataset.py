@@ -11,7 +11,7 @@ from labkit.experiments import user_scripts
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import seeding
 from labkit.loadgen.generator import write_load
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 
 SPEC = dataset.DatasetSpec(users=5_000, locale="ru_RU", seed=11)
 
@@ -197,12 +197,12 @@ def test_user_tables_are_kept_and_unmarked_labkit_tables_are_replaced(seeded):
         with pytest.raises(Declined, match="`users` was not"):
             dataset.seed(seeded, SPEC)
         with pytest.raises(Declined, match="`appended` was not"):
-            write_load.recreate_append_table(seeded, AppendRows())
+            write_load.recreate_append_table(seeded, AppendRowsWorkload())
         connection.execute("DROP TABLE users, appended; ALTER TABLE aside RENAME TO users")
         connection.execute("COMMENT ON TABLE users IS NULL; COMMENT ON TABLE labkit_dataset IS NULL")
-        connection.execute(";".join(AppendRows().schema))
+        connection.execute(";".join(AppendRowsWorkload().create_table_statements))
     assert not dataset.seed(seeded, dataset.DatasetSpec(users=10)).already_there
-    write_load.recreate_append_table(seeded, AppendRows())
+    write_load.recreate_append_table(seeded, AppendRowsWorkload())
 
 
 def test_users_table_in_use_by_another_job_can_be_read_but_not_reseeded_or_removed(seeded):
@@ -212,7 +212,7 @@ def test_users_table_in_use_by_another_job_can_be_read_but_not_reseeded_or_remov
         with pytest.raises(Declined, match=r"another job.*users"):
             dataset.seed(seeded, dataset.DatasetSpec(users=10))
         with pytest.raises(Declined, match=r"another job.*users"):
-            dataset.remove(seeded)
+            dataset.drop_seeded_tables(seeded)
 
 
 def test_users_table_created_by_an_earlier_setup_script_is_replaced(seeded, tmp_path):

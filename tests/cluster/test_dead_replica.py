@@ -11,10 +11,10 @@ import labkit
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.statistics.bottleneck import bottleneck
 from labkit.clusters.waiting import wait_until
-from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.read_load import PreparedReadLoad
 from labkit.loadgen.generator import records, target_selection
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
-from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.get_user import GetUserWorkload
 from labkit.results.schema.events import ProbeFailed
 
 ONE_ROUND = {"cluster": "own", "users": 500, "vus": 20, "rounds": 1, "duration_s": 1, "warmup_s": 0.1}
@@ -50,7 +50,7 @@ def refused_after(ops, victim):
     [(ClosedLoop(20), "kill", False), (OpenLoop(200), "stop", False), (ClosedLoop(20), "stop", True)],
 )
 def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded, victim, tmp_path, when, how, routed):
-    spec = a_spec(GetUser(DATA), targets(seeded.replicas()), when, tmp_path / "run")
+    spec = a_spec(GetUserWorkload(DATA), targets(seeded.replicas()), when, tmp_path / "run")
     if routed:
         target_selection.write_route_file(tmp_path / "route", *(target.name for target in spec.targets))
         spec = replace(spec, route=tmp_path / "route")
@@ -64,7 +64,7 @@ def test_requests_for_a_dead_node_fail_at_once_and_the_other_node_serves(seeded,
 
 
 def test_virtual_users_back_off_while_refused_and_resume_when_the_node_is_back(victim, tmp_path):
-    with running_load(a_spec(GetUser(DATA), targets([victim]), ClosedLoop(20), tmp_path / "run")) as load:
+    with running_load(a_spec(GetUserWorkload(DATA), targets([victim]), ClosedLoop(20), tmp_path / "run")) as load:
         victim.control.kill()
         load.wait_for_errors(160, records.CANNOT_CONNECT)  # the first 100 cause no pause
         victim.control.start()
@@ -90,7 +90,7 @@ def test_virtual_users_back_off_while_refused_and_resume_when_the_node_is_back(v
 def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
     own_cluster, steady, monkeypatch, experiment, options
 ):
-    drive, pg3, killed = ReadLoad.run_block, own_cluster.node("pg3"), []
+    drive, pg3, killed = PreparedReadLoad.run_block, own_cluster.node("pg3"), []
 
     def drive_with_one_outage(reads, planned):
         def kill(from_ns):
@@ -108,7 +108,7 @@ def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
             pg3.start()
         return block
 
-    monkeypatch.setattr(ReadLoad, "run_block", drive_with_one_outage)
+    monkeypatch.setattr(PreparedReadLoad, "run_block", drive_with_one_outage)
     run = labkit.run(experiment, **ONE_ROUND | options)
     (outage,) = find_outages(run)
     assert (outage.node, outage.is_injected) == ("pg3", False)

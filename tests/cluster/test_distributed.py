@@ -19,7 +19,7 @@ from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.clock_offsets import ClockOffset, read_host_id
 from labkit.loadgen.generator.generator_pool import _REMOTE_START_DELAY_NS, GeneratorPool, run_remote_shard
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.parquet import Tables
+from labkit.results.parquet import RunTables
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def test_shards_on_two_dask_workers_merge_into_one_run(
     assert all(shard.from_ns >= submitted_ns + _REMOTE_START_DELAY_NS for shard in shards), (
         "each waits for the common start"
     )
-    ops = Tables(load.part.parent.parent).table("ops")
+    ops = RunTables(load.part.parent.parent).read_table("ops")
     merged = merge_despite_delay(shards)
     assert len(shards) == 2
     assert all(shard.host and shard.requests > 0 for shard in shards)
@@ -83,7 +83,7 @@ def test_remote_shard_timestamps_are_corrected_for_clock_offset(load: LoadSpec) 
         )
     load.part.parent.mkdir(parents=True)
     load.part.write_bytes(part)
-    ops = Tables(load.part.parent.parent).table("ops")
+    ops = RunTables(load.part.parent.parent).read_table("ops")
     assert (result.clock_offset_ns, result.clock_bound_ns) == (-hour_ns, 1234)
     assert 0 <= result.from_ns - (ahead.start_ns - ahead.epoch_ns) < 60e9  # not an hour
     assert ops["start_ns"].min() >= result.from_ns

@@ -10,7 +10,7 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, insert, rows, write_wal
 
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -110,7 +110,7 @@ def test_commits_on_an_old_primary_after_a_timeline_fork_count_as_loss(own_clust
     fault_injection.inject_fault(pg1, "kill")
     for old in ("pg1", "pg2"):
         assert "only on pg1" in on_own("failover", "--old", old).stderr
-    watched = FailoverSteps(own_cluster, pg1, replication=Replication("off"), timeline=1)
+    watched = FailoverSteps(own_cluster, pg1, replication=SyncReplicationSetting("off"), timeline=1)
     with contextlib.closing(watched), pytest.raises(Refused, match="never on"):
         watched.run()
     assert "pg1" in run_json("failover", "--old", "pg1", "--accept-data-loss")["lost"]["node"]

@@ -75,16 +75,18 @@ def test_cpu_limit_throttles_a_container_and_shows_in_its_usage(containers: Clus
     control = server(containers, "pg1")
     primary.control.set_cpu_limit(0.1)
     try:
-        before = control.usage()
+        before = control.read_resource_usage()
         with primary.connect() as connection:
             connection.execute("SELECT count(*) FROM generate_series(1, 500000)")
-        wait_until(lambda: control.usage().throttled_s > before.throttled_s, 30, "the throttling to be counted")
-        assert control.usage().cpu_limit == 0.1
+        wait_until(
+            lambda: control.read_resource_usage().throttled_s > before.throttled_s, 30, "the throttling to be counted"
+        )
+        assert control.read_resource_usage().cpu_limit == 0.1
         with pytest.raises(ClusterError, match="cannot be limited"):
             primary.control.set_cpu_limit(10_000)
     finally:
         primary.control.set_cpu_limit(None)
-    assert control.usage().cpu_limit == control._engine.read_capacity().cpus
+    assert control.read_resource_usage().cpu_limit == control._engine.read_capacity().cpus
 
 
 def test_containers_bind_to_loopback_and_drop_all_capabilities(containers: Cluster) -> None:
@@ -195,7 +197,7 @@ def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_rem
         with cluster_leases.lease_cluster(
             "docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False
         ):
-            assert not reservation.read_marker("docker", name, "own")
+            assert not reservation.read_run_id_marker("docker", name, "own")
     finally:
         ComposeProvider().down(name, purge=True)
 
@@ -207,7 +209,7 @@ def test_data_of_another_major_version_is_refused_until_the_node_is_rebuilt(cont
     with pytest.raises(ClusterError, match=r"PostgreSQL 17.*PostgreSQL 18"):
         ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
     assert containers.node("pg1").role() == "primary", "whatever runs keeps running"
-    ComposeProvider().rebuild(NAME, "pg2")
+    ComposeProvider().rebuild_replica(NAME, "pg2")
     containers.wait_streaming(30)
 
 
@@ -240,14 +242,14 @@ def test_invalid_cpu_and_memory_limits_are_refused_before_anything_starts(
     with pytest.raises(BadInput) as refused:
         ComposeProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
     assert len(refused.value.problems) == 2
-    assert f"{NAME}-none" not in ComposeProvider().names()
+    assert f"{NAME}-none" not in ComposeProvider().list_cluster_names()
 
 
 def test_unavailable_image_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(IMAGE_VARIABLE, "labkit/there-is-no-such-image:0")
     with pytest.raises(ProviderUnavailable, match=r"there-is-no-such-image.*LABKIT_PG_IMAGE"):
         ComposeProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
-    assert f"{NAME}-none" not in ComposeProvider().names()
+    assert f"{NAME}-none" not in ComposeProvider().list_cluster_names()
 
 
 def test_unreachable_engine_error_suggests_the_embedded_provider(
@@ -275,14 +277,14 @@ def test_down_removes_leftover_sidecars_but_not_unlabelled_containers(containers
     left = docker("run", "--detach", "--label", f"labkit.program={NAME}", *sleep)
     stranger = docker("run", "--detach", "--rm", "--name", f"{NAME}-pg9", *sleep)
     try:
-        assert [name for name in ComposeProvider().names() if NAME in name] == [NAME]
+        assert [name for name in ComposeProvider().list_cluster_names() if NAME in name] == [NAME]
         found = ComposeProvider().find(NAME)
         assert found is not None
         assert [node.name for node in found.nodes] == ["pg1", "pg2"]
         ComposeProvider().down(NAME)
         assert left not in docker("ps", "--all", "--quiet", "--no-trunc")
         again = f'labkit.up("{NAME}", provider="docker")'
-        assert again in str(found.stopped), "without the provider it would make another cluster"
+        assert again in str(found.stopped_error), "without the provider it would make another cluster"
         with pytest.raises(ClusterError, match=re.escape(again)):
             found.primary()
         assert docker("inspect", "--format", "{{.State.Running}}", stranger) == "true"

@@ -55,9 +55,9 @@ def docker_stats(column: str) -> list[float]:
 
 def next_reading(control: ContainerServer) -> tuple[float, ResourceUsage]:
     """Wait for the engine's next reading, sent once a second. Return its arrival time and the reading."""
-    old = control.usage()
-    wait_until(lambda: control.usage() != old, 30, "another reading")
-    return time.monotonic(), control.usage()
+    old = control.read_resource_usage()
+    wait_until(lambda: control.read_resource_usage() != old, 30, "another reading")
+    return time.monotonic(), control.read_resource_usage()
 
 
 @pytest.fixture
@@ -81,9 +81,9 @@ def busy(node: Node, control: ContainerServer) -> Iterator[None]:
 
 @pytest.mark.usefixtures("busy")
 def test_cpu_time_grows_under_load_and_is_in_seconds(control: ContainerServer) -> None:
-    began, before = time.monotonic(), control.usage().cpu_s
-    wait_until(lambda: control.usage().cpu_s > before + 0.2, 60, "CPU time to be counted")
-    assert control.usage().cpu_s - before < (time.monotonic() - began + STALE_AFTER_S) * os.cpu_count()
+    began, before = time.monotonic(), control.read_resource_usage().cpu_s
+    wait_until(lambda: control.read_resource_usage().cpu_s > before + 0.2, 60, "CPU time to be counted")
+    assert control.read_resource_usage().cpu_s - before < (time.monotonic() - began + STALE_AFTER_S) * os.cpu_count()
 
 
 def test_on_demand_container_usage_is_newer_than_the_request_for_it(
@@ -91,8 +91,8 @@ def test_on_demand_container_usage_is_newer_than_the_request_for_it(
 ) -> None:
     """An older engine responds to the same request, only up to a second later."""
     monkeypatch.setattr(control._engine, "has_stats_on_demand", True)
-    streamed, requested_ns = control.usage(), time.monotonic_ns()
-    fresh = control.usage_now()
+    streamed, requested_ns = control.read_resource_usage(), time.monotonic_ns()
+    fresh = control.read_fresh_resource_usage()
     assert streamed.read_at_ns < requested_ns < fresh.read_at_ns
     assert fresh.cpu_s >= streamed.cpu_s
 
@@ -119,24 +119,28 @@ def test_network_disk_and_memory_usage_match_docker_stats(node: Node, control: C
         connection.execute("CREATE TABLE big AS SELECT repeat('x', 1000) AS x FROM generate_series(1, 100000)")
         connection.execute("CHECKPOINT")
         assert len(connection.execute("SELECT x FROM big").fetchall()) == 100_000
-    control.usage()
+    control.read_resource_usage()
 
-    wait_until_matches_stats(lambda: [control.usage().received_bytes, control.usage().sent_bytes], "NetIO")
-    after = control.usage()
+    wait_until_matches_stats(
+        lambda: [control.read_resource_usage().received_bytes, control.read_resource_usage().sent_bytes], "NetIO"
+    )
+    after = control.read_resource_usage()
     assert after.sent_bytes is not None
     assert before.sent_bytes is not None
     assert after.sent_bytes - before.sent_bytes == pytest.approx(100 * MB, rel=0.05)
 
-    if "written_bytes" in control.not_measured:
+    if "written_bytes" in control.unmeasured_metrics:
         assert docker_stats("BlockIO") == [0, 0], "docker stats has no block I/O counters either"
     else:
-        wait_until_matches_stats(lambda: [control.usage().read_bytes, control.usage().written_bytes], "BlockIO")
+        wait_until_matches_stats(
+            lambda: [control.read_resource_usage().read_bytes, control.read_resource_usage().written_bytes], "BlockIO"
+        )
         # The rows, and their WAL.
-        assert (control.usage().written_bytes or 0) - (before.written_bytes or 0) >= 200 * MB
+        assert (control.read_resource_usage().written_bytes or 0) - (before.written_bytes or 0) >= 200 * MB
 
     shown = docker_stats("MemUsage")[0]
-    usage = control.usage()
-    counts = control._engine.stats(control.container())["memory_stats"]["stats"]
+    usage = control.read_resource_usage()
+    counts = control._engine.read_container_stats(control.container())["memory_stats"]["stats"]
     used_of_late = counts.get("total_active_file", counts["active_file"])  # the page cache that `docker stats` counts
     assert usage.memory_bytes is not None
     assert usage.memory_bytes > 100 * MB, "shared buffers hold the table"

@@ -42,7 +42,7 @@ END_S = 40
 @pytest.fixture
 def drill(provider: EmbeddedProvider) -> Iterator[FailoverDrill]:
     """A drill by hand, on a cluster of its own."""
-    assert NAME not in provider.names()
+    assert NAME not in provider.list_cluster_names()
     made = FailoverDrill(labkit.Failover.build(SMALL))
     yield made
     made.abort()
@@ -102,7 +102,7 @@ def test_manual_drill_enforces_step_order_and_summarizes_every_step(drill: Failo
 
 
 def test_lagging_replica_is_refused_until_data_loss_is_accepted(provider: EmbeddedProvider) -> None:
-    assert NAME not in provider.names()
+    assert NAME not in provider.list_cluster_names()
     with FailoverDrill(labkit.Failover.build(SMALL | {"fault": "kill-one-behind"})) as drill:
         drill.write()
         drill.lose_primary()
@@ -186,7 +186,7 @@ def test_sigterm_during_a_drill_fails_the_run_and_stops_the_servers(
     lab_data: Path, prepared_small: ClusterTemplate
 ) -> None:
     """Between route and repoint: writers wait on a primary that acknowledges nothing yet."""
-    prepared_small.copy(lab_data / "clusters", NAME, replicas=2)
+    prepared_small.create_clone(lab_data / "clusters", NAME, replicas=2)
     environment = os.environ | {"LABKIT_DATA": str(lab_data)}
     verbs = ("lose_primary", "survey", "decide", "preflight", "fence", "promote", "repair", "route")
     command = [sys.executable, "-c", ABANDONED, *verbs]
@@ -213,7 +213,7 @@ def test_sigterm_during_a_drill_fails_the_run_and_stops_the_servers(
 def test_sigkill_during_a_drill_ends_the_writers_and_leaves_the_run_interrupted(
     lab_data: Path, prepared_small: ClusterTemplate
 ) -> None:
-    prepared_small.copy(lab_data / "clusters", NAME, replicas=2)
+    prepared_small.create_clone(lab_data / "clusters", NAME, replicas=2)
     environment = os.environ | {"LABKIT_DATA": str(lab_data)}
     command = [sys.executable, "-c", ABANDONED, "lose_primary"]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:

@@ -46,7 +46,7 @@ def test_interrupted_durability_matrix_resumes_after_the_last_finished_trial(
             failover.durability_matrix(DurabilityMatrix.build(SMALL))
     interrupted = RunStore(paths.runs_folder()).latest("durability-matrix")
     assert (interrupted.status, len(interrupted.blocks)) == ("failed", 1)
-    assert "matrix-test" not in provider.names()
+    assert "matrix-test" not in provider.list_cluster_names()
     half_written = interrupted.path / "ops" / "block-00001.partial"
     half_written.write_bytes(b"half")
 
@@ -72,7 +72,7 @@ def test_interrupted_durability_matrix_resumes_after_the_last_finished_trial(
 def test_running_durability_matrix_blocks_the_resume_run_and_down_commands(
     provider: EmbeddedProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert provider.names() == ["shared"] or provider.names() == []
+    assert provider.list_cluster_names() == ["shared"] or provider.list_cluster_names() == []
     refused: list[str] = []
     before = len(RunStore(paths.runs_folder()).ids("durability-matrix"))
 

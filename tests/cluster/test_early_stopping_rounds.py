@@ -15,7 +15,7 @@ from labkit.analysis.summaries import paired_changes
 from labkit.clusters.cluster import Cluster
 from labkit.experiments.read_scaling.summary import summarize_run
 from labkit.results.checkers import completeness
-from labkit.results.schema.events import RoundsEnded
+from labkit.results.schema.events import StoppingRuleReached
 from labkit.results.store import Run, open_run
 
 SHORT: dict[str, Any] = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 2, "connections": 2}
@@ -35,13 +35,13 @@ def test_rounds_stop_at_the_target_precision_and_report_a_widened_interval(
 ) -> None:
     assert cluster.nodes
     run = recorded(within_percent=100, time_limit_s=0)
-    assert not completeness.find_problems(run)
+    assert not completeness.find_missing_or_damaged_data(run)
     rates = paired_changes.pair_values_by_round(frames.rounds(run), REPLICAS, PRIMARY_ONLY, "requests_per_s")
     before, after = (each.to_numpy() for each in rates)
     rounds = next(
         n for n in range(6, 21) if intervals.can_stop_early(before[:n], after[:n], 1.0)
     )  # 6, unless a round stalled
-    assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("within_percent", rounds)]
+    assert [(each.why, each.rounds) for each in run.events_of(StoppingRuleReached)] == [("within_percent", rounds)]
     middle, low, high = np.log(intervals.paired_ratio(*rates))
     valid = pytest.approx(np.expm1(middle + intervals.EARLY_STOP_WIDENING * (np.array([low, high]) - middle)))
     row, table = summarize_run(run).rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
@@ -56,8 +56,8 @@ def test_rounds_stop_at_the_target_precision_and_report_a_widened_interval(
 def test_rounds_stop_at_the_time_limit_and_still_give_a_confidence_interval(cluster: Cluster) -> None:
     assert cluster.nodes
     run = recorded(within_percent=0, time_limit_s=1)
-    assert [(each.why, each.rounds) for each in run.events_of(RoundsEnded)] == [("time_limit_s", 3)]
-    assert not completeness.find_problems(run)
+    assert [(each.why, each.rounds) for each in run.events_of(StoppingRuleReached)] == [("time_limit_s", 3)]
+    assert not completeness.find_missing_or_damaged_data(run)
     row = summarize_run(run).rows[0]
     # With a think time, all three rounds can count the same requests, and identical rounds give no interval.
     assert (row.low is not None) == (len(set(row.rounds)) > 1)

@@ -95,8 +95,8 @@ def test_passwords_do_not_appear_in_state_logs_or_command_lines(cluster: Cluster
     seen = [(paths.clusters_folder() / "shared" / "cluster.json").read_text(encoding="utf-8")]
     for node in cluster.nodes:
         control = server(cluster, node.name)
-        seen.append(control.state.log.read_text(encoding="utf-8"))
-        process = processes.find_postmaster(control.state.data)
+        seen.append(control.state.log_file.read_text(encoding="utf-8"))
+        process = processes.find_postmaster(control.state.data_directory)
         assert process is not None
         for member in processes.list_process_tree(process):
             with contextlib.suppress(psutil.NoSuchProcess):  # a backend whose session has just ended
@@ -108,7 +108,7 @@ def test_passwords_do_not_appear_in_state_logs_or_command_lines(cluster: Cluster
 
 def test_servers_listen_on_loopback_only_and_do_not_run_as_root(cluster: Cluster) -> None:
     for node in cluster.nodes:
-        process = processes.find_postmaster(server(cluster, node.name).state.data)
+        process = processes.find_postmaster(server(cluster, node.name).state.data_directory)
         assert process is not None
         listening = {c.laddr for c in process.net_connections() if c.status == psutil.CONN_LISTEN}
         assert listening == {("127.0.0.1", node.port)}
@@ -120,7 +120,7 @@ def test_up_starts_stopped_nodes_and_adds_replicas_but_never_removes_any(make_cl
     first.node("pg2").control.stop()
     assert first.node("pg2").control.running() is False
     more = make_cluster(replicas=2)
-    assert [row["application_name"] for row in more.replication()] == ["pg2", "pg3"]
+    assert [row["application_name"] for row in more.read_pg_stat_replication()] == ["pg2", "pg3"]
     assert pids(more)[0] == pids(first)[0]
     with pytest.raises(ClusterError, match=r"2 replicas.*for 1.*labkit\.down\(.*purge=True\)"):
         make_cluster(replicas=1)
@@ -162,7 +162,7 @@ def test_base_port_assigns_consecutive_ports(make_cluster: MakeCluster) -> None:
 def test_data_of_another_major_version_is_refused(make_cluster: MakeCluster, provider: EmbeddedProvider) -> None:
     made = make_cluster(replicas=0)
     provider.down("own")
-    marker = server(made, "pg1").state.data / "PG_VERSION"
+    marker = server(made, "pg1").state.data_directory / "PG_VERSION"
     marker.write_text("14\n", encoding="utf-8")
     with pytest.raises(ClusterError, match=r"pg1: .*PostgreSQL 14.*binaries"):
         make_cluster(replicas=0)
@@ -175,7 +175,7 @@ def test_up_refuses_to_start_a_second_node_with_primary_data(own_cluster: Cluste
         make_cluster()
     (remedy,) = refused.value.remedies
     assert (remedy.verb, remedy.arguments["node"]) == ("rejoin", "pg1")
-    assert own_cluster.detached_replicas()["pg1"].remedy == remedy, "status says the same"
+    assert own_cluster.find_non_replicating_nodes()["pg1"].remedy == remedy, "status says the same"
     assert own_cluster.node("pg1").control.running() is False
 
 
@@ -241,10 +241,10 @@ def test_memory_usage_includes_shared_buffers_filled_by_closed_connections(make_
     node = make_cluster(replicas=0).primary()
     assert isinstance(node.control, SupportsUsageMetrics)
     control = node.control
-    before = control.usage().memory_bytes or 0
+    before = control.read_resource_usage().memory_bytes or 0
 
     def counted() -> bool:
-        return (control.usage().memory_bytes or 0) > before + 12 * 2**20
+        return (control.read_resource_usage().memory_bytes or 0) > before + 12 * 2**20
 
     with node.session() as connection:
         connection.execute("CREATE UNLOGGED TABLE wide (filler text)")

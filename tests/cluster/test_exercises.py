@@ -43,7 +43,7 @@ def night(lab_data: Path, prepared: ClusterTemplate) -> Iterator[Cluster]:
 
 
 def new_servers(prepared: ClusterTemplate, name: str) -> Iterator[Cluster]:
-    prepared.copy(paths.clusters_folder(), name)
+    prepared.create_clone(paths.clusters_folder(), name)
     yield EmbeddedProvider().up(ClusterSpec(name))
     EmbeddedProvider().down(name, purge=True)
 
@@ -66,7 +66,7 @@ def alter_system(node: Node, **settings: str) -> None:
 
 
 def test_stale_replica_exercise_requires_the_node_name_and_its_missing_row_count(servers: Cluster) -> None:
-    EXERCISES["find-the-stale-replica"].begin(servers)
+    EXERCISES["find-the-stale-replica"].set_up_cluster(servers)
     rows = {node.name: psql(node, "SELECT count(*) FROM exercise") for node in servers.nodes}
     stale, fresh = sorted(servers.replicas(), key=lambda node: rows[node.name])
     missing = str(rows["pg1"] - rows[stale.name])
@@ -81,7 +81,7 @@ def test_stale_replica_exercise_requires_the_node_name_and_its_missing_row_count
 
 
 def test_replica_recovery_exercise_requires_a_permanent_replication_slot(servers: Cluster) -> None:
-    EXERCISES["bring-a-replica-back"].begin(servers)
+    EXERCISES["bring-a-replica-back"].set_up_cluster(servers)
     primary = servers.primary()
     with primary.session() as connection:
         (left,) = sql.list_physical_slots(connection)
@@ -96,7 +96,7 @@ def test_replica_recovery_exercise_requires_a_permanent_replication_slot(servers
 
 
 def test_exercise_on_surviving_a_replica_failure_requires_quorum_commit(servers: Cluster) -> None:
-    EXERCISES["survive-a-replica"].begin(servers)
+    EXERCISES["survive-a-replica"].set_up_cluster(servers)
     assert run_checks("survive-a-replica") == [True, False]
     alter_system(servers.primary(), synchronous_standby_names="'FIRST 1 (pg2, pg3)'")
     assert run_checks("survive-a-replica") == [
@@ -109,7 +109,7 @@ def test_exercise_on_surviving_a_replica_failure_requires_quorum_commit(servers:
 
 
 def test_exercise_on_commit_visibility_requires_remote_apply_on_both_replicas(servers: Cluster) -> None:
-    EXERCISES["be-seen-by-all"].begin(servers)
+    EXERCISES["be-seen-by-all"].set_up_cluster(servers)
     for replica in servers.replicas():
         replica.control.stop()
     assert run_checks("be-seen-by-all") == [False, True]  # no reader is left, and that does not solve it
@@ -122,7 +122,7 @@ def test_exercise_on_commit_visibility_requires_remote_apply_on_both_replicas(se
 
 
 def test_paused_replica_exercise_requires_load_balance_hosts_and_connect_timeout(servers: Cluster) -> None:
-    EXERCISES["survive-a-pause"].begin(servers)
+    EXERCISES["survive-a-pause"].set_up_cluster(servers)
     ports = ",".join(str(node.port) for node in servers.replicas())
     both = f"host=127.0.0.1,127.0.0.1 port={ports}"
     assert run_checks("survive-a-pause", f"{both} connect_timeout=2") == [False, True]
@@ -135,7 +135,7 @@ def test_paused_replica_exercise_requires_load_balance_hosts_and_connect_timeout
 
 
 def test_exercises_on_finding_and_following_the_primary_accept_only_complete_solutions(night: Cluster) -> None:
-    EXERCISES["find-the-primary"].begin(night)
+    EXERCISES["find-the-primary"].set_up_cluster(night)
     (replica,), primary = night.replicas(), night.primary()
     rows = str(psql(replica, "SELECT count(*) FROM exercise"))
     assert run_checks("find-the-primary", replica.name, rows, name=NIGHT) == [False, True]
@@ -159,7 +159,7 @@ def test_exercises_on_finding_and_following_the_primary_accept_only_complete_sol
 
 
 def test_hanging_commits_exercise_requires_repointing_the_synchronous_replica(night: Cluster) -> None:
-    EXERCISES["have-commits-end"].begin(night)
+    EXERCISES["have-commits-end"].set_up_cluster(night)
     (replica,), primary = night.replicas(), night.primary()
     assert run_checks("have-commits-end", name=NIGHT) == [False, True]
     assert psql(primary, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), "the client has gone"
@@ -172,15 +172,15 @@ def test_hanging_commits_exercise_requires_repointing_the_synchronous_replica(ni
 
 
 def test_exercise_on_making_a_replica_promotable_requires_standby_signal(servers: Cluster) -> None:
-    EXERCISES["make-it-promotable"].begin(servers)
+    EXERCISES["make-it-promotable"].set_up_cluster(servers)
     assert run_checks("make-it-promotable") == [True, False]
     (broken,) = [node for node in servers.replicas() if "standby.signal" not in node.control.list_files(".")]
     broken.control.stop()
     broken.control.start()
     broken.wait_ready()
     assert run_checks("make-it-promotable") == [False]  # it came back as a second primary
-    EmbeddedProvider().rebuild(NAME, broken.name)
-    broken.control.run_as_root("rm standby.signal")
+    EmbeddedProvider().rebuild_replica(NAME, broken.name)
+    broken.control.run_shell_script("rm standby.signal")
     assert run_checks("make-it-promotable") == [True, False]
     broken.control.write_file("standby.signal", "")
     assert run_checks("make-it-promotable") == [True, True]
@@ -197,7 +197,7 @@ def test_active_exercise_refuses_other_exercises_and_repair_commands(servers: Cl
     assert f"`labkit exercise bring-a-replica-back --discard --name {NAME}`" in kept.output
     assert all(node.control.running() for node in servers.nodes)
     with pytest.raises(BadInput, match=r"2 servers.*with 3"):
-        EXERCISES["make-it-promotable"].require_prepared(servers.without("pg3"))
+        EXERCISES["make-it-promotable"].require_prepared_cluster(servers.without("pg3"))
     for words in (["failover"], ["rejoin", "pg2"], ["replicas", "rebuild"], ["replicas", "clean", "--purge"]):
         refused = invoke(*words, "--name", NAME)
         assert refused.exit_code == 2
@@ -210,7 +210,7 @@ def test_interrupted_exercise_setup_advises_starting_again(servers: Cluster) -> 
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        replace(EXERCISES["make-it-promotable"], prepare=interrupted).begin(servers)
+        replace(EXERCISES["make-it-promotable"], prepare=interrupted).set_up_cluster(servers)
     refused = invoke("check", "make-it-promotable", "--name", NAME)
     assert refused.exit_code == 2
     assert f"set up; `labkit exercise make-it-promotable --name {NAME}`" in refused.output
@@ -219,7 +219,7 @@ def test_interrupted_exercise_setup_advises_starting_again(servers: Cluster) -> 
 
 def test_manual_promotion_exercise_requires_one_primary_with_all_rows_and_a_replica(servers: Cluster) -> None:
     """This test must be last, because it kills the shared cluster's primary."""
-    EXERCISES["promote-by-hand"].begin(servers)
+    EXERCISES["promote-by-hand"].set_up_cluster(servers)
     assert "fix it" in invoke("status", "--name", NAME).output
     assert run_checks("promote-by-hand") == [False]
     lost = servers.node("pg1")

@@ -13,7 +13,7 @@ from fix_programs import needs
 from fix_providers import temporary_cluster
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES
@@ -25,7 +25,7 @@ from labkit.ha.failover.fault_spec import Injection
 from labkit.ha.failover.offline_state import read_last_lsn
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.checkers import audit
 from labkit.results.event_types import build_event
 from labkit.results.store import Run, RunStore
@@ -132,7 +132,7 @@ def check_failover_under_load(
 ) -> None:
     """Fail over under a write load, audit the acknowledged rows, and rejoin the old primary."""
     cluster.synchronous("ANY", 1, "on", deadline_s=15)
-    workload = AppendRows()
+    workload = AppendRowsWorkload()
     write_load.recreate_append_table(cluster, workload, deadline_s=20)
     old = cluster.primary()
     load = write_load.start_writers(cluster, run, generators, workload, writers=4, think_s=think_s, timeout_s=10)
@@ -169,13 +169,13 @@ def check_failover_under_load(
     assert found.verdict == "true", found.reason
     assert len(found.unexpected) == 0
 
-    other_keys, _ = others[0].read()
+    other_keys, _ = others[0].read_rows_and_close()
     assert set(other_keys.tolist()) <= set(keys.tolist())
 
     own = unreplicated_rows.read_old_primary_rows(old, deadline_s=30)
     unreplicated = unreplicated_rows.find_unreplicated_rows(old, own, keys, failover.decision.chosen.highest_lsn)  # type: ignore[union-attr]
     assert (unreplicated.commit_lsns > 0).all(), "every row that only the dead primary has is in a commit of its WAL"
-    how = rejoining.rejoin(cluster, old, new, Replication("ANY", 1, "on"), deadline_s=60)
+    how = rejoining.rejoin(cluster, old, new, SyncReplicationSetting("ANY", 1, "on"), deadline_s=60)
     assert how == "pg_rewind"
     cluster.wait_for_catchup(30)
     assert cluster.primary() is new
@@ -196,9 +196,9 @@ def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     """Both replicas stop receiving, then the primary dies: the rows it acknowledged meanwhile are lost."""
     cluster = own_cluster
     cluster.synchronous("off", level="local", deadline_s=15)
-    write_load.recreate_append_table(cluster, AppendRows(3), deadline_s=20)
+    write_load.recreate_append_table(cluster, AppendRowsWorkload(3), deadline_s=20)
     old = cluster.primary()
-    load = write_load.start_writers(cluster, run, generators, AppendRows(3), writers=4, timeout_s=10)
+    load = write_load.start_writers(cluster, run, generators, AppendRowsWorkload(3), writers=4, timeout_s=10)
     with load:
         load.wait_acknowledged(deadline_s=40)
         for node in cluster.replicas():
@@ -235,7 +235,7 @@ def test_read_last_lsn_ignores_a_preallocated_wal_segment(make_cluster: MakeClus
     node.control.stop()
     ends = read_last_lsn(node)
     assert ends
-    wal = Path(node.control.data) / "pg_wal"
+    wal = Path(node.control.data_directory_path) / "pg_wal"
     newest = max(file for file in wal.iterdir() if len(file.name) == 24)
     (wal / f"{int(newest.name, 16) + 1:024X}").write_bytes(bytes(newest.stat().st_size))
     assert read_last_lsn(node) == ends

@@ -64,7 +64,7 @@ def test_rejoin_restores_sync_replication_on_a_pair_even_after_a_lost_disk(make_
     fault_injection.inject_fault(cluster.node("pg2"), "kill")
     control = cluster.node("pg2").control
     assert isinstance(control, SupportsOfflineFileAccess)
-    shutil.rmtree(control.data)
+    shutil.rmtree(control.data_directory_path)
     refused = on_own("failover")
     assert refused.exit_code == 2
     assert "pg2 cannot be fenced" in refused.stderr
@@ -98,7 +98,7 @@ def test_up_after_a_failover_starts_the_old_primary_and_advises_rejoin(own_clust
 
 
 def test_failover_from_a_healthy_node_is_refused(own_cluster: Cluster) -> None:
-    pid = own_cluster.node("pg1").control.describe()["pid"]
+    pid = own_cluster.node("pg1").control.describe_location()["pid"]
     fault_injection.inject_fault(own_cluster.node("pg3"), "kill")
     for arguments, message in [
         ((), "pg1 is primary"),
@@ -108,7 +108,7 @@ def test_failover_from_a_healthy_node_is_refused(own_cluster: Cluster) -> None:
         done = on_own("failover", *arguments)
         assert done.exit_code == 2
         assert message in done.stderr
-    assert own_cluster.node("pg1").control.describe()["pid"] == pid
+    assert own_cluster.node("pg1").control.describe_location()["pid"] == pid
     assert own_cluster.node("pg2").role() == "replica"
 
 
@@ -193,7 +193,7 @@ def test_a_replica_with_more_wal_than_the_new_primary_does_not_hang_the_failover
     policy = Policy(accept_data_loss=True, priorities={"pg3": 0})
     with contextlib.closing(FailoverSteps(cluster, cluster.node("pg1"), policy)) as steps:
         assert steps.run().name == "pg2"
-    assert steps.left_behind["pg3"].remedy == cluster.remedy("rejoin", "rewinds it", node="pg3")
+    assert steps.left_behind["pg3"].remedy == cluster.make_remedy("rejoin", "rewinds it", node="pg3")
     # Connected to pg2, it would report its own WAL, and so acknowledge commits that it does not have.
     assert (
         f"port={cluster.node('pg2').port}" not in cluster.node("pg3").settings(["primary_conninfo"])["primary_conninfo"]

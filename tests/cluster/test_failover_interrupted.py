@@ -19,7 +19,7 @@ from fix_cli import on_own
 from fix_cluster import MakeCluster, write_wal
 
 from labkit._internal import paths
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
@@ -246,7 +246,7 @@ def test_resumed_failover_remembers_the_sync_replication_setting(own_cluster: Cl
         failover.run()
     with contextlib.closing(FailoverSteps(cluster, old)) as failover:
         failover.run()
-    assert failover.replication == Replication("ANY", 1, "on")
+    assert failover.replication == SyncReplicationSetting("ANY", 1, "on")
 
 
 def test_resumed_failover_leaves_behind_a_replica_whose_replay_is_paused(own_cluster: Cluster) -> None:

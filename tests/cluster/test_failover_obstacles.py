@@ -226,7 +226,7 @@ def test_failover_names_the_session_that_blocks_replay_on_the_only_promotion_can
 @contextlib.contextmanager
 def full_wal_disk(node, folder):
     """Move a replica's pg_wal to a small file system, and fill that."""
-    wal = Path(node.control.data) / "pg_wal"
+    wal = Path(node.control.data_directory_path) / "pg_wal"
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=160m", "none", folder], check=False).returncode:
         pytest.skip("mounting a file system needs root")
     try:
@@ -248,7 +248,7 @@ def full_wal_disk(node, folder):
 @pytest.mark.skipif(not Path("/proc/mounts").exists(), reason="tmpfs needs Linux")
 def test_failover_reports_a_full_disk_on_the_candidate_and_promotes_the_next_replica(own_cluster):
     pg1, pg2, pg3 = own_cluster.nodes
-    folder = Path(pg2.control.data).with_name("small-disk")
+    folder = Path(pg2.control.data_directory_path).with_name("small-disk")
     folder.mkdir()
     with full_wal_disk(pg2, folder) as fill:
         own_cluster.synchronous("ANY 1")
@@ -340,16 +340,16 @@ def test_status_reports_hanging_commits_after_a_manual_promotion(own_cluster):
 def test_status_advises_no_failover_for_a_replica_that_lost_its_data(pair):
     pair.node("pg2").kill()
     lose_disk(pair.node("pg2"))
-    wait_until(lambda: not pair.replication(), 20, "pg2 to disconnect")
+    wait_until(lambda: not pair.read_pg_stat_replication(), 20, "pg2 to disconnect")
     assert "labkit failover" not in as_json("status")[0]["problem"]
 
 
 def test_cascading_replica_is_reported_as_streaming(own_cluster):
     _, pg2, pg3 = own_cluster.nodes
     with pg2.session() as source, pg3.session() as connection:
-        pg3.follow(pg2, connection, source)
+        pg3.repoint_without_waiting(pg2, connection, source)
     wait_until(lambda: len(pg2.sql("SELECT pid FROM pg_stat_replication WHERE state = 'streaming'")), 20, "the cascade")
-    wait_until(lambda: len(own_cluster.replication()) == 1, 20, "pg3 to leave the primary")
+    wait_until(lambda: len(own_cluster.read_pg_stat_replication()) == 1, 20, "pg3 to leave the primary")
     wait_until(lambda: [(lag.state, lag.lag_bytes) for lag in own_cluster.lag()] == [("streaming", 0)] * 2, 20, "lag")
 
 

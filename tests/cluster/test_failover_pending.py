@@ -67,7 +67,7 @@ def begin_a_slow_promotion(cluster: Cluster) -> None:
     """Start promoting pg3, which consumes its `promote` file and then blocks in `restore_command`."""
     pg1, _, pg3 = cluster.nodes
     taken = "received promote request"
-    slow = f"grep -q 'received promote reques[t]' {pg3.control.describe()['log']} && sleep 60; exit 1"
+    slow = f"grep -q 'received promote reques[t]' {pg3.control.describe_location()['log']} && sleep 60; exit 1"
     pg3.configure({"restore_command": slow})
     restart(pg3)
     insert(pg1)

@@ -8,14 +8,14 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import write_wal
 
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
 from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection, readback
 from labkit.loadgen.generator import write_load
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.checkers import audit
 
 
@@ -66,8 +66,8 @@ def test_audit_finds_deleted_duplicated_and_unexpected_rows(cluster: Cluster) ->
     """The defects are planted with SQL on a real server."""
     import pandas as pd
 
-    write_load.recreate_append_table(cluster, AppendRows(), deadline_s=20)
-    table = AppendRows.table
+    write_load.recreate_append_table(cluster, AppendRowsWorkload(), deadline_s=20)
+    table = AppendRowsWorkload.table
     with cluster.primary().session() as connection:
         connection.execute(f"INSERT INTO {table} SELECT i, 'x' FROM generate_series(0, 999) AS i")
         connection.execute(f"DELETE FROM {table} WHERE key IN (17, 500)")
@@ -103,4 +103,4 @@ def test_durability_matrix_rejects_a_mode_that_needs_more_replicas() -> None:
     with pytest.raises(BadInput, match=r"ANY 2 .*1 replica"):
         DurabilityMatrix.build({"replicas": 1, "modes": "async,ANY 2"})
     assert len(DurabilityMatrix().combinations) == 32
-    assert Replication.parse("ANY 2").k == 2
+    assert SyncReplicationSetting.parse("ANY 2").k == 2

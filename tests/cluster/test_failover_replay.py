@@ -38,7 +38,7 @@ def test_replayed_potential_loss_at_promotion_matches_the_audit(mode: str, fault
 
     record = run_reader.read_failover(run, trial)
     assert record is not None
-    unaudited = LossEstimator(dataclasses.replace(record, missing_rows={}, lost=None)).potential_losses(
+    unaudited = LossEstimator(dataclasses.replace(record, missing_rows={}, lost=None)).estimate_promotion_losses(
         trial.times["survey_ns"]
     )
     for node, rows in audited.items():

@@ -183,7 +183,7 @@ def test_backend_that_outlives_the_postmaster_cannot_acknowledge_a_commit(make_c
 
 def test_failover_is_refused_if_the_primary_only_rejects_connections(cluster: Cluster) -> None:
     pg1 = cluster.node("pg1")
-    pid = pg1.control.describe()["pid"]
+    pid = pg1.control.describe_location()["pid"]
     with pg1.connect(dbname="postgres") as connection, pg1.connect() as client:
         connection.execute("ALTER DATABASE labkit ALLOW_CONNECTIONS false")
         try:
@@ -194,7 +194,7 @@ def test_failover_is_refused_if_the_primary_only_rejects_connections(cluster: Cl
             client.execute("SELECT 1")
         finally:
             connection.execute("ALTER DATABASE labkit ALLOW_CONNECTIONS true")
-    assert pg1.control.describe()["pid"] == pid
+    assert pg1.control.describe_location()["pid"] == pid
     wait_until(lambda: None not in cluster.roles().values(), 20, "the replicas to accept connections again")
 
 
@@ -202,7 +202,7 @@ def test_primary_that_recovers_before_fencing_is_not_killed(cluster: Cluster) ->
     """The primary hangs while the candidate is chosen, and responds again by the fence step."""
     pg1 = cluster.node("pg1")
     assert isinstance(pg1.control, Killable)
-    pid = pg1.control.describe()["pid"]
+    pid = pg1.control.describe_location()["pid"]
     cluster.wait_for_catchup(20)
     fault_injection.inject_fault(pg1, "pause")
     try:
@@ -216,7 +216,7 @@ def test_primary_that_recovers_before_fencing_is_not_killed(cluster: Cluster) ->
                 steps.fence()
     finally:
         pg1.control.resume()
-    assert pg1.control.describe()["pid"] == pid
+    assert pg1.control.describe_location()["pid"] == pid
     cluster.wait_for_catchup(20)
     assert rows(cluster.node("pg2"), "served_again") == 10
     with pg1.session() as connection:
@@ -265,8 +265,8 @@ def test_replay_paused_by_low_max_connections_advises_alter_system_not_resume(ma
     insert(pg1)
     with pg2.connect() as connection:
         wait_until(lambda: sql.is_replay_paused(connection), 20, "replay to pause", pg2)
-    end = pg1.lsn().furthest
-    wait_until(lambda: pg2.lsn().furthest >= end, 20, "the row to be received", pg2)
+    end = pg1.lsn().highest_lsn
+    wait_until(lambda: pg2.lsn().highest_lsn >= end, 20, "the row to be received", pg2)
     fault_injection.inject_fault(pg1, "kill")
     done = on_own("failover")
     assert done.exit_code == 2

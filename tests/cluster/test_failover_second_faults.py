@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("small_clusters")
 
 def data(node: Node) -> Path:
     assert isinstance(node.control, SupportsOfflineFileAccess)
-    return Path(node.control.data)
+    return Path(node.control.data_directory_path)
 
 
 def test_stale_node_is_not_promoted_when_the_disk_of_the_primary_is_lost(make_cluster: MakeCluster) -> None:

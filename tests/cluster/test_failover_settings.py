@@ -8,7 +8,7 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, commits, insert, lose_disk, restart, rows
 
-from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
+from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, explain_why_not_following_primary
@@ -20,7 +20,7 @@ from labkit.ha.failover import fault_injection, offline_state
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
 
-def sync_setting(node: Node) -> Replication:
+def sync_setting(node: Node) -> SyncReplicationSetting:
     with node.session() as connection:
         return sync_replication.read_sync_setting(connection)
 
@@ -28,14 +28,14 @@ def sync_setting(node: Node) -> Replication:
 def test_sync_setting_is_read_from_the_files_of_a_dead_server(make_each: MakeCluster) -> None:
     """The setting may be in labkit's own file, in that of `--set`, or in that of ALTER SYSTEM."""
     (pg1,) = make_each(replicas=0, settings={"synchronous_standby_names": "ANY 1 (pg2)"}).nodes
-    assert sync_setting(pg1) == Replication("ANY", 1, "off")
+    assert sync_setting(pg1) == SyncReplicationSetting("ANY", 1, "off")
     fault_injection.inject_fault(pg1, "kill")
-    assert offline_state.read_sync_setting(pg1) == Replication("ANY", 1, "off")
+    assert offline_state.read_sync_setting(pg1) == SyncReplicationSetting("ANY", 1, "off")
     pg1.control.start()
     pg1.wait_ready(30)
     pg1.configure({"synchronous_commit": "remote_write"})
     fault_injection.inject_fault(pg1, "kill")
-    assert offline_state.read_sync_setting(pg1) == Replication("ANY", 1, "remote_write")
+    assert offline_state.read_sync_setting(pg1) == SyncReplicationSetting("ANY", 1, "remote_write")
 
 
 def test_sync_setting_is_unknown_if_the_data_directory_is_lost(make_cluster: MakeCluster) -> None:
@@ -85,7 +85,7 @@ def test_rejoin_restores_synchronous_standbys_at_levels_local_and_off(
     fault_injection.inject_fault(pg1, "kill")
     assert on_own("failover").exit_code == 0
     assert f"replication is ANY 1, {level}" in on_own("rejoin", "pg1").stdout
-    wanted = Replication("ANY", 1, level)
+    wanted = SyncReplicationSetting("ANY", 1, level)
     wait_until(lambda: sync_setting(pg1) == sync_setting(pg2) == wanted, 20, "both to have it")
 
 

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("small_clusters")
 
 def configure(node: Node, **settings: str) -> None:
     with node.session() as connection:
-        sql.configure(connection, settings)
+        sql.alter_system_and_reload(connection, settings)
 
 
 def test_replica_lag_is_read_from_the_wal_of_a_recently_promoted_primary(own_cluster: Cluster) -> None:
@@ -49,7 +49,7 @@ def test_async_failover_is_refused_when_a_lost_disk_leaves_the_lag_unknown(
     control = own_cluster.node("pg1").control
     assert isinstance(control, SupportsOfflineFileAccess)
     fault_injection.inject_fault(own_cluster.node("pg1"), "kill")
-    control.clear()
+    control.delete_data_directory()
     refused = on_own("failover")
     assert refused.exit_code == 2
     assert re.search("pg2 .*not known", refused.stderr)
@@ -87,7 +87,7 @@ def test_replica_that_hangs_after_the_primary_fails_is_reported_as_unresponsive(
         write_wal(pg1, 1)
         fault_injection.inject_fault(pg1, "kill")
         watch.wait_for_failure(20)
-        sessions, lsn, replication = watch.take_sessions(), watch.primary_lsn, watch.replication
+        sessions, lsn, replication = watch.take_replica_connections(), watch.primary_lsn, watch.replication
     with paused(pg3):
         steps = FailoverSteps(own_cluster, pg1, primary_lsn=lsn, replication=replication, sessions=sessions)
         with contextlib.closing(steps):
@@ -127,14 +127,14 @@ def test_status_advises_a_rejoin_that_resolves_split_brain(own_cluster: Cluster)
 
 
 def test_failover_steps_refuse_to_fail_over_from_a_responsive_node(cluster: Cluster) -> None:
-    pids = {node.name: node.control.describe()["pid"] for node in cluster.nodes}
+    pids = {node.name: node.control.describe_location()["pid"] for node in cluster.nodes}
     for name, message in (("pg1", "as primary"), ("pg2", "as a replica")):
         with (
             contextlib.closing(FailoverSteps(cluster, cluster.node(name))) as steps,
             pytest.raises(ClusterError, match=message),
         ):
             steps.run()
-    assert {node.name: node.control.describe()["pid"] for node in cluster.nodes} == pids
+    assert {node.name: node.control.describe_location()["pid"] for node in cluster.nodes} == pids
     assert progress_journal.read_failover_progress(cluster) is None
 
 

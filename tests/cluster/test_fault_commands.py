@@ -31,8 +31,8 @@ from labkit.ha.failover.steps import FailoverSteps
 from labkit.ha.managers.external_cluster import SCRATCH_TABLE
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.spec import ClientSpec
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.generator.spec import MultiHostClientSpec
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.schema import ManagedFailoverBlock
 from labkit.results.store import Run, RunStore
 
@@ -75,7 +75,7 @@ def pooler(first: Node) -> Iterator[tuple[str, Callable[[Node], None]]]:
 
         write(first)
         program = shutil.which("pgbouncer") or "/usr/sbin/pgbouncer"
-        with subprocess.Popen([program, "-q", str(file)], **user.process_options) as process:
+        with subprocess.Popen([program, "-q", str(file)], **user.subprocess_user_options) as process:
             try:
                 wait_until(lambda: is_responding(Node("pooler", first.host, port, first.control, {})), 30, "PgBouncer")
                 yield uri(first, f"{first.host}:{port}"), point
@@ -195,7 +195,7 @@ def test_client_address_that_leads_to_another_server_is_refused_before_the_fault
 def test_cancelled_commit_wait_is_detected_even_if_warnings_are_suppressed(
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:
-    cluster, workload = make_cluster(replicas=0), AppendRows()
+    cluster, workload = make_cluster(replicas=0), AppendRowsWorkload()
     primary, run = cluster.primary(), RunStore(tmp_path).create("managed-failover", {})
     write_load.recreate_append_table(cluster, workload)
     primary.configure(
@@ -203,7 +203,7 @@ def test_cancelled_commit_wait_is_detected_even_if_warnings_are_suppressed(
     )
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     with GeneratorPool() as generators, primary.session() as connection:
-        clients = ClientSpec(1, balancer_conninfo=uri(primary))
+        clients = MultiHostClientSpec(1, balancer_conninfo=uri(primary))
         with write_load.start_writers(cluster, run, generators, workload, writers=clients, think_s=600):
             wait_until(lambda: connection.execute(cancel).fetchall(), 60, "a commit that waits")
     assert list(run.table("writes")["outcome"]) == ["ok-with-warning"]

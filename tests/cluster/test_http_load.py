@@ -19,10 +19,10 @@ from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.routing import ServiceEndpoint
-from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.loadgen.workloads.get_user import GetUser
-from labkit.loadgen.workloads.search_users import SearchUsers
-from labkit.results.parquet import Tables
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
+from labkit.loadgen.workloads.get_user import GetUserWorkload
+from labkit.loadgen.workloads.search_users import SearchUsersWorkload
+from labkit.results.parquet import RunTables
 
 SERVICE = Path(__file__).parent.parent / "users_service.py"
 
@@ -45,7 +45,7 @@ def service() -> Iterator[str]:
 @pytest.fixture
 def http_load(service: str, tmp_path: Path) -> LoadSpec:
     """A half-second load of ten users, each with its own connection."""
-    return load_on(f"{service}/right", GetUser(DATA), tmp_path / "run", users=10)
+    return load_on(f"{service}/right", GetUserWorkload(DATA), tmp_path / "run", users=10)
 
 
 def with_variant(spec: LoadSpec, how: str) -> LoadSpec:
@@ -65,14 +65,14 @@ def test_every_correct_response_is_recorded(http_load: LoadSpec, how: str) -> No
 
 @pytest.mark.parametrize("hit_ratio", [0.0, 1.0])
 def test_http_searches_return_rows_according_to_the_configured_hit_ratio(http_load: LoadSpec, hit_ratio: float) -> None:
-    result, ops = drive(replace(http_load, workload=SearchUsers(DATA, hit_ratio), checked_share=0.5))
+    result, ops = drive(replace(http_load, workload=SearchUsersWorkload(DATA, hit_ratio), checked_share=0.5))
     assert not result.sqlstates, result.problems
     assert ((ops["rows"] > 0) == bool(hit_ratio)).all()
 
 
 def test_timing_phases_of_a_checked_request_sum_to_its_latency(http_load: LoadSpec) -> None:
     _, ops = drive(replace(http_load, checked_share=0.5))
-    timings = Tables(http_load.part.parent.parent).table("timings")
+    timings = RunTables(http_load.part.parent.parent).read_table("timings")
     assert len(timings) == pytest.approx(len(ops) / 2, rel=0.5, abs=5)
     parts = timings[["wait_ns", "way_in_ns", "handler_ns", "pool_ns", "query_ns", "way_out_ns"]]
     assert (parts >= 0).all(axis=None)
@@ -107,7 +107,7 @@ def test_open_loop_over_http_measures_from_the_scheduled_time(http_load: LoadSpe
 
 def test_unsupported_or_unreachable_http_load_fails_before_it_starts(http_load: LoadSpec) -> None:
     with pytest.raises(BadInput, match=r"append-rows .*HTTP"):
-        run_load(replace(http_load, workload=AppendRows()))
+        run_load(replace(http_load, workload=AppendRowsWorkload()))
     with pytest.raises(BadInput, match="one protocol"):
         run_load(replace(http_load, targets=(*http_load.targets, Target("pg1", "host=127.0.0.1", 1))))
     with pytest.raises(LoadError, match=r"service: connection 1 of 10 .*refused"):

@@ -44,7 +44,7 @@ def test_interleaved_time_slices_detect_a_known_difference_that_all_reports_then
     assert [table["relative_low"], table["relative_high"]] == pytest.approx([row.low, row.high])
     assert [row.before, row.value] == pytest.approx(run.table()["requests_per_s"].tolist())
     assert labkit.frames.interleaved(run).groupby("arm")["batch"].nunique().tolist() == [10, 10]
-    assert [decision.verdict for decision in labkit.expect(run, "requests/s > -10 %").worst_first] == ["broken"]
+    assert [decision.verdict for decision in labkit.expect(run, "requests/s > -10 %").results_worst_first] == ["broken"]
 
 
 def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossible_cpu_quota(steady):

@@ -24,9 +24,9 @@ from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.routing import ServiceEndpoint
-from labkit.loadgen.service import Service
-from labkit.loadgen.workloads.get_user import GetUser
-from labkit.loadgen.workloads.search_users import SearchUsers
+from labkit.loadgen.service import RunningService
+from labkit.loadgen.workloads.get_user import GetUserWorkload
+from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 from labkit.results.schema import BlockSchedulePosition
 from labkit.results.store import RunStore
 
@@ -40,13 +40,13 @@ def generators() -> Iterator[GeneratorPool]:
 
 
 def test_load_measured_by_k6_appears_in_the_standard_result_tables(
-    service: Service, generators: GeneratorPool, tmp_path: Path
+    service: RunningService, generators: GeneratorPool, tmp_path: Path
 ) -> None:
     run = RunStore(tmp_path).create("read-scaling", {})
     through = ServiceEndpoint(service.url, 10, behind=("pg2", "pg3"))
     with Progress("measuring", 2, "s") as bar:
         blocks = BlockRunner(run, generators, bar, warmup_s=0.3, timeout_s=5.0, seed=1, live=None)
-        for load in (GetUser(DATA), SearchUsers(DATA, hit_ratio=0.5)):
+        for load in (GetUserWorkload(DATA), SearchUsersWorkload(DATA, hit_ratio=0.5)):
             block = blocks.run_block(
                 ScheduledBlock(
                     BlockSchedulePosition(workload=load.name, arm="k6", round=0), load, through, ClosedLoop(10), 0.7
@@ -66,7 +66,7 @@ def test_load_measured_by_k6_appears_in_the_standard_result_tables(
 def spec(tmp_path: Path) -> LoadSpec:
     """A load that runs until it is stopped, against an address where nothing listens."""
     nowhere = Target("service", "http://127.0.0.1:9", 2)
-    return a_spec(GetUser(DATA), [nowhere], ClosedLoop(2, think_s=0.1), tmp_path, duration_s=60)
+    return a_spec(GetUserWorkload(DATA), [nowhere], ClosedLoop(2, think_s=0.1), tmp_path, duration_s=60)
 
 
 def test_open_loop_load_and_missing_k6_are_rejected(spec: LoadSpec, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,7 +62,7 @@ def test_replica_restores_removed_wal_from_an_archive(make_cluster: MakeCluster)
     cluster = make_cluster(replicas=1)
     primary, replica = cluster.nodes
     assert isinstance(primary.control, SupportsOfflineFileAccess)
-    archive = f"{primary.control.data}/../archive"
+    archive = f"{primary.control.data_directory_path}/../archive"
     replica.configure({"primary_slot_name": ""})
     replica.control.stop()
     primary.configure({"wal_keep_size": "0"})
@@ -99,6 +99,6 @@ def test_clean_shutdown_sends_all_wal_only_to_connected_replicas(own_cluster) ->
     fault_injection.stop_wal_receiver(away)
     insert(primary, 5)
     primary.control.stop("fast")
-    control_data = primary.control.run_program("pg_controldata", primary.control.data)
+    control_data = primary.control.run_program("pg_controldata", primary.control.data_directory_path)
     checkpoint = parse_lsn(re.search(r"Latest checkpoint location: +(\S+)", control_data)[1])
-    assert away.lsn().furthest < checkpoint < connected.lsn().furthest
+    assert away.lsn().highest_lsn < checkpoint < connected.lsn().highest_lsn

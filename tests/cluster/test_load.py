@@ -30,10 +30,10 @@ from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupt
 from labkit.loadgen.generator.spec import LoadSpec, Target, merge_shard_results
 from labkit.loadgen.routing import select_nodes_for_arm
 from labkit.loadgen.routing.arms import REPLICAS
-from labkit.loadgen.workloads.get_user import GetUser
-from labkit.loadgen.workloads.search_users import SearchUsers
+from labkit.loadgen.workloads.get_user import GetUserWorkload
+from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 from labkit.results import layout
-from labkit.results.parquet import Tables
+from labkit.results.parquet import RunTables
 from labkit.results.schema import LoadStats
 
 INT4_OID = 23
@@ -50,12 +50,12 @@ class Ask:
     writes: bool = False
     types: ClassVar[tuple[int, ...]] = (INT4_OID,)
 
-    def requests(self, rng: np.random.Generator) -> Iterator[list[bytes]]:
+    def generate_requests(self, rng: np.random.Generator) -> Iterator[list[bytes]]:
         del rng
         for i in range(2**31):
             yield [i.to_bytes(4, "big")]
 
-    def checker(self) -> Callable[..., bool]:
+    def make_result_checker(self) -> Callable[..., bool]:
         return lambda result, _: result.ntuples == 1
 
 
@@ -93,14 +93,14 @@ def test_requests_are_spread_evenly_over_replicas(load: LoadSpec, seeded: Cluste
 
 @pytest.mark.parametrize("hit_ratio", [0.0, 0.5, 1.0])
 def test_searches_return_rows_according_to_the_configured_hit_ratio(load: LoadSpec, hit_ratio: float) -> None:
-    result, ops = drive_until(replace(load, workload=SearchUsers(DATA, hit_ratio)), 500)
+    result, ops = drive_until(replace(load, workload=SearchUsersWorkload(DATA, hit_ratio)), 500)
     assert not result.sqlstates
     assert (ops["rows"] > 0).mean() == pytest.approx(hit_ratio, abs=0.1)
 
 
 def test_wrong_response_is_a_failed_request(load: LoadSpec) -> None:
     twice = dataset.DatasetSpec(2 * DATA.users, DATA.locale)  # half of these users were never seeded
-    result, ops = drive_until(replace(load, workload=GetUser(twice)), 500)
+    result, ops = drive_until(replace(load, workload=GetUserWorkload(twice)), 500)
     wrong = ops["sqlstate"] == records.SQLSTATE_WRONG_RESPONSE
     assert wrong.mean() == pytest.approx(0.5, abs=0.1)
     assert set(ops[wrong]["outcome"]) == {"fail"}
@@ -204,9 +204,9 @@ def test_an_interrupt_reaches_the_generators_and_their_records_are_kept(load: Lo
         began = time.monotonic()
         spec = replace(load, duration_s=60, stop_file=layout.make_stop_file_path(tmp_path))
         with pytest.raises(LoadInterrupted) as caught:
-            generators.run([spec], interrupt_soon)
+            generators.run_shards([spec], interrupt_soon)
     assert caught.value.results[0].interrupted
-    assert len(Tables(load.part.parent.parent).table("ops")) == caught.value.results[0].requests
+    assert len(RunTables(load.part.parent.parent).read_table("ops")) == caught.value.results[0].requests
 
 
 def test_requests_to_a_paused_node_time_out_and_the_load_recovers(cluster: Cluster, load: LoadSpec) -> None:
@@ -224,7 +224,7 @@ def test_two_generator_processes_share_the_request_rate_and_lose_no_record(load:
         shards = generators.run_sharded_load(
             replace(load, arrivals=OpenLoop(400, "constant"), warmup_s=0.5, duration_s=1)
         )
-    ops = Tables(load.part.parent.parent).table("ops")
+    ops = RunTables(load.part.parent.parent).read_table("ops")
     assert len(generators.pids) == len(shards) == 2
     assert [shard.requests for shard in shards] == pytest.approx([300, 300], abs=1)
     assert sum(shard.requests for shard in shards) == len(ops)
@@ -236,7 +236,7 @@ def test_load_generator_shards_are_merged_only_if_they_ran_concurrently() -> Non
         at_ns = int(begins_s * 1e9)
         return a_load(from_ns=at_ns, warm_until_ns=at_ns, to_ns=at_ns + 5 * 10**9)
 
-    whole = merge_shard_results([result(0).changed(requests=3), result(0.1).changed(requests=4)])
+    whole = merge_shard_results([result(0).with_changes(requests=3), result(0.1).with_changes(requests=4)])
     assert (whole.warm_until_ns, whole.to_ns, whole.requests) == (0.1e9, 5e9, 7)
     with pytest.raises(LoadError, match=r"began 2\.0 s after"):
         merge_shard_results([result(0), result(2)])
@@ -293,7 +293,7 @@ def test_load_generator_shard_that_cannot_start_does_not_block_the_others(load: 
     with GeneratorPool(processes=2) as generators:
         began = time.monotonic()
         with pytest.raises(LoadError, match="connection 1 of"):
-            generators.run([nowhere if i == 1 else spec for i, spec in enumerate(load.split(2))])
+            generators.run_shards([nowhere if i == 1 else spec for i, spec in enumerate(load.split(2))])
         assert time.monotonic() - began < 30
         again = replace(load, part=load.part.with_name("again.parquet"), duration_s=0.5)
         assert len(generators.run_sharded_load(again)) == 2

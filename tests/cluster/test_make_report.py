@@ -102,7 +102,7 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
 
 def test_report_page_shows_every_metric_without_a_click(made):
     run, _ = made
-    page = run.page.read_text(encoding="utf-8")
+    page = run.report_path.read_text(encoding="utf-8")
     visible = page[page.index("<main") : page.index("<details")]
     titles = ["Throughput", "Latency", "CPU", "Load average", *["Memory", "Disk reads", "Disk writes"] * ON_LINUX]
     titles += ["Page cache", "Network received", "Network sent"] * (run.record.provider == "docker")

@@ -18,7 +18,7 @@ from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.repmgr.manager import RepmgrManager
 from labkit.ha.managers.role_monitor import RoleMonitor
 from labkit.loadgen.generator import write_load
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.schema import ManagedFailoverBlock
 
 
@@ -43,7 +43,7 @@ def test_partitioned_primary_without_fencing_causes_split_brain(
     assert shown["two acknowledged rows"] == "1 of 1"
     assert "Two primaries" in run.answer.heading
     assert findings.tabulate_managed_trials(run)["writable_ms"].item() > 0
-    assert "divided" not in provider.names()
+    assert "divided" not in provider.list_cluster_names()
 
 
 @needs("repmgr")
@@ -52,9 +52,9 @@ def test_repmgr_with_fencing_stops_a_partitioned_primary(provider: EmbeddedProvi
         cluster = RepmgrManager().up(ManagedClusterSpec("fenced", replicas=1, preset="fastest-fenced", links=True))
         old = cluster.primary()
         assert old.settings(["wal_sender_timeout"]) == {"wal_sender_timeout": "2s"}
-        log = cluster.agents[old.name].log
+        log = cluster.agents[old.name].log_file
         wait_until(lambda: "is attached" in log.read_text(), 60, "repmgrd to know its replica", old)
-        cluster.inject(ManagedFault.parse("primary-cut-off"), old)
+        cluster.inject_fault(ManagedFault.parse("primary-cut-off"), old)
         wait_until(lambda: not old.control.running(), 60, "the fence", old)
     finally:
         provider.down("fenced", purge=True)
@@ -70,7 +70,7 @@ def test_repmgr_with_fencing_stops_a_partitioned_primary(provider: EmbeddedProvi
 def test_role_monitor_counts_a_primary_as_writable_only_after_a_commit(
     make_cluster: Callable[..., Cluster], setting: str, value: str, sign: str
 ) -> None:
-    cluster, rows = make_cluster(replicas=0), AppendRows()
+    cluster, rows = make_cluster(replicas=0), AppendRowsWorkload()
     node = cluster.primary()
     write_load.recreate_append_table(cluster, rows)
     node.configure({setting: value, "synchronous_commit": "on"})
@@ -81,7 +81,7 @@ def test_role_monitor_counts_a_primary_as_writable_only_after_a_commit(
         asking.execute("CHECKPOINT")
         with RoleMonitor([node], rows.table, 0) as claims:
             wait_until(lambda: asking.execute(f"SELECT 1 FROM pg_stat_activity WHERE {sign}").fetchone(), 30, "a try")
-            assert {claim.committed_ns for claim in claims.list_claims()} == {None}
+            assert {claim.committed_ns for claim in claims.list_primary_periods()} == {None}
             node.configure({setting: None})
-            wait_until(lambda: claims.list_claims()[-1].committed_ns, 30, "the commit")
+            wait_until(lambda: claims.list_primary_periods()[-1].committed_ns, 30, "the commit")
         assert asking.execute(f"SELECT count(*) FROM {rows.table}").fetchone() == (0,)

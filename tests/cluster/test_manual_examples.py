@@ -60,7 +60,7 @@ def empty_data_folder() -> Iterator[None]:
     with folder_for_servers(in_memory()) as folder, data_in(folder):
         try:
             yield
-            for name in EmbeddedProvider().names():
+            for name in EmbeddedProvider().list_cluster_names():
                 labkit.down(name, purge=True)
         finally:
             processes.kill_processes_in_folder(folder)

@@ -19,16 +19,16 @@ from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.experiments.measuring_honestly.runner import measuring_honestly
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.workloads.get_user import GetUserByNumber
+from labkit.loadgen.workloads.get_user import GetUserByNumberWorkload
 
 pytestmark = pytest.mark.long
 
 
 def sleep_in_every_request(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    class Sleeps(GetUserByNumber):
+    class Sleeps(GetUserByNumberWorkload):
         statement = f"SELECT pg_sleep({seconds}) WHERE $1::text IS NOT NULL"
 
-        def checker(self):
+        def make_result_checker(self):
             return lambda result, _: result.ntuples == 1
 
     monkeypatch.setattr("labkit.experiments.read_load.create_workload", lambda _, data, **__: Sleeps(data))
@@ -60,7 +60,7 @@ def test_coordinated_omission_experiment_records_a_stall_and_same_server_compari
     run = measuring_honestly(p)
     for metric in ("requests_per_s", "p50_ms"):
         assert len(findings.compare_server_with_itself(run, metric)) == 2
-    assert findings.count_slower_than(run, findings.OPEN_LOOP, 250) > findings.count_slower_than(
+    assert findings.count_responses_slower_than(run, findings.OPEN_LOOP, 250) > findings.count_responses_slower_than(
         run, findings.CLOSED_LOOP, 250
     )
 

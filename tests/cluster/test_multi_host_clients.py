@@ -20,9 +20,9 @@ from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.spec import ClientSpec, Target
+from labkit.loadgen.generator.spec import MultiHostClientSpec, Target
 from labkit.loadgen.generator.write_load import WriteLoad
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results import client_write_log
 from labkit.results.checkers.outages import compute_longest_outage, detect_split_brain
 from labkit.results.store import Run, RunStore
@@ -41,12 +41,14 @@ Begin = Callable[..., WriteLoad]
 @pytest.fixture
 def begin(own_cluster: Cluster, run: Run, generators: GeneratorPool) -> Iterator[Begin]:
     """Yield a function that starts writers on a disposable cluster, e.g. `begin(lifetime_s=0.5)`."""
-    write_load.recreate_append_table(own_cluster, AppendRows())
+    write_load.recreate_append_table(own_cluster, AppendRowsWorkload())
     with contextlib.ExitStack() as ending:
 
         def made(**options: float) -> WriteLoad:
-            clients = ClientSpec(WRITERS, **options)
-            load = write_load.start_writers(own_cluster, run, generators, AppendRows(), writers=clients, timeout_s=5)
+            clients = MultiHostClientSpec(WRITERS, **options)
+            load = write_load.start_writers(
+                own_cluster, run, generators, AppendRowsWorkload(), writers=clients, timeout_s=5
+            )
             ending.enter_context(load)
             load.wait_acknowledged(100, deadline_s=20)
             return load
@@ -134,7 +136,11 @@ def test_error_without_a_primary_lists_the_response_of_every_host(cluster: Clust
         replicas = [Target(node.name, node.conninfo("app"), 0) for node in cluster.replicas()]
         silent = Target("pg4", f"{replicas[0].conninfo} port={deaf}", 0)
         spec = a_spec(
-            AppendRows(), [*replicas, silent], ClosedLoop(2), tmp_path, clients=ClientSpec(2, connect_timeout_s=2)
+            AppendRowsWorkload(),
+            [*replicas, silent],
+            ClosedLoop(2),
+            tmp_path,
+            clients=MultiHostClientSpec(2, connect_timeout_s=2),
         )
         with pytest.raises(LoadError) as refused:
             run_load(spec)

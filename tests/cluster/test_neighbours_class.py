@@ -65,7 +65,7 @@ def test_run_that_exceeds_jupyterhub_limits_is_refused(student):
 
 def test_run_under_a_cpu_quota_carries_a_warning(tmp_path):
     run = open_run(shutil.copytree(max((paths.sample_runs_folder() / "failover").iterdir()), tmp_path / "run"))
-    run.update(host=run.record.host.changed(cores_given=0.5))
+    run.update(host=run.record.host.with_changes(cores_given=0.5))
     assert any("0.5 of 2 cores" in doubt.phrase for doubt in open_run(run.path).answer.doubts)
 
 

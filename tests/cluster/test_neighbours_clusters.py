@@ -85,7 +85,7 @@ def test_killed_server_restarts_on_a_new_port_and_leaves_no_shared_memory(studen
 
 def test_purge_removes_the_shared_memory_of_a_killed_server(make_cluster: MakeCluster) -> None:
     primary = make_cluster(replicas=0).primary()
-    pid = primary.control.describe()["pid"]
+    pid = primary.control.describe_location()["pid"]
     assert isinstance(pid, int)
     with contextlib.closing(primary.connect()) as connection:
         connection.execute("ANALYZE")  # statistics outgrow their first memory

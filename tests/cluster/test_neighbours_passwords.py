@@ -84,7 +84,7 @@ def test_listener_on_the_port_of_a_dead_server_receives_no_password(
             assert not connection_strings._can_connect(cluster, answer)
             with pytest.raises(asyncpg.PostgresConnectionError, match="scram"):
                 asyncio.run(connect(conninfo_to_dsn(dead.own_conninfo("app"))))
-            host, port = dead.upstream
+            host, port = dead.replication_address
             with pytest.raises(ClusterError, match="pg_basebackup failed"):
                 replica.control.run_program(
                     "pg_basebackup",

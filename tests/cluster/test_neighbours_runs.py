@@ -46,7 +46,7 @@ def test_csv_export_escapes_names_that_look_like_formulas(student: User, neighbo
     sample, theirs = min((paths.sample_runs_folder() / "cpu-budget").iterdir()), neighbour.home / "formula"
     shutil.copytree(sample, theirs, ignore=shutil.ignore_patterns("derived"))
     run = open_run(theirs)
-    run.update(blocks=[block.changed(workload="=1+1") for block in run.blocks])
+    run.update(blocks=[block.with_changes(workload="=1+1") for block in run.blocks])
     (theirs / "run.json").chmod(0o644)
     done = student.labkit("export", str(theirs), "--format", "blocks", "-o", "blocks.csv")
     assert done.returncode == 0, done.stderr

@@ -95,7 +95,7 @@ def test_lag_grows_while_replay_is_paused_until_resume_or_promotion(
         held.execute("SELECT pg_wal_replay_pause()")
         writer.execute("INSERT INTO filled VALUES (0)")
         written = sql.flush_wal(writer)
-        wait_until(lambda: replica.lsn().furthest >= written, 20, "the row to be received", replica)
+        wait_until(lambda: replica.lsn().highest_lsn >= written, 20, "the row to be received", replica)
         assert sql.is_replay_paused(held)
         held.execute("SELECT pg_promote()")
         assert not sql.is_replay_paused(held)
@@ -188,12 +188,12 @@ def test_list_valued_settings_survive_alter_system(cluster: Cluster) -> None:
     lists = {"session_preload_libraries": "plpgsql, dict_snowball", "search_path": '"$user", public, "a, b"'}
     with node.session() as kept:
         try:
-            sql.configure(kept, lists)
+            sql.alter_system_and_reload(kept, lists)
             wait_until(lambda: node.settings(lists) == lists, 10, "the lists")
-            sql.configure(kept, {"session_preload_libraries": ""})
+            sql.alter_system_and_reload(kept, {"session_preload_libraries": ""})
             wait_until(lambda: node.settings(lists)["session_preload_libraries"] == "", 10, "no libraries")
         finally:
-            sql.configure(kept, dict.fromkeys(lists))
+            sql.alter_system_and_reload(kept, dict.fromkeys(lists))
 
 
 @pytest.mark.parametrize("new", ["pg1", "pg2"])

@@ -47,7 +47,7 @@ def test_sigterm_removes_parallel_clusters_and_the_run_can_be_resumed(provider: 
     assert process.wait(60) == -signal.SIGTERM
     interrupted = runs.latest("managed-failover")
     assert (interrupted.status, interrupted.problem) == ("failed", "interrupted by SIGTERM")
-    assert [name for name in provider.names() if name.startswith("beside")] == []
+    assert [name for name in provider.list_cluster_names() if name.startswith("beside")] == []
     assert [
         each for each in processes.find_processes_in_folder(paths.clusters_folder()) if "beside" in each.cwd()
     ] == []

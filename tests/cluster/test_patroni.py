@@ -35,7 +35,7 @@ from fix_programs import needs
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import paths
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.connection_strings import read_connection_strings
@@ -193,12 +193,14 @@ def test_switchover_promotes_the_requested_node_and_haproxy_follows(managed: Pat
         managed.switchover("pg1")
     with balancer("haproxy").start(managed, tmp_path, max_lag_bytes=1_000_000) as front:
         wait_until(
-            lambda: front.active_backends() == {"read": ["pg2", "pg3"], "write": ["pg1"]}, 20, "HAProxy to know roles"
+            lambda: front.list_active_backends() == {"read": ["pg2", "pg3"], "write": ["pg1"]},
+            20,
+            "HAProxy to know roles",
         )
         assert managed.switchover("pg3") == managed.leader() == managed.primary().name == "pg3"
         managed.wait_healthy()
         wait_until(
-            lambda: front.active_backends() == {"read": ["pg1", "pg2"], "write": ["pg3"]}, 20, "HAProxy to follow"
+            lambda: front.list_active_backends() == {"read": ["pg1", "pg2"], "write": ["pg3"]}, 20, "HAProxy to follow"
         )
 
 
@@ -228,8 +230,11 @@ def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(manag
         survivors = [SurveyedReplica(node.name, received=node.lsn().received) for node in (behind, ahead)]
         assert survivors[0].highest_lsn < survivors[1].highest_lsn
         since_s = time.time()
-        managed.inject(ManagedFault.parse("postgres-killed"), old)
-        assert new_primary(managed, old.name, 20) == choose_candidate(survivors, Replication("off")).choices["Patroni"]
+        managed.inject_fault(ManagedFault.parse("postgres-killed"), old)
+        assert (
+            new_primary(managed, old.name, 20)
+            == choose_candidate(survivors, SyncReplicationSetting("off")).choices["Patroni"]
+        )
     finally:
         receiver.send_signal(signal.SIGCONT)
     managed.wait_healthy()  # the old one came back by itself
@@ -245,12 +250,12 @@ def test_no_replica_is_promoted_while_a_quorum_member_is_down(managed: PatroniCl
     managed.synchronous("ANY", 1, "on")
     old, (left, gone) = managed.primary(), managed.replicas()
     survivors = [SurveyedReplica(left.name, received=1), SurveyedReplica(gone.name, answers=False)]
-    assert choose_candidate(survivors, Replication("ANY", 1, "on")).choices["Patroni"] is None
+    assert choose_candidate(survivors, SyncReplicationSetting("ANY", 1, "on")).choices["Patroni"] is None
     since_s = time.time()
     # Kill both at once: a primary that notices the replica's death would rely on the other replica alone.
     with ThreadPoolExecutor(2) as both:
         killed = [
-            both.submit(managed.inject, ManagedFault.parse(fault), node)
+            both.submit(managed.inject_fault, ManagedFault.parse(fault), node)
             for fault, node in (("node-killed", gone), ("postgres-killed", old))
         ]
         for each in killed:
@@ -274,7 +279,7 @@ def test_acknowledged_rows_survive_a_killed_node(managed: PatroniCluster) -> Non
     before, old, fault = rows(managed), managed.primary(), ManagedFault.parse("node-killed")
     write(managed)
     began = time.monotonic()
-    managed.inject(fault, old)
+    managed.inject_fault(fault, old)
     new = new_primary(managed, old.name, 45)
     assert time.monotonic() - began > 10, "the lease was renewed a few seconds before the kill at the earliest"
     assert managed.leader() == new
@@ -318,7 +323,7 @@ class TestContract(ManagedContract):
 def test_purge_after_a_killed_up_leaves_nothing(prepared: ClusterTemplate) -> None:
     """`labkit up` is killed as soon as the first program beside the servers runs."""
     name = "patroni-killed"
-    prepared.copy(paths.clusters_folder(), name, replicas=1)
+    prepared.create_clone(paths.clusters_folder(), name, replicas=1)
     servers, log = folder_of(name), subprocess.DEVNULL
     words = [LABKIT, "up", "--manager", "patroni", "--name", name, "--replicas", "1"]
     lab = subprocess.Popen(words, stdin=log, stdout=log, stderr=log)
@@ -338,7 +343,7 @@ def test_failed_adoption_by_patroni_restores_the_unmanaged_cluster(
     prepared: ClusterTemplate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, embedded = "patroni-not", EmbeddedProvider()
-    prepared.copy(paths.clusters_folder(), name, replicas=1)
+    prepared.create_clone(paths.clusters_folder(), name, replicas=1)
 
     def never(_managed: PatroniCluster, _deadline_s: float) -> None:
         raise WaitTimeout("not healthy")
@@ -353,7 +358,7 @@ def test_failed_adoption_by_patroni_restores_the_unmanaged_cluster(
         assert again.primary().name == "pg1"
         assert [lag.state for lag in again.lag()] == ["streaming"]
         with again.primary().session() as connection:
-            assert sync_replication.read_sync_setting(connection) == Replication("ANY", 1, "remote_apply")
+            assert sync_replication.read_sync_setting(connection) == SyncReplicationSetting("ANY", 1, "remote_apply")
     finally:
         embedded.down(name, purge=True)
 
@@ -364,7 +369,7 @@ def test_interrupted_adoption_by_patroni_restores_the_last_writable_server_as_pr
 ) -> None:
     """Interrupt while all nodes are standbys, as Patroni starts them: initially, or after a promotion."""
     name, embedded = f"patroni-{last}", EmbeddedProvider()
-    prepared.copy(paths.clusters_folder(), name, replicas=1)
+    prepared.create_clone(paths.clusters_folder(), name, replicas=1)
 
     def interrupted(_manager: PatroniManager, made: Cluster, _known: manager_record.ManagerRecord) -> None:
         for node in made.nodes:
@@ -390,7 +395,7 @@ def test_interrupted_adoption_by_patroni_restores_the_last_writable_server_as_pr
         again = up_down.up(name, 1)
         assert (manager_record.read(name), again.primary().name) == (None, last)
         with again.primary().session() as connection:
-            assert sync_replication.read_sync_setting(connection) == Replication("ANY", 1, "remote_apply")
+            assert sync_replication.read_sync_setting(connection) == SyncReplicationSetting("ANY", 1, "remote_apply")
             connection.execute("INSERT INTO latest VALUES (2)")
         with again.replicas()[0].session() as connection:
             assert connection.execute("SELECT count(*) FROM latest").fetchone() == (2,)

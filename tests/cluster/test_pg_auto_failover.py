@@ -12,7 +12,7 @@ from fix_managers import ManagedContract, another_than, put, put_table, seen, to
 from fix_programs import needs
 
 from labkit._internal import paths
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -106,9 +106,9 @@ def test_password_files_are_readable_only_by_the_server_user(cluster: PgAutoFail
 
 
 def test_up_finds_the_running_cluster_and_restarts_nothing(cluster: PgAutoFailoverCluster) -> None:
-    pids = {node.name: node.control.describe()["pid"] for node in cluster.nodes}
+    pids = {node.name: node.control.describe_location()["pid"] for node in cluster.nodes}
     again = MANAGER.up(SPEC)
-    assert {node.name: node.control.describe()["pid"] for node in again.nodes} == pids
+    assert {node.name: node.control.describe_location()["pid"] for node in again.nodes} == pids
     found = MANAGER.find(NAME)
     assert found is not None
     assert [(m.node, m.role) for m in found.members()] == [(m.node, m.role) for m in cluster.members()]
@@ -148,11 +148,11 @@ def kill_primary(
     for node in cluster.replicas():
         with node.session() as connection:
             survivors.append(survey_node(node, connection, priorities))
-    cluster.inject(ManagedFault.parse("node-killed"), old)
+    cluster.inject_fault(ManagedFault.parse("node-killed"), old)
     for node in cluster.nodes:
         if node is not old:
             node.configure({"primary_conninfo": None})
-    return choose_candidate(survivors, Replication("off"), primary_lsn).choices["pg_auto_failover"], old
+    return choose_candidate(survivors, SyncReplicationSetting("off"), primary_lsn).choices["pg_auto_failover"], old
 
 
 def test_killed_primary_is_replaced_by_the_replica_with_the_most_wal(cluster: PgAutoFailoverCluster) -> None:
@@ -170,8 +170,10 @@ def test_killed_primary_is_replaced_by_the_replica_with_the_most_wal(cluster: Pg
     assert (elected, promoted) == (("elected", new.name), ("promoted", new.name))
     put(new, "after the node was killed")
     assert {"replayed late", "after the node was killed"} <= seen(new)
-    lock = cluster.server(old.name).state.folder / f".s.PGSQL.{old.port}.lock"
-    lock.write_text(f"{cluster.server(new.name).pid()}\n")  # an existing PID, like that of an unreaped zombie
+    lock = cluster.get_keeper_server(old.name).state.folder / f".s.PGSQL.{old.port}.lock"
+    lock.write_text(
+        f"{cluster.get_keeper_server(new.name).pid()}\n"
+    )  # an existing PID, like that of an unreaped zombie
     cluster.start_agent(old.name)
     cluster.wait_healthy()
     assert cluster.primary().name == new.name, "the old primary is now a replica"
@@ -192,7 +194,10 @@ def test_replica_that_lags_too_far_is_not_promoted(cluster: PgAutoFailoverCluste
     assert predicted is None
     refusal = "which is more than pgautofailover."
     wait_until(
-        lambda: refusal in cluster.monitor.agent.log_tail(50), FAILOVER_S, "the monitor to refuse", interval_s=0.1
+        lambda: refusal in cluster.monitor.background_process.log_tail(50),
+        FAILOVER_S,
+        "the monitor to refuse",
+        interval_s=0.1,
     )
     assert cluster.leader() is None
     cluster.start_agent(old.name)

@@ -43,7 +43,7 @@ from labkit.ha.managers.builtin.node_recovery import recover_node
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.sessions.node_connections import NodeConnections, NodeTracker
 from labkit.loadgen.generator.targets import Target
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.schema import ConsistencyBlock
 
 pytestmark = needs("postgres-19")
@@ -180,7 +180,7 @@ def test_replica_rebuilt_during_writes_has_every_row(nineteen: Cluster) -> None:
         connection.execute("CREATE TABLE busy (value float PRIMARY KEY)")
     (writer := threading.Thread(target=write)).start()
     try:
-        EmbeddedProvider().rebuild(NAME, replica.name)
+        EmbeddedProvider().rebuild_replica(NAME, replica.name)
     finally:
         copied.set()
         writer.join()
@@ -198,7 +198,7 @@ def test_base_backup_with_a_tablespace_is_refused_before_data_is_deleted(ninetee
         connection.execute(f"CREATE TABLESPACE space LOCATION '{folder}'")
         try:
             with pytest.raises(LabkitError, match=r"tablespaces \(space\)"):
-                EmbeddedProvider().rebuild(NAME, replica.name)
+                EmbeddedProvider().rebuild_replica(NAME, replica.name)
             assert replica.role() == "replica"
             with pytest.raises(LabkitError, match="tablespaces"):
                 EmbeddedProvider().up(ClusterSpec(NAME, 2))
@@ -238,7 +238,7 @@ def test_a_restarted_replica_is_not_rebuilt_for_wal_that_it_has_yet_to_replay(ni
 
 def test_failover_keeps_replicated_rows_and_the_old_primary_rejoins(nineteen: Cluster) -> None:
     old, (new,) = nineteen.primary(), nineteen.replicas()
-    write_load.recreate_append_table(nineteen, AppendRows())
+    write_load.recreate_append_table(nineteen, AppendRowsWorkload())
     with old.session() as connection:
         connection.execute("SET synchronous_commit = local")
         connection.execute("INSERT INTO appended VALUES (1, 'kept')")

@@ -13,37 +13,37 @@ from labkit.clusters.cluster import Cluster
 from labkit.course.exercises.on_servers import psql_console
 from labkit.course.exercises.ui import registry
 from labkit.course.exercises.ui.controller import ButtonClick, ExerciseCardController
-from labkit.course.exercises.ui.workspaces import ClusterWorkspace
+from labkit.course.exercises.ui.workspaces import ClusterExerciseWorkspace
 
 
 @pytest.fixture
 def card(lab_data: Path) -> Iterator[ExerciseCardController]:
     assert paths.data_folder().is_relative_to(lab_data)
     yield ExerciseCardController(registry.get_exercise("promote-by-hand").lesson, None, lambda _: None)
-    ClusterWorkspace.delete_cluster()
+    ClusterExerciseWorkspace.delete_cluster()
 
 
 @pytest.mark.long
 def test_manual_promotion_exercise_can_be_solved_in_the_notebook_widget(card: ExerciseCardController) -> None:
     def typed(server: str, lines: str) -> str:
-        card.click(ButtonClick("sql", server, {"sql": lines}))
-        return card.view().printed[0].text
+        card.handle_click(ButtonClick("sql", server, {"sql": lines}))
+        return card.build_view().printed[0].text
 
     before = set(paths.clusters_folder().glob("*tmp-of-*"))
-    card.click(ButtonClick("open", "promote-by-hand"))
-    card.click(ButtonClick("start"))
-    ports = {server.name: server.port for server in card.view().servers if server.is_running}
+    card.handle_click(ButtonClick("open", "promote-by-hand"))
+    card.handle_click(ButtonClick("start"))
+    ports = {server.name: server.port for server in card.build_view().servers if server.is_running}
     assert "not running" in typed("pg1", "SELECT 1")
     behind, best = sorted(ports, key=lambda name: int(typed(name, "SELECT count(*) FROM exercise").split()[2]))
     typed(best, f"SELECT pg_promote();\nSELECT pg_create_physical_replication_slot('{behind}');")
-    card.click(ButtonClick("check"))
-    assert [remark.is_right for remark in card.view().remarks] == [True, True, True, False]
+    card.handle_click(ButtonClick("check"))
+    assert [remark.is_right for remark in card.build_view().remarks] == [True, True, True, False]
     conninfo = typed(behind, "SHOW primary_conninfo").splitlines()[2].strip()
     conninfo = re.sub(r"port=\d+", f"port={ports[best]}", re.sub(r"host=\S+", "host=127.0.0.1", conninfo))
     typed(behind, f"ALTER SYSTEM SET primary_conninfo = $${conninfo}$$;\nSELECT pg_reload_conf();")
-    card.click(ButtonClick("check"))
-    assert card.view().reward is not None, card.view()
-    card.click(ButtonClick("end"))
+    card.handle_click(ButtonClick("check"))
+    assert card.build_view().reward is not None, card.build_view()
+    card.handle_click(ButtonClick("end"))
     assert set(paths.clusters_folder().glob("*tmp-of-*")) == before
 
 

@@ -50,4 +50,4 @@ def test_each_promotion_crash_cause_is_predicted_reproduced_and_repaired(each_pr
         assert blocks["foreign"].promoted
         assert blocks["foreign"].preflight == []
     assert crash.find_validity_problems(run) == []
-    assert "crash-test" not in get_provider(each_provider.name).names()
+    assert "crash-test" not in get_provider(each_provider.name).list_cluster_names()

@@ -27,7 +27,7 @@ def lab_data(disk_data: Path) -> Path:
 
 def test_up_starts_one_primary_and_streaming_replicas(each_cluster: Cluster) -> None:
     assert each_cluster.roles() == {"pg1": "primary", "pg2": "replica", "pg3": "replica"}
-    streaming = {row["application_name"]: row["state"] for row in each_cluster.replication()}
+    streaming = {row["application_name"]: row["state"] for row in each_cluster.read_pg_stat_replication()}
     assert streaming == {"pg2": "streaming", "pg3": "streaming"}
     with each_cluster.primary().connect() as connection:
         slots = connection.execute("SELECT slot_name, active FROM pg_replication_slots ORDER BY 1").fetchall()
@@ -80,7 +80,7 @@ def test_second_up_reuses_the_cluster_without_restarting_it(each_provider: Provi
     before = started(each_cluster)
     again = each_provider.up(ClusterSpec(name=each_cluster.name))
     assert started(again) == before
-    assert each_cluster.name in each_provider.names()
+    assert each_cluster.name in each_provider.list_cluster_names()
     found = each_provider.find(each_cluster.name)
     assert found is not None
     assert found.roles() == each_cluster.roles()
@@ -151,10 +151,10 @@ def test_cluster_can_be_reconfigured_restarted_rebuilt_and_purged(
 
     assert isinstance(each_provider, SupportsReplicaRebuild)
     with pytest.raises(ClusterError, match="primary itself"):
-        each_provider.rebuild(cluster.name, "pg1")
+        each_provider.rebuild_replica(cluster.name, "pg1")
     cluster.node("pg1").control.stop("immediate")
     cluster.node("pg2").promote(30)
-    each_provider.rebuild(cluster.name, "pg1")
+    each_provider.rebuild_replica(cluster.name, "pg1")
     assert cluster.roles() == {"pg1": "replica", "pg2": "primary"}
     assert each_provider.remove_replicas(cluster.name) == ["pg1"]
     alone = each_provider.find(cluster.name)
@@ -168,7 +168,7 @@ def test_cluster_can_be_reconfigured_restarted_rebuilt_and_purged(
     for _ in range(2):
         each_provider.down(cluster.name, purge=True)
         assert each_provider.find(cluster.name) is None
-        assert cluster.name not in each_provider.names()
+        assert cluster.name not in each_provider.list_cluster_names()
 
 
 def test_invalid_cluster_spec_is_refused_with_all_its_problems(each_provider: Provider) -> None:
@@ -182,7 +182,7 @@ def test_port_in_use_is_named_and_no_cluster_is_left(
 ) -> None:
     with taken_port() as port, pytest.raises(ClusterError, match=f"port {port} is taken"):
         make_each(replicas=0, base_port=port)
-    assert f"own-{os.getpid()}" not in each_provider.names(), "nothing is left half up"
+    assert f"own-{os.getpid()}" not in each_provider.list_cluster_names(), "nothing is left half up"
 
 
 def test_written_bytes_grows_by_200_mb_after_writing_200_mb(each_cluster: Cluster) -> None:
@@ -190,8 +190,8 @@ def test_written_bytes_grows_by_200_mb_after_writing_200_mb(each_cluster: Cluste
     node = each_cluster.primary()
     assert isinstance(node.control, SupportsUsageMetrics)
     control: SupportsUsageMetrics = node.control
-    if "written_bytes" in control.not_measured:
-        pytest.skip(control.not_measured["written_bytes"])
+    if "written_bytes" in control.unmeasured_metrics:
+        pytest.skip(control.unmeasured_metrics["written_bytes"])
     with node.connect() as connection:
         connection.execute("CHECKPOINT")
         row = connection.execute("SELECT current_setting('data_directory') || '/known_load'").fetchone()
@@ -218,7 +218,7 @@ def _wait_for_usage(control: SupportsUsageMetrics, condition: Callable[..., bool
     """Return the first usage that meets a condition, or the last one before the deadline."""
     give_up = time.monotonic() + deadline_s
     while True:
-        usage = control.usage()
+        usage = control.read_resource_usage()
         if condition(usage) or time.monotonic() > give_up:
             return usage
         time.sleep(0.1)
@@ -249,7 +249,7 @@ def test_changing_a_postmaster_setting_warns_or_restarts_the_server_on_request(e
     assert shown() == before
     node.configure({"shared_buffers": "16MB"}, restart=True)
     assert shown() == "16MB"
-    assert [row["state"] for row in each_cluster.replication()] == ["streaming"] * 2
+    assert [row["state"] for row in each_cluster.read_pg_stat_replication()] == ["streaming"] * 2
     with pytest.raises(ClusterError, match="earlier settings"):
         node.configure({"shared_preload_libraries": "no_such_library"}, restart=True)
     assert shown() == "16MB"

@@ -159,7 +159,7 @@ def test_lsn_token_prevents_anomalies_in_replay_pause_replica_crash_and_failover
         acknowledged = writes[(writes["op"] == "write") & (writes["outcome"] == "ok")].sort_values("end_ns")
         assert acknowledged["node"].iloc[-1] == (block.promoted or block.primary)
         assert acknowledged["end_ns"].iloc[-1] > block.disturbances[0].from_ns
-    assert up_down.find(NAME) is not None
+    assert up_down.find_cluster(NAME) is not None
 
 
 def test_policies_are_measured_with_user_scripts(servers: Cluster, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.ha.failover import FailoverSteps, fault_injection, readback, unreplicated_rows
 from labkit.loadgen.generator import write_load
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -47,7 +47,7 @@ def test_unreplicated_commits_of_the_old_primary_are_found_counted_and_kept(
     monkeypatch.setenv("TZ", "Asia/Tokyo")
     cluster = make_cluster(replicas=1)
     old, new = cluster.node("pg1"), cluster.node("pg2")
-    write_load.recreate_append_table(cluster, AppendRows())
+    write_load.recreate_append_table(cluster, AppendRowsWorkload())
     fault_injection.stop_wal_receiver(new)
     began = datetime.now(UTC)
     with old.session() as connection:
@@ -125,7 +125,7 @@ def test_rebuild_restores_sync_replication_and_up_tolerates_a_node_without_data(
 
     assert on_own("down").exit_code == 0
     assert isinstance(old.control, SupportsOfflineFileAccess)
-    old.control.clear()
+    old.control.delete_data_directory()
     output = on_own("up", "--replicas", "1").output
     assert "`labkit rejoin pg1 --name own` copies" in output
     assert new.role() == "primary"

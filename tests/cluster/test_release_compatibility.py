@@ -42,7 +42,7 @@ def test_run_stored_by_an_earlier_release_is_readable(path: Path, tmp_path: Path
         assert set(lists.read(path.parents[2])["fields"][table].split(", ")) <= set(run.table(table).columns)
     assert len(catalogue.get_experiment(run.experiment).findings.tabulate_main_metrics(run))
     assert FIGURES[run.experiment](run).axes
-    if run.has("writes"):
+    if run.has_table("writes"):
         assert invoke("audit", str(run.path)).exit_code == 0
 
 

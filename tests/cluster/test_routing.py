@@ -113,8 +113,8 @@ def test_every_routing_method_is_measured_in_steady_state_and_under_each_failure
     ):
         assert draw(run).svg().startswith("<?xml")
     assert "failed or hung" in run.answer.adds
-    assert "failover by Patroni, writes" in findings.failure_trials_table(run).index
-    assert len(findings.recommended_routes(run)) >= 3
+    assert "failover by Patroni, writes" in findings.tabulate_failure_trials(run).index
+    assert len(findings.tabulate_recommended_routes(run)) >= 3
     assert findings.find_validity_problems(run) == []
 
 
@@ -122,7 +122,7 @@ def test_every_routing_method_is_measured_in_steady_state_and_under_each_failure
 def test_patroni_trials_are_skipped_if_their_cluster_name_is_taken(lab_data: Path, prepared: ClusterTemplate) -> None:
     assert paths.clusters_folder().is_relative_to(lab_data)
     assert runner.check_patroni_requirements(Routing.build({"cluster": "mine"})) == []
-    prepared.copy(paths.clusters_folder(), "mine-patroni")
+    prepared.create_clone(paths.clusters_folder(), "mine-patroni")
     (left_out,) = runner.check_patroni_requirements(Routing.build({"cluster": "mine"}))
     assert "mine-patroni" in left_out.reason
     EmbeddedProvider().down("mine-patroni", purge=True)

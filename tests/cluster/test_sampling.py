@@ -56,7 +56,7 @@ def replica(cluster):
     yield node
     node.control.start()
     node.wait_ready(DEADLINE_S)
-    streaming = lambda: node.name in [row["application_name"] for row in cluster.replication()]  # noqa: E731
+    streaming = lambda: node.name in [row["application_name"] for row in cluster.read_pg_stat_replication()]  # noqa: E731
     wait_until(streaming, DEADLINE_S, "streaming", node)
     cluster.wait_for_catchup(DEADLINE_S)
 

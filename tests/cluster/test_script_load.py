@@ -28,7 +28,7 @@ from labkit.loadgen.workloads.script import validation
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.script_files import parse_variable_definitions
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
-from labkit.results.parquet import Tables
+from labkit.results.parquet import RunTables
 from labkit.results.schema import LoadStats
 
 KNOWN = {"scale": 1, "default_seed": 1, "random_seed": 1, "most": 10}
@@ -97,7 +97,7 @@ def test_scripts_are_chosen_by_weight_and_recorded_per_request(accounts: Node, t
     """Covers each of the generator's execution paths, and failed requests too."""
     spec = load(tmp_path, accounts, one_row, "SELECT 1 UNION ALL SELECT 2;", "SELECT 1 / 0;", weights=(5, 2, 1))
     result, ops = drive_until(replace(spec, extra_table_file=tmp_path / "run" / "scripts" / "part.parquet"), 400)
-    scripts = Tables(tmp_path / "run").table("scripts")
+    scripts = RunTables(tmp_path / "run").read_table("scripts")
     assert {*result.problems} == {"22012"}
     assert (ops["rows"] == 2).mean() == pytest.approx(1 / 4, abs=0.1)
     assert scripts["script"].tolist() == ops["rows"].map({1: "1.sql", 2: "2.sql", 0: "3.sql"}).tolist()
@@ -313,7 +313,9 @@ def test_stopping_a_load_ends_its_running_statements(accounts: Node, tmp_path: P
 def test_script_validation_allows_reading_a_setting_made_by_an_earlier_statement(accounts: Node) -> None:
     """Validation tries each statement alone, so a setting such as a tenant id is not set yet."""
     tenant = "SELECT set_config('app.tenant', '7', false);\nSELECT current_setting('app.tenant')::int;"
-    assert validation.validate_scripts([parse_script(tenant, "1.sql")], [accounts], {}, 5.0).writes == (False,)
+    assert validation.validate_scripts([parse_script(tenant, "1.sql")], [accounts], {}, 5.0).writes_by_script == (
+        False,
+    )
     with pytest.raises(BadInput, match=r'1\.sql:1:8: invalid input syntax for type integer: ""'):
         validation.validate_scripts([parse_script("SELECT ''::int;", "1.sql")], [accounts], {}, 5.0)
 

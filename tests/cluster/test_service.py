@@ -13,8 +13,8 @@ from fix_service import metric
 
 from labkit.clusters.cluster import Cluster
 from labkit.loadgen import dataset
-from labkit.loadgen.service import Service
-from labkit.metrics import Sampler, ServiceProbe
+from labkit.loadgen.service import RunningService
+from labkit.metrics import Sampler, ServicePoolProbe
 from labkit.results.store import RunStore
 
 USER_ID = uuid.UUID(bytes=dataset.generate_ids(DATA)[:16])
@@ -135,11 +135,11 @@ def test_health_and_ready_endpoints_report_a_healthy_service(served: Cluster, cl
 
 
 def test_service_probe_samples_pool_metrics_from_the_current_url(
-    served: Cluster, service: Service, client: httpx.Client, tmp_path: Path
+    served: Cluster, service: RunningService, client: httpx.Client, tmp_path: Path
 ) -> None:
     url = ""
     run = RunStore(tmp_path).create("sampling", {})
-    with Sampler([], run, 60.0, probes=[ServiceProbe(lambda: url)]) as sampler:
+    with Sampler([], run, 60.0, probes=[ServicePoolProbe(lambda: url)]) as sampler:
         assert sampler.rows == 0
         url = service.url
         sampler.sample_now()

@@ -23,7 +23,7 @@ from psycopg.conninfo import make_conninfo
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import LabkitError
-from labkit.loadgen.service import Service, run_service
+from labkit.loadgen.service import RunningService, run_service
 
 DEADLINE_S = 20.0
 CLIENTS = 40
@@ -31,18 +31,18 @@ SEARCH = b"GET /user/search?first_name=%D0%90&last_name=%D0%9A&limit=1000 HTTP/1
 
 
 @pytest.fixture(scope="module")
-def strict(served: Cluster) -> Iterator[Service]:
+def strict(served: Cluster) -> Iterator[RunningService]:
     """A service with a short client timeout and a low client limit."""
     with run_service(spec_for([served.primary()], client_timeout_s=1.0, max_clients=CLIENTS)) as started:
         yield started
 
 
 @pytest.fixture
-def process(strict: Service) -> psutil.Process:
+def process(strict: RunningService) -> psutil.Process:
     return psutil.Process(strict.pid)
 
 
-def connect(service: Service, *, receive_buffer: int | None = None) -> socket.socket:
+def connect(service: RunningService, *, receive_buffer: int | None = None) -> socket.socket:
     """Open a raw socket to the service, optionally with a receive buffer of `receive_buffer` bytes."""
     client = socket.socket()
     if receive_buffer is not None:
@@ -72,7 +72,7 @@ def read_until_closed(client: socket.socket) -> bytes:
     ],
     ids=["long", "many", "endless", "path"],
 )
-def test_headers_that_are_too_large_are_refused(strict: Service, head: bytes) -> None:
+def test_headers_that_are_too_large_are_refused(strict: RunningService, head: bytes) -> None:
     with connect(strict) as client:
         with contextlib.suppress(ConnectionError):  # the service may close the connection first
             client.sendall(head)
@@ -80,12 +80,12 @@ def test_headers_that_are_too_large_are_refused(strict: Service, head: bytes) ->
     assert not received or received.startswith(b"HTTP/1.1 431 "), received
 
 
-def test_headers_of_16_kb_are_accepted(strict: Service) -> None:
+def test_headers_of_16_kb_are_accepted(strict: RunningService) -> None:
     response = httpx.get(f"{strict.url}/health", headers={"Cookie": "x" * 16_000}, trust_env=False)
     assert response.status_code == 200
 
 
-def test_headers_and_body_arrive_in_a_single_read(strict: Service) -> None:
+def test_headers_and_body_arrive_in_a_single_read(strict: RunningService) -> None:
     with connect(strict) as client:
         for _ in range(20):
             client.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -95,7 +95,7 @@ def test_headers_and_body_arrive_in_a_single_read(strict: Service) -> None:
 
 
 @pytest.mark.parametrize("begun", [b"", b"GET /health HT", b"GET /health HTTP/1.1\r\nHost: x\r\n"])
-def test_client_with_an_incomplete_request_is_disconnected(strict: Service, begun: bytes) -> None:
+def test_client_with_an_incomplete_request_is_disconnected(strict: RunningService, begun: bytes) -> None:
     with connect(strict) as client:
         client.sendall(begun)
         assert read_until_closed(client) == b""
@@ -106,7 +106,9 @@ def test_client_with_an_incomplete_request_is_disconnected(strict: Service, begu
     [(b"GET /health HTTP/1.1\r\n\r\n", b"\r\n"), (b"POST /health HTTP/1.1\r\nContent-Length: 9\r\n\r\n", b"x")],
     ids=["line", "body"],
 )
-def test_client_that_stalls_after_a_response_is_disconnected(strict: Service, asked: bytes, afterwards: bytes) -> None:
+def test_client_that_stalls_after_a_response_is_disconnected(
+    strict: RunningService, asked: bytes, afterwards: bytes
+) -> None:
     with connect(strict) as client:
         client.sendall(asked)
         received = b""
@@ -128,7 +130,7 @@ def test_disconnect_between_pipelined_responses_logs_no_traceback(served: Cluste
     assert "Traceback" not in log.read_text()
 
 
-def test_stalled_and_disconnected_clients_leak_no_connections(strict: Service, process: psutil.Process) -> None:
+def test_stalled_and_disconnected_clients_leak_no_connections(strict: RunningService, process: psutil.Process) -> None:
     with httpx.Client(base_url=strict.url, trust_env=False) as watching:
         metric(watching, "labkit_pool_in_use")
         clients = lambda: len(process.net_connections("tcp"))  # noqa: E731
@@ -148,7 +150,7 @@ def test_stalled_and_disconnected_clients_leak_no_connections(strict: Service, p
         wait_until(lambda: metric(watching, "labkit_pool_in_use") == 0, DEADLINE_S, "every connection to be given back")
 
 
-def test_clients_beyond_max_clients_get_503(strict: Service) -> None:
+def test_clients_beyond_max_clients_get_503(strict: RunningService) -> None:
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(connect(strict)) for _ in range(CLIENTS + 1)]
         received = read_until_closed(clients[-1])

@@ -24,14 +24,14 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen import dataset
-from labkit.loadgen.service import Service, run_service
+from labkit.loadgen.service import RunningService, run_service
 
 RAW = dataset.generate_ids(DATA)
 PATHS = [f"/user/get/{uuid.UUID(bytes=RAW[16 * i : 16 * i + 16])}" for i in range(100)]
 DEADLINE_S = 20.0  # the deadline of every wait
 
 
-def connect(service: Service, timeout_s: float = 30) -> httpx.Client:
+def connect(service: RunningService, timeout_s: float = 30) -> httpx.Client:
     return httpx.Client(base_url=service.url, trust_env=False, timeout=timeout_s)
 
 
@@ -46,7 +46,7 @@ def replica(served: Cluster) -> Iterator[Node]:
 
 
 @contextlib.contextmanager
-def readers(service: Service, number: int = 4) -> Iterator[list[int]]:
+def readers(service: RunningService, number: int = 4) -> Iterator[list[int]]:
     """Run `number` clients that read users in a loop, and yield the growing list of response statuses."""
     statuses: list[int] = []
     done = threading.Event()
@@ -74,7 +74,7 @@ def wait_for_responses(statuses: list[int], more: int = 40) -> None:
 
 
 def test_replica_crash_and_restart_fail_no_request(
-    served: Cluster, replica: Node, service: Service, client: httpx.Client
+    served: Cluster, replica: Node, service: RunningService, client: httpx.Client
 ) -> None:
     assert isinstance(replica.control, Killable)
     states = lambda: client.get("/ready").json()["nodes"]  # noqa: E731

@@ -18,13 +18,13 @@ from fix_service import metric
 
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.loadgen.service import Service
+from labkit.loadgen.service import RunningService
 
 DEADLINE_S = 20.0
 
 
 @pytest.fixture(scope="module")
-def document(service: Service) -> schemathesis.BaseSchema:
+def document(service: RunningService) -> schemathesis.BaseSchema:
     return schemathesis.openapi.from_url(f"{service.url}/openapi.json")
 
 
@@ -51,7 +51,7 @@ def test_metrics_pass_promtool_check(prometheus: str, client: httpx.Client) -> N
 
 
 @pytest.fixture
-def scraping(prometheus: str, service: Service, tmp_path: Path) -> Iterator[httpx.Client]:
+def scraping(prometheus: str, service: RunningService, tmp_path: Path) -> Iterator[httpx.Client]:
     """Start a Prometheus that scrapes the service every 200 ms."""
     target = {"job_name": "labkit", "static_configs": [{"targets": [service.url.removeprefix("http://")]}]}
     config = tmp_path / "prometheus.yml"

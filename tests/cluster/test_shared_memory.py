@@ -81,7 +81,7 @@ def exists(segment: int) -> bool:
 
 
 def segment_of(running: EmbeddedServer) -> int:
-    segment = int((running.state.data / "postmaster.pid").read_text().splitlines()[6].split()[1])
+    segment = int((running.state.data_directory / "postmaster.pid").read_text().splitlines()[6].split()[1])
     assert exists(segment)
     return segment
 
@@ -109,13 +109,13 @@ def test_killing_a_server_frees_only_its_own_shared_memory(make_cluster: MakeClu
     primary, replica = server(cluster, "pg1"), server(cluster, "pg2")
     killed, alive, files = segment_of(primary), segment_of(replica), dynamic_memory_of(primary)
     primary.kill()
-    shared_memory.release_server_segments(replica.state.data)
+    shared_memory.release_server_segments(replica.state.data_directory)
     assert (exists(killed), exists(alive)) == (False, True)
     assert [file for file in files if file.exists()] == []
     cluster.node("pg1").start()
 
 
-@pytest.mark.parametrize("then", ["start", "clear", "kill_orphaned_backends", "down", "purge"])
+@pytest.mark.parametrize("then", ["start", "delete_data_directory", "kill_orphaned_backends", "down", "purge"])
 def test_a_server_killed_from_outside_is_cleaned_up_by_the_next_operation(make_cluster: MakeCluster, then: str) -> None:
     primary = server(make_cluster(replicas=0))
     segment, files = segment_of(primary), dynamic_memory_of(primary)
@@ -140,7 +140,7 @@ def test_shared_memory_segment_remains_until_the_last_orphaned_backend_exits(mak
         wait_until(lambda: backend.cpu_times().user > 0.1, 30, "the backend to be busy")
         primary.kill("postmaster")
         assert exists(segment)
-        assert shared_memory.is_segment_in_use(primary.state.data)
+        assert shared_memory.is_segment_in_use(primary.state.data_directory)
         labkit.down("own")
     assert not exists(segment)
 
@@ -148,7 +148,7 @@ def test_shared_memory_segment_remains_until_the_last_orphaned_backend_exits(mak
 def test_purge_frees_the_shared_memory_of_a_server_whose_data_directory_was_deleted(make_cluster: MakeCluster) -> None:
     primary = server(make_cluster(replicas=0))
     segment = segment_of(primary)
-    shutil.rmtree(primary.state.data)
+    shutil.rmtree(primary.state.data_directory)
     labkit.down("own", purge=True)
     assert not exists(segment)
 

@@ -58,8 +58,8 @@ def test_slot_is_lost_after_exceeding_max_slot_wal_keep_size(lesson: Run) -> Non
     steps = replication.tabulate_slot_wal_retention(lesson)
     assert steps["wal_status"].iloc[0] == "reserved"
     assert steps["wal_status"].iloc[-1] == "lost"
-    assert "ERROR" in str(replication.lost_slot_outcome(lesson).loc["its log", ""]) or "FATAL" in str(
-        replication.lost_slot_outcome(lesson).loc["its log", ""]
+    assert "ERROR" in str(replication.read_lost_slot_outcome(lesson).loc["its log", ""]) or "FATAL" in str(
+        replication.read_lost_slot_outcome(lesson).loc["its log", ""]
     )
 
 

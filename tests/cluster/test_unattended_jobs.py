@@ -82,7 +82,7 @@ def test_run_never_replaces_a_cluster_that_the_user_has_started() -> None:
     with pytest.raises(ClusterError, match="data of yours"):
         labkit.durability_matrix(labkit.DurabilityMatrix(cluster="night"))
     assert invoke("down", "--of-runs", "--purge").stdout == ""
-    cluster = up_down.find("night")
+    cluster = up_down.find_cluster("night")
     assert cluster is not None
     cluster.node("pg1").control.start()
     cluster.node("pg1").wait_ready()
@@ -107,7 +107,7 @@ def test_second_job_waits_for_a_reserved_cluster_and_down_removes_it_only_when_o
     first.__enter__()
     monkeypatch.setattr(reservation, "print_notice", lambda _: threading.Timer(0.5, first.__exit__, [None] * 3).start())
     with run_setup.open_run_and_cluster(JOB) as (_, cluster):
-        stopped = Path(str(cluster.primary().control.describe()["data_directory"])).parents[1]
+        stopped = Path(str(cluster.primary().control.describe_location()["data_directory"])).parents[1]
 
     old = ("down", "--of-runs", "--older-than", "7d", "--purge", "--json")
     assert json.loads(invoke(*old).stdout) == []

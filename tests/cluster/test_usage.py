@@ -50,7 +50,7 @@ def test_cpu_time_never_falls_while_backends_come_and_go(cluster: Cluster) -> No
     thread.start()
     try:
         while not done.is_set():
-            readings.append(server.usage().cpu_s or 0.0)
+            readings.append(server.read_resource_usage().cpu_s or 0.0)
             assert readings[-1] >= readings[-2]
     finally:
         thread.join()
@@ -61,14 +61,14 @@ def test_cpu_time_never_falls_while_backends_come_and_go(cluster: Cluster) -> No
 def test_cpu_time_of_many_new_backends_is_counted_while_they_live(cluster: Cluster) -> None:
     """Each backend uses under two clock ticks. The postmaster's total after they exit is the exact reference."""
     server, node = control(cluster, "pg3"), cluster.node("pg3")
-    before = server.usage().cpu_s or 0.0
+    before = server.read_resource_usage().cpu_s or 0.0
     connections = [node.connect() for _ in range(60)]
-    while_open = (server.usage().cpu_s or 0.0) - before
+    while_open = (server.read_resource_usage().cpu_s or 0.0) - before
     for connection in connections:
         connection.close()
-    postmaster = psutil.Process(int(str(server.describe()["pid"])))
+    postmaster = psutil.Process(int(str(server.describe_location()["pid"])))
     wait_until(lambda: len(postmaster.children()) < 60, 10, "backends to end")
-    assert while_open >= 0.7 * ((server.usage().cpu_s or 0.0) - before) > 0
+    assert while_open >= 0.7 * ((server.read_resource_usage().cpu_s or 0.0) - before) > 0
 
 
 @linux
@@ -80,13 +80,15 @@ def test_shared_memory_is_counted_once_across_backends(make_cluster: MakeCluster
     table = 40_000_000  # below a quarter of shared_buffers, so that reading keeps all of it there
     try:
         # Before the table is there: afterwards the checkpointer may hold some of its pages already.
-        empty = server.usage().memory_bytes or 0
+        empty = server.read_resource_usage().memory_bytes or 0
         sessions[0].execute("CREATE TABLE filled AS SELECT repeat('x', 1000) AS text FROM generate_series(1, 40000)")
         for session in sessions:
             session.execute("SELECT count(text) FROM filled")
         # Without root, shared memory is only measured periodically.
-        wait_until(lambda: (server.usage().memory_bytes or 0) > empty + table / 4, 10, "the table to be counted")
-        every = server.usage().memory_bytes or 0
+        wait_until(
+            lambda: (server.read_resource_usage().memory_bytes or 0) > empty + table / 4, 10, "the table to be counted"
+        )
+        every = server.read_resource_usage().memory_bytes or 0
     finally:
         for session in sessions:
             session.close()
@@ -98,11 +100,11 @@ def test_shared_memory_is_counted_once_across_backends(make_cluster: MakeCluster
 def test_usage_raises_for_a_stopped_server_and_works_after_a_restart(make_cluster: MakeCluster) -> None:
     made = make_cluster(replicas=0)
     server = control(made)
-    first = server.usage()
+    first = server.read_resource_usage()
     server.kill()
     with pytest.raises(ClusterError, match=r"pg1: .*not running"):
-        server.usage()
+        server.read_resource_usage()
     server.start()
     made.node("pg1").wait_ready(30)
-    assert 0 < (server.usage().cpu_s or 0) < (first.cpu_s or 0) + 10
-    assert Path(str(server.describe()["log"])).exists()
+    assert 0 < (server.read_resource_usage().cpu_s or 0) < (first.cpu_s or 0) + 10
+    assert Path(str(server.describe_location()["log"])).exists()

@@ -76,7 +76,7 @@ def test_watcher_completes_an_interrupted_rejoin(make_cluster: MakeCluster, tmp_
     assert guaranteed_replicas(pg2) == 0
     second = FailoverWatcher(cluster, TIMINGS, tmp_path)
     with FailureDetector(pg2) as watch:
-        second._check_replicas(watch, watch.streaming_replicas() or set())
+        second._check_replicas(watch, watch.query_streaming_replicas() or set())
     if second._recovery_thread is not None:
         second._recovery_thread.join(60)
     wait_until(lambda: guaranteed_replicas(pg2) == 1, 20, "commits to wait again")

@@ -28,7 +28,7 @@ from labkit.loadgen.generator.client_pools import build_connection_pools
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.generator.transports import create_transport
 from labkit.loadgen.routing.balancers import balancer
-from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.get_user import GetUserWorkload
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.schema import LoadStats
@@ -161,11 +161,11 @@ def test_response_split_at_any_byte_is_parsed_correctly(odd: Node, tmp_path: Pat
 
 
 def test_wrong_row_is_detected_among_many_correct_responses(load: LoadSpec, fallbacks: list[int]) -> None:
-    class Mistaken(GetUser):
+    class Mistaken(GetUserWorkload):
         statement = (
             "SELECT CASE WHEN $1 < 'f0000000-0000-0000-0000-000000000000'::uuid THEN $1 ELSE gen_random_uuid() END"
         )
-        keys = GetUser.keys
+        keys = GetUserWorkload.list_expected_keys
 
     result, ops = first_requests(replace(load, workload=Mistaken(DATA), duration_s=60), 2000)
     assert result.sqlstates.keys() == {records.SQLSTATE_WRONG_RESPONSE}
@@ -180,7 +180,7 @@ def test_open_loop_scripts_rotate_over_only_the_warmed_up_connections(
     load = ScriptWorkload("own", (parse_script("SELECT 1;", "own.sql"),) * scripts, (1,) * scripts)
     spec = a_spec(load, [Target("pg1", "", 32)], OpenLoop(rate), tmp_path, warmup_s=0.5)
     transport = create_transport(spec)
-    with contextlib.closing(transport.poller()) as poller:
+    with contextlib.closing(transport.provide_poller()) as poller:
         (pool,) = build_connection_pools(spec, transport, poller)
     pool.idle.extend(pool.slots)
     asked = set()

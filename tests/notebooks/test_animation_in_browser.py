@@ -18,10 +18,10 @@ from benchmarks.diagram_driver import DiagramDriver, control_selector
 from labkit.analysis.animation import (
     ActionButton,
     ActionStatus,
-    Clip,
     Frame,
     LostOrDivergedRows,
-    Quest,
+    PlaygroundQuest,
+    ReplayClip,
     build_animation_script,
     frames_to_json,
     render_replay_html,
@@ -283,11 +283,13 @@ def test_animation_uses_no_more_memory_after_an_hour_than_after_ten_minutes(live
 
 def test_failover_animations_work_offline_and_independently_of_each_other(browser: Browser, tmp_path: Path) -> None:
     frames = [made.recorded(each) for each in made.failover()]
-    first = render_replay_html([Clip("Trial 1", frames, 12, "As recorded."), Clip("Trial 2", frames, 16)])
+    first = render_replay_html([ReplayClip("Trial 1", frames, 12, "As recorded."), ReplayClip("Trial 2", frames, 16)])
     opened(
         browser,
         tmp_path,
-        first + render_replay_html([Clip("short", frames[138:142])]) + render_replay_html([Clip("", frames[:1])]),
+        first
+        + render_replay_html([ReplayClip("short", frames[138:142])])
+        + render_replay_html([ReplayClip("", frames[:1])]),
     )
     one, other, still = (DiagramDriver(browser, number) for number in range(3))
     assert "26 rows lost" in one.text("[data-server=pg2] .forecast")
@@ -312,9 +314,9 @@ def test_html_in_frame_text_is_escaped(browser: Browser, tmp_path: Path) -> None
         story=(odd,),
         servers=(replace(frame.servers[0], name=odd), *frame.servers[1:]),
         audit=(LostOrDivergedRows(odd, 1, (odd,)),),
-        quests=(Quest("q", odd, True, odd, odd, " javascript:void 0"),),
+        quests=(PlaygroundQuest("q", odd, True, odd, odd, " javascript:void 0"),),
     )
-    opened(browser, tmp_path, render_replay_html([Clip(odd, [frame], note=odd)] * 2))
+    opened(browser, tmp_path, render_replay_html([ReplayClip(odd, [frame], note=odd)] * 2))
     visitor = DiagramDriver(browser)
     for selector in (".story", ".name", ".listing li", ".quest", ".moral a", ".source", ".reels button"):
         assert odd in visitor.evaluate_all(selector, "one.textContent"), selector

@@ -69,7 +69,7 @@ def test_a_lesson_is_readable_in_every_export(number, sample, in_person, execute
 
 def test_bar_lengths_in_a_chart_image_are_proportional_to_their_values():
     chart = BarChart("$costs$ <b>", [Bar("one", 1.0, tone="blue"), Bar(r"$\three$", 3.0, tone="red")])
-    (output,) = chart.outputs()
+    (output,) = chart.to_cell_outputs()
     pixels = imread(io.BytesIO(base64.b64decode(output.data["image/png"])))[..., :3]
     blue, red = ((abs(pixels - to_rgb(COLOURS[tone])).max(axis=2) < 0.01).sum() for tone in ("blue", "red"))
     assert red / blue == pytest.approx(3, rel=0.05)

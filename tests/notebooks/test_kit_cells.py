@@ -66,7 +66,7 @@ def copied_clusters(lab_data):
             template = prepare("template", 2, DEFAULT_SETTINGS)
 
         def copy(provider, spec):
-            template.copy(paths.clusters_folder(), spec.name, spec.replicas)
+            template.create_clone(paths.clusters_folder(), spec.name, spec.replicas)
             return provider._resume(
                 state.read_cluster_state(paths.clusters_folder(), spec.name), dataclasses.replace(spec, base_port=0)
             )

@@ -66,7 +66,7 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
 
 @pytest.mark.parametrize("provider", ["embedded", pytest.param("docker", marks=needs("docker"))])
 @pytest.mark.xdist_group("lab-1")
-def test_lab_1_moves_the_load_to_the_replicas(execute):
+def test_lab_1_moves_the_load_to_the_replicas(execute, provider):
     duration_s = 8 if provider == "docker" else 3  # a CPU figure needs two readings, and a busy Docker sends few
     checks = f"""
 assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results

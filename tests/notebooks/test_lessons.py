@@ -37,7 +37,7 @@ def cell(notebook: str = outline.LESSONS[1]) -> str:
 
 def earlier_cell(notebook: str = outline.LESSONS[1]) -> str:
     """The parameter cell of a copy that was saved from labkit 0.3."""
-    lines = [f"{name} = {value!r}\n" for name, value in load_lesson(notebook).legacy_cell_values().items()]
+    lines = [f"{name} = {value!r}\n" for name, value in load_lesson(notebook).legacy_parameter_cell_values().items()]
     return "".join(["quick = True  # the short version, about 35 s; False: the full one\n", *lines[1:]])
 
 
@@ -69,10 +69,12 @@ def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
 ) -> None:
     lesson, number = load_lesson(notebook), notebook.partition("_")[0]
     full = start_lesson(jupyter, cell(notebook), number=number)
-    assert full.p == lesson.parameters.build(lesson.defaults)
+    assert full.p == lesson.parameter_class.build(lesson.defaults)
     assert not full.live
     short = start_lesson(jupyter, cell(notebook), "# Parameters\nquick = True\ncluster = 'mine'", number=number)
-    assert short.p == lesson.parameters.build({**lesson.defaults, **lesson.short_run_parameters(), "cluster": "mine"})
+    assert short.p == lesson.parameter_class.build(
+        {**lesson.defaults, **lesson.short_run_parameters(), "cluster": "mine"}
+    )
 
 
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
@@ -158,13 +160,13 @@ def test_student_guesses_are_checked_against_the_run_even_if_entered_afterwards(
 def test_inconclusive_run_is_explained_and_shown_beside_the_sample_run(jupyter: Jupyter, person: list[Any]) -> None:
     lesson = start_lesson(jupyter, cell() + f"run_id = '{UNCLEAR}'")
     run = lesson.run()
-    first, *rest = (each.data for each in lesson.picture(run).outputs())
+    first, *rest = (each.data for each in lesson.picture(run).to_cell_outputs())
     assert first[RUN_MIME]["id"] == run.id
     assert sum("image/png" in each for each in rest) == 2
     assert "factor of 2.8" in first["text/html"]
     lesson.answers(run)
     assert ["The recorded run" in item for item in person[-1]["text/html"].split("<li")[1:]] == [True, False, False]
-    assert sum("image/png" in each.data for each in lesson.picture(labkit.open_run(CLEAR)).outputs()) == 1
+    assert sum("image/png" in each.data for each in lesson.picture(labkit.open_run(CLEAR)).to_cell_outputs()) == 1
 
 
 def test_collapsed_lesson_section_is_computed_only_when_it_is_opened(jupyter: Jupyter, person: list[Any]) -> None:

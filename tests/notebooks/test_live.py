@@ -16,7 +16,7 @@ from jupyter_client.manager import KernelManager
 from labkit.clusters.cluster import Cluster
 from labkit.loadgen.generator.live_stats import LiveStatsReader, LiveStatsWriter
 from labkit.loadgen.generator.records import FAIL, OK, RequestRecorder
-from labkit.results.parquet import PartWriter
+from labkit.results.parquet import ParquetFileWriter
 
 RUN = """
 import labkit
@@ -84,7 +84,7 @@ def test_interactive_notebook_shows_one_live_figure_updated_in_place(cluster: Cl
 
 def test_live_percentiles_are_computed_over_all_shards(tmp_path: Path) -> None:
     for shard, (latency_ms, outcome) in enumerate([(1, OK), (100, OK), (5, FAIL)]):
-        with PartWriter(tmp_path / f"{shard}.parquet", "ops") as writer:
+        with ParquetFileWriter(tmp_path / f"{shard}.parquet", "ops") as writer:
             recorder = RequestRecorder(writer, 0, ["pg1"], keep_fresh=True)
             writes = LiveStatsWriter(tmp_path / f"{shard}.jsonl", recorder)
             writes.write_if_due(10**9)

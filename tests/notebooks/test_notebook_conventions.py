@@ -12,14 +12,14 @@ import pytest
 from papermill.translators import PythonTranslator
 
 from labkit._internal import paths
-from labkit.analysis.report.template import read_cells
+from labkit.analysis.report.template import read_template_cells
 from labkit.course import outline
 from labkit.course.runtime.lesson_spec import load_lesson
 from labkit.experiments.catalogue import EXPERIMENTS, get_default_parameters
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.loadgen.workloads.get_user import GetUser
-from labkit.loadgen.workloads.search_users import SearchUsers
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
+from labkit.loadgen.workloads.get_user import GetUserWorkload
+from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 
 NOTEBOOKS = sorted(path for path in paths.notebooks_folder().glob("*.ipynb") if not path.is_symlink())
 EXPERIMENT_NOTEBOOKS = [
@@ -47,7 +47,7 @@ def tagged(notebook: nbformat.NotebookNode, *tags: str) -> list[nbformat.Noteboo
 
 def cells_with_extra_sections(path: Path) -> list[nbformat.NotebookNode]:
     """Return the cells of a lesson, followed by those of its optional sections."""
-    more = read_cells(outline.find_extra_sections_template(path.name))
+    more = read_template_cells(outline.find_extra_sections_template(path.name))
     return [*nbformat.read(path, as_version=4).cells, *map(nbformat.from_dict, more)]
 
 
@@ -98,7 +98,13 @@ def test_parameter_cell_matches_the_experiment_defaults(path: Path) -> None:
 def test_sql_shown_in_a_lesson_matches_the_workload_statements(path: Path) -> None:
     text = "\n".join(cell.source for cell in nbformat.read(path, as_version=4).cells)
     (shown,) = re.findall(r"(?s)```postgresql\n(.*?)```", text)
-    sent = {GetUser.statement, SearchUsers.statement, AppendRows().statement, registers.READ, registers.WRITE}
+    sent = {
+        GetUserWorkload.statement,
+        SearchUsersWorkload.statement,
+        AppendRowsWorkload().statement,
+        registers.READ,
+        registers.WRITE,
+    }
     assert set(re.findall(r"(?m)^(.*(?:FROM users|INTO appended|labkit_registers)\b.*?);", shown)) <= sent
 
 

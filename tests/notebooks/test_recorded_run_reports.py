@@ -138,7 +138,7 @@ def test_comparison_report_and_lesson_page_show_both_runs(runs: tuple[Run, Run],
     notebook = paths.notebooks_folder() / "16_compare_runs.ipynb"
     assert lessons.choose_sample_runs(notebook, runs[:1]) == {}
     assert lessons.choose_sample_runs(notebook, runs[::-1]) == {"runs_a": runs[0], "runs_b": runs[1]}
-    written = report.write_comparison(runs[:1], runs[1:], run_comparison.summarize_comparison(*runs))
+    written = report.write_comparison_report(runs[:1], runs[1:], run_comparison.summarize_comparison(*runs))
     text = written.read_text(encoding="utf-8")
     found = BeautifulSoup(text, "html.parser")
     assert found.find(class_="says").text.split() == run_comparison.summarize_comparison(*runs).heading.split()

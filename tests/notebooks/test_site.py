@@ -28,7 +28,7 @@ from labkit._internal import paths
 from labkit.analysis import frames, plots
 from labkit.analysis.report import report
 from labkit.course.site import build, gallery, notebook_cache
-from labkit.course.site.run_collection import SAMPLES_MACHINE, CollectedRun, UnreadableRun, collect_runs
+from labkit.course.site.run_collection import SAMPLES_MACHINE, RunWithMachineName, UnreadableRun, collect_runs
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.experiments.catalogue import EXPERIMENTS
@@ -336,9 +336,11 @@ def test_card_shows_running_instead_of_a_verdict_until_the_run_completes(
     run, notebook = make_run(rounds=1, workloads=("get-user",), wrong=3, status="measured"), tmp_path / "drawn.ipynb"
     nbformat.write(new_notebook(), notebook)
     with run.hold_lock():
-        assert gallery.build_card(CollectedRun(run, "ann"), notebook, tmp_path).state == "running"
+        assert (
+            gallery.write_report_and_build_card(RunWithMachineName(run, "ann"), notebook, tmp_path).state == "running"
+        )
     run.set_status("complete")
-    assert gallery.build_card(CollectedRun(run, "ann"), notebook, tmp_path).state == "not valid"
+    assert gallery.write_report_and_build_card(RunWithMachineName(run, "ann"), notebook, tmp_path).state == "not valid"
 
 
 def test_notebook_cache_key_changes_only_with_rendering_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,12 +7,12 @@ from typing import Any
 
 from labkit.loadgen.service import openapi
 from labkit.loadgen.service.app import make_app
-from labkit.loadgen.service.metrics import Metrics
+from labkit.loadgen.service.metrics import ServiceMetrics
 
 
 def routes() -> Mapping[str, str]:
     """List the served routes, as the OpenAPI document describes them, and the Prometheus metrics."""
-    metrics = Metrics()
+    metrics = ServiceMetrics()
     app = make_app(None, metrics)
     paths, records = (
         openapi.build_openapi_document()["paths"],

@@ -15,7 +15,7 @@ from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop, RampSchedule
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.generator.targets import compute_even_share
-from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.get_user import GetUserWorkload
 
 values = st.floats(0, 1000)
 stages = st.lists(st.tuples(values, st.floats(0, 100)), max_size=5)
@@ -49,7 +49,7 @@ def test_all_invalid_stages_are_reported_together() -> None:
 @given(rate=st.floats(0.5, 1000), kind=st.sampled_from(["constant", "poisson"]), seed=st.integers(0, 99))
 def test_arrivals_ascend_and_keep_the_rate(rate: float, kind: str, seed: int) -> None:
     n = 2000
-    times = list(itertools.islice(OpenLoop(rate, kind).arrival_times(np.random.default_rng(seed)), n))  # type: ignore[arg-type]
+    times = list(itertools.islice(OpenLoop(rate, kind).generate_arrival_times(np.random.default_rng(seed)), n))  # type: ignore[arg-type]
     assert all(a <= b for a, b in itertools.pairwise(times))
     # n arrivals take n / rate seconds; a Poisson count is off by five standard deviations once in two million
     assert abs(times[-1] * rate / n - 1) < (1e-9 if kind == "constant" else 5 / n**0.5)
@@ -57,13 +57,13 @@ def test_arrivals_ascend_and_keep_the_rate(rate: float, kind: str, seed: int) ->
 
 def test_rate_ramp_produces_as_many_arrivals_as_its_integral() -> None:
     arrivals = OpenLoop(0, "constant", stages=((100, 10), (0, 10)))
-    times = list(arrivals.arrival_times(np.random.default_rng(0)))
+    times = list(arrivals.generate_arrival_times(np.random.default_rng(0)))
     assert len(times) == 1000  # two triangles of 10 s by 100/s
     assert sum(t < 10 for t in times) == pytest.approx(500, abs=1)
 
 
 def test_a_rate_of_zero_has_no_arrivals() -> None:
-    assert list(OpenLoop(0).arrival_times(np.random.default_rng(0))) == []
+    assert list(OpenLoop(0).generate_arrival_times(np.random.default_rng(0))) == []
 
 
 counts = st.integers(0, 1000)
@@ -102,14 +102,14 @@ def test_closed_loop_users_are_split_evenly_between_shards(
 @given(counts=st.lists(st.integers(0, 50), min_size=1, max_size=5), n=shards)
 def test_connections_are_split_evenly_between_shards(counts: list[int], n: int) -> None:
     targets = tuple(Target(f"pg{i}", "", count) for i, count in enumerate(counts))
-    spec = LoadSpec(GetUser(DatasetSpec(100)), targets, ClosedLoop(100), 1, 0, 1, 0, Path("part.parquet"))
+    spec = LoadSpec(GetUserWorkload(DatasetSpec(100)), targets, ClosedLoop(100), 1, 0, 1, 0, Path("part.parquet"))
     parts = spec.split(n)
     for i, count in enumerate(counts):
         mine = [part.targets[i].connections for part in parts]
         assert sum(mine) == count
         assert max(mine) - min(mine) <= 1
-    assert spec.connections == sum(counts)
-    assert max(part.connections for part in parts) - min(part.connections for part in parts) <= 1
+    assert spec.total_connections == sum(counts)
+    assert max(part.total_connections for part in parts) - min(part.total_connections for part in parts) <= 1
 
 
 @given(total=counts, n=shards)
@@ -124,8 +124,8 @@ def test_even_share_gives_the_remainder_to_the_first_shards(total: int, n: int) 
 def test_merged_constant_arrivals_of_shards_equal_the_unsharded_arrivals(rate: float, n: int, again: int) -> None:
     parts = [small for part in OpenLoop(rate, "constant").split(n) for small in part.split(again)]
     rng = np.random.default_rng(0)
-    joined = sorted(t for part in parts for t in itertools.islice(part.arrival_times(rng), 20))
-    whole = list(itertools.islice(OpenLoop(rate, "constant").arrival_times(rng), 20 * n * again))
+    joined = sorted(t for part in parts for t in itertools.islice(part.generate_arrival_times(rng), 20))
+    whole = list(itertools.islice(OpenLoop(rate, "constant").generate_arrival_times(rng), 20 * n * again))
     assert np.allclose(joined, whole)
     assert sum(part.max_in_flight for part in parts) == OpenLoop(rate).max_in_flight
 
@@ -134,5 +134,5 @@ def test_merged_constant_arrivals_of_shards_equal_the_unsharded_arrivals(rate: f
 def test_arrival_count_matches_the_integral_of_any_schedule(start: float, stages: list[tuple[float, float]]) -> None:
     arrivals = OpenLoop(start, "constant", stages=(*stages, (0, 0)))
     end = sum(seconds for _, seconds in stages)
-    area = arrivals.schedule().mean_between(0, end) * end if end else 0
-    assert abs(len(list(arrivals.arrival_times(np.random.default_rng(0)))) - area) <= 1 + 1e-6
+    area = arrivals.build_ramp_schedule().mean_between(0, end) * end if end else 0
+    assert abs(len(list(arrivals.generate_arrival_times(np.random.default_rng(0)))) - area) <= 1 + 1e-6

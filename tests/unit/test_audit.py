@@ -93,7 +93,7 @@ def test_rows_read_before_the_last_acknowledgement_give_no_verdict() -> None:
 
 def test_truncated_client_write_log_marks_in_flight_writes_as_unknown(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("failover", {})
-    book = client_write_log.Ledger(run.path / "ledger" / "block-00000.ledger", ["pg1", "pg2"], epoch_ns=0)
+    book = client_write_log.WriteLogFile(run.path / "ledger" / "block-00000.ledger", ["pg1", "pg2"], epoch_ns=0)
     for key in range(3):
         book.record_intent(key, 1, 0, now=key)
     book.record_outcome(0, 1, 0, now=5, outcome=client_write_log.OK)

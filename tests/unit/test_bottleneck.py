@@ -88,7 +88,7 @@ def test_bottleneck_is_unknown_when_other_programs_used_the_cpu(make_run: MakeRu
     run = make_run(host_cpu=SATURATED, changes={"connections doubled": 1.5})
     shared = a_host_cpu(others=0.98, idle=0.02)
     short = when == "in the short rounds afterwards"
-    run.update(blocks=[b.changed(host_cpu=shared) if bool(b.intervention) is short else b for b in run.blocks])
+    run.update(blocks=[b.with_changes(host_cpu=shared) if bool(b.intervention) is short else b for b in run.blocks])
     limit, reason = primary_bottleneck(run)
     assert limit == "unknown"
     assert reason == f"other programs used 0.98 of 2 cores {when}"
@@ -202,7 +202,7 @@ def test_lower_measured_throughput_with_more_connections_overrides_the_probing_r
 def test_bottleneck_is_unknown_when_the_arm_with_more_connections_had_cpu_interference(make_run: MakeRun) -> None:
     run = with_more_connections(make_run, 1.5)
     shared = a_host_cpu(others=0.98, idle=0.02)
-    run.update(blocks=[b.changed(host_cpu=shared) if b.arm == MORE[1] else b for b in run.blocks])
+    run.update(blocks=[b.with_changes(host_cpu=shared) if b.arm == MORE[1] else b for b in run.blocks])
     said = "other programs used 0.98 of 2 cores while more connections were measured"
     assert primary_bottleneck(run) == ("unknown", said)
 
@@ -229,7 +229,7 @@ def test_think_time_is_the_limit_unless_the_host_is_saturated(make_run: MakeRun)
 def test_offered_load_is_not_the_limit_with_dropped_requests_or_without_think_time() -> None:
     met = a_load(vus=None, offered_per_s=100.0, measured=100, requests=100)
     assert offered_load.explain_why_limited_by_offered_load([met]) is not None
-    assert offered_load.explain_why_limited_by_offered_load([met.changed(dropped=1)]) is None
+    assert offered_load.explain_why_limited_by_offered_load([met.with_changes(dropped=1)]) is None
     assert offered_load.explain_why_limited_by_offered_load([a_load(vus=4.0)]) is None, (
         "without think time, users send as fast as they are served"
     )

@@ -27,7 +27,7 @@ FRAMES: dict[str, Callable[[Run], pd.DataFrame]] = {
     "blocks": blocks,
     "arms": labkit.compare.arms,
     "moments": lambda run: honesty.latency_by_time_bin(run, "primary-only"),
-    "averaged": lambda run: honesty.compare_averaged_p99(run, "primary-only"),
+    "averaged": lambda run: honesty.compare_averaged_with_true_p99(run, "primary-only"),
 }
 latencies_ms = st.one_of(st.just(0.0), st.floats(2.0**-19, 2.0**20, width=32), st.floats(10.0, 10.125, width=32))
 
@@ -42,7 +42,7 @@ def test_rank_selector_over_chunks_matches_a_full_sort(values: list[float], data
     selection = RankSelector(BucketCounts.merge(map(BucketCounts.from_values, pieces)), places)
     for piece in pieces:
         selection.add(piece)
-    assert selection.values().tolist() == np.sort(numbers)[places].tolist()
+    assert selection.get_selected_values().tolist() == np.sort(numbers)[places].tolist()
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def write_run(folder: Path, total: int, *, together: int = 2_000) -> Path:
             done = begin + np.sort(rng.integers(0, 10 * SECOND, count))
             latency = rng.gamma(20, SECOND / 500, count).astype(np.int64)
             failed = (rng.random(count) < 0.01).astype(np.int32)
-            with run.writer("ops", f"block-{number:05d}-{generator}") as part:
+            with run.open_table_writer("ops", f"block-{number:05d}-{generator}") as part:
                 for first in range(0, count, together):
                     some = slice(first, first + together)
                     began, waited = (done - latency)[some], latency[some] // 3

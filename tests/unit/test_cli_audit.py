@@ -26,7 +26,9 @@ def matrix(folder: Path, trials: list[tuple[tuple[str, str], list[int]]], writte
     """Record a durability matrix. Each trial acknowledges `written` keys and reads back the listed ones."""
     run = RunStore(folder).create("durability-matrix", {})
     for number, ((mode, level), there) in enumerate(trials):
-        book = client_write_log.Ledger(run.path / "ledger" / f"block-{number:05d}.ledger", ["pg1", "pg2"], epoch_ns=0)
+        book = client_write_log.WriteLogFile(
+            run.path / "ledger" / f"block-{number:05d}.ledger", ["pg1", "pg2"], epoch_ns=0
+        )
         for key in range(written):
             book.record_intent(key, 1, 0, now=key)
             book.record_outcome(key, 1, 0, now=key + 1, outcome=client_write_log.OK)
@@ -125,7 +127,7 @@ def test_audit_rechecks_read_anomalies_and_flags_mismatches_with_run_json(tmp_pa
     rows = {"block": [0, 0], "session": [1, 1], "key": [9, 9], "version": [1, 0], "reply_to": [0, 0]}
     rows |= {"start_ns": [0, 20], "end_ns": [10, 30], "op": ["write", "read"], "outcome": ["ok", "ok"]}
     for number in range(2):
-        with run.writer("sessions", number) as writer:
+        with run.open_table_writer("sessions", number) as writer:
             writer.write(rows | {"node": ["pg1", "pg2"]})
     found = consistency.check_block_consistency(
         run, 0, measured_span_ns=(0, 1), bound_ms=1000, primary_since={"pg1": 0}

@@ -262,7 +262,7 @@ def test_bad_output_path_or_missing_pdf_browser_is_refused_before_rendering(
         done = invoke("report", run.id, *words)
         assert done.exit_code == 2
         assert reason in done.output
-    assert not run.page.exists()
+    assert not run.report_path.exists()
 
 
 def test_compare_json_gives_several_run_ids_as_a_list_and_one_as_a_string(root: Path) -> None:

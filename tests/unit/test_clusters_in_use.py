@@ -32,7 +32,7 @@ def clusters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     for name in names:
         servers = paths.clusters_folder() / name / "servers"
         state.write_cluster_state(paths.clusters_folder(), ClusterState(name, "ready", servers, tmp_path, "18.6"))
-        state.make_passwords(paths.clusters_folder(), name, list(ROLE_NAMES.values()))
+        state.generate_and_save_passwords(paths.clusters_folder(), name, list(ROLE_NAMES.values()))
     return names
 
 

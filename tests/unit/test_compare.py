@@ -174,7 +174,7 @@ def test_run_with_cpu_interference_is_inconclusive_and_unknown_interference_only
     """Disturbance is unknown for servers that are attached on this machine."""
     a, (first, _, last) = sides
     b = [first, *runs_at([600.0], 2, 11), last]
-    b[1].update(blocks=[block.changed(host_cpu=a_host_cpu(others=others, idle=0.0)) for block in b[1].blocks])
+    b[1].update(blocks=[block.with_changes(host_cpu=a_host_cpu(others=others, idle=0.0)) for block in b[1].blocks])
     found = run_comparison.summarize_comparison(a, b)
     (named,) = found.notes
     assert named.startswith(f"B ({b[1].id}): ")
@@ -182,15 +182,15 @@ def test_run_with_cpu_interference_is_inconclusive_and_unknown_interference_only
     assert what in named
     assert found.says.startswith("B has ") if others is None else found.says == "Inconclusive."
     assert ("%" in found.heading) == (others is None)
-    assert "1 of 6 runs" in found.doubt
+    assert "1 of 6 runs" in found.main_warning
 
 
 def test_parameter_differences_between_and_within_comparison_groups_are_reported(make_run: MakeRun) -> None:
     four, six = make_run(**SHORT, rounds=4), make_run(**SHORT, rounds=6, seed=2)
     assert compare.parameters([four], [six]).set_index("parameter").loc["rounds"].tolist() == [4, 6]
     assert tables.parameters([four], [make_run(**SHORT, rounds=4, seed=3)]).to_numpy().tolist() == [["none"]]
-    assert re.search("differ.*duration_s, rounds", run_comparison.summarize_comparison([four, six], [six]).doubt)
-    assert run_comparison.summarize_comparison([four], [six]).doubt.startswith("2 parameters differ")
+    assert re.search("differ.*duration_s, rounds", run_comparison.summarize_comparison([four, six], [six]).main_warning)
+    assert run_comparison.summarize_comparison([four], [six]).main_warning.startswith("2 parameters differ")
 
 
 def test_runs_that_cannot_be_compared_are_refused(make_run: MakeRun) -> None:
@@ -257,14 +257,14 @@ def test_deprecated_arm_comparison_sentence_function_still_works_and_warns(make_
 def test_comparison_warning_names_the_group_whose_requests_failed(make_run: MakeRun) -> None:
     failing = make_run(**SHORT, failures={("get-user", "replicas-round-robin"): 10**6})
     found = run_comparison.summarize_comparison(make_run(**SHORT), failing)
-    assert re.search("100 %.*B failed", found.doubt)
+    assert re.search("100 %.*B failed", found.main_warning)
     assert found.problems == (f"{failing.id}: {failing.answer.problems[0]}",)
 
 
 def test_few_errors_cause_a_warning_but_keep_the_result(make_run: MakeRun) -> None:
     found = make_run(workloads=("get-user",), failures={("get-user", "primary-only"): 2}).answer
-    assert (found.problems, found.tag) == ((), "errors")
-    assert found.doubt.startswith("6 of ")
+    assert (found.problems, found.short_warning) == ((), "errors")
+    assert found.main_warning.startswith("6 of ")
     assert found.rows[0].low is not None
 
 
@@ -298,7 +298,7 @@ def test_parameter_warning_precedes_cpu_warning_and_lists_load_parameters_first(
     a = make_run(**SHORT, host_cpu=a_host_cpu(others=0.9, idle=0.0))
     other = make_run(**SHORT, rounds=6, seed=2)
     found = run_comparison.summarize_comparison(a, other)
-    assert "parameters differ" in found.doubt
+    assert "parameters differ" in found.main_warning
     assert found.doubts[1].tag == "shared CPU"
     b = Run(other.path, other.record.model_copy(update={"parameters": dict(other.parameters) | {"vus": 7}}))
     assert run_comparison.summarize_comparison(a, b).next[0].answer.startswith("vus (")

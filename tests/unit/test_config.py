@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from labkit._internal import paths
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS, get_experiment
 from labkit.experiments.cpu_budget.parameters import CpuBudget
@@ -148,7 +148,12 @@ def test_yaml_on_off_and_yes_are_interpreted_by_parameter_type(
     file = tmp_path / "p.yaml"
     file.write_text("level: on\nmode: off\nby_hand: yes\nrejoin: off\nkeep_cluster: true\n", encoding="utf-8")
     p = Failover.load(file)
-    assert (p.replication, p.by_hand, p.rejoin, p.keep_cluster) == (Replication("off", level="on"), True, False, True)
+    assert (p.replication, p.by_hand, p.rejoin, p.keep_cluster) == (
+        SyncReplicationSetting("off", level="on"),
+        True,
+        False,
+        True,
+    )
     file.write_text("levels: [on, off, local]\n", encoding="utf-8")
     assert QuorumCommit.load(file).levels == ("on", "off", "local")
     with pytest.raises(BadInput, match=r"level: True .*YAML.*quote"):

@@ -20,7 +20,7 @@ from labkit.experiments.read_consistency import figures, findings, tables
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, POLICIES, list_ruled_out_anomalies
 from labkit.experiments.read_consistency.summary import build_summary_chart, summarize_run
 from labkit.loadgen.generator.records import DEADLINE_EXCEEDED
-from labkit.results.schema import AnomalySummary, ConsistencyBlock, ReadsAfterWrite, ServingSpan
+from labkit.results.schema import AnomalySummary, ConsistencyBlock, NodeAvailabilityInterval, ReadsAfterWrite
 
 OWN, FORK = {"stale-own-write": 460, "long-fork": 64}, {"long-fork": 58}
 
@@ -57,7 +57,7 @@ def test_custom_workload_is_named_and_its_errors_invalidate_the_run(consistency_
     run = consistency_run([a_policy(p, 9000, round=n, **own) for n in range(3) for p in ("primary-only", "token-wait")])
     assert "mine.sql" in run.answer.setup
     assert findings.find_validity_problems(run) == []
-    assert run.answer.tag == "busy generator"
+    assert run.answer.short_warning == "busy generator"
     wrong = {"sqlstates": {"LK003": 1, "57014": 9}, "problems": {"LK003": "pg1: mine.sql:2: rows", "57014": "too long"}}
     (problem,) = findings.find_validity_problems(consistency_run([a_policy("token-wait", **own, **wrong)]))
     assert problem.startswith("with token-wait 10 of ")
@@ -99,14 +99,14 @@ def test_too_few_operations_are_inconclusive_and_the_shortfall_is_reported(consi
     run = consistency_run([a_policy("token-wait", found=few)])
     assert run.answer.says == "Inconclusive."
     assert [row.value for row in run.answer.rows] == [None]
-    assert "2,988 more" in run.answer.doubt
+    assert "2,988 more" in run.answer.main_warning
     assert tables.tabulate_results(run).loc["token-wait", "own write missed"] == "–"
 
 
 def test_read_staleness_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
     def stale(versions: dict[int, int], ms: dict[float, int], worst_ms: float, number: int) -> ConsistencyBlock:
         found = AnomalySummary(anomaly="unseen-write", chances=90, count=0, versions=versions, ms=ms, worst_ms=worst_ms)
-        reads = [ServingSpan(node="pg2", what="reads", from_ns=0, to_ns=SECOND, operations=1000)]
+        reads = [NodeAvailabilityInterval(node="pg2", what="reads", from_ns=0, to_ns=SECOND, operations=1000)]
         return a_policy(found=[found], served=reads, round=number)
 
     blocks = [stale({1: 60}, {2.5: 60}, 2.4, 0), stale({1: 30, 4: 10}, {2.5: 30, 40.0: 10}, 33, 1)]
@@ -117,15 +117,15 @@ def test_read_staleness_is_pooled_over_rounds(consistency_run: MakeRun) -> None:
 
 def test_violated_policy_guarantee_is_reported(consistency_run: MakeRun) -> None:
     run = consistency_run([a_policy("token-skip", seen={"stale-own-write": 1})])
-    assert run.answer.tag == "guarantee violated"
-    assert "1 of 20,000" in run.answer.doubt
+    assert run.answer.short_warning == "guarantee violated"
+    assert "1 of 20,000" in run.answer.main_warning
     assert tables.tabulate_guarantee_violations(run).loc["token-skip", "seen anyway"] == "own write missed"
 
 
 def test_report_omits_throughput_costs_when_cpu_is_shared(consistency_run: MakeRun) -> None:
     used = a_host_cpu(others=1.0, generator=0.0, idle=0.0)
     found = consistency_run([a_policy(seen=OWN, host_cpu=used), a_policy("token-wait")]).answer
-    assert found.tag == "shared CPU"
+    assert found.short_warning == "shared CPU"
     assert "2.3 %" in found.says
     assert "token-wait" in found.next[0].answer
     assert "reads/s" not in found.next[0].answer
@@ -271,8 +271,8 @@ def test_policy_guarantees_depend_on_replication_mode_and_scenario() -> None:
         assert not list_ruled_out_anomalies(lost), policy
     assert not list_ruled_out_anomalies(a_policy("remote-apply"))
     assert list_ruled_out_anomalies(a_policy("remote-apply", mode="ANY 2")) == {"stale-own-write", "unseen-write"}
-    assert "older-than-before" in list_ruled_out_anomalies(a_policy("token-wait").changed(on_primary=0))
-    assert list_ruled_out_anomalies(a_policy("token-wait").changed(on_primary=0.01)) == {"stale-own-write"}
+    assert "older-than-before" in list_ruled_out_anomalies(a_policy("token-wait").with_changes(on_primary=0))
+    assert list_ruled_out_anomalies(a_policy("token-wait").with_changes(on_primary=0.01)) == {"stale-own-write"}
     alike = {policy for policy in POLICIES if "long-fork" in list_ruled_out_anomalies(a_policy(policy))}
     assert alike == {"primary-only", "sticky-replica"}, "all others read from the primary and from replicas"
 

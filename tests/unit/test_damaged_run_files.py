@@ -26,7 +26,7 @@ from labkit.experiments.failover import findings
 from labkit.ha.failover import readback
 from labkit.results import client_write_log, digests
 from labkit.results.checkers import audit, completeness
-from labkit.results.schema.events import Stall
+from labkit.results.schema.events import ServerStalled
 from labkit.results.store import Run, RunStore, read_run
 
 TRIES = 60
@@ -66,7 +66,7 @@ def test_damaged_parquet_file_is_named_and_gives_no_verdict(tmp_path: Path, dama
             with pytest.raises(RunDamaged, match="unknown") as error:
                 judge(read_run(run.path))
             assert str(part) in str(error.value)
-    assert completeness.find_problems(run) == []
+    assert completeness.find_missing_or_damaged_data(run) == []
 
 
 @pytest.mark.parametrize("damage", [one_bit, two_hundred_bytes])
@@ -119,7 +119,7 @@ def test_resumed_run_records_new_digests_for_repeated_blocks(tmp_path: Path) -> 
     for table_of in (0, 1):
         readback.record_rows(run, table_of, "promoted", "pg2", keys, keys)
     run.set_status("failed", "interrupted")
-    run.drop_unfinished()
+    run.delete_unfinished_block_files()
     assert run.record.digests == {}
     readback.record_rows(run, 0, "promoted", "pg2", keys + 1, keys)
     run.record_blocks(a_trial())
@@ -138,7 +138,7 @@ def test_each_file_is_hashed_once_per_opened_run(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(digests, "hash_file", digest)
     for _ in range(3):
         audit.audit_run(run, 0)
-        completeness.find_problems(run)
+        completeness.find_missing_or_damaged_data(run)
     assert sorted(read) == ["ghosts", "survivors", "writes"]
 
 
@@ -146,7 +146,7 @@ def acknowledged_twice(root: Path, where: str) -> Run:
     """Record a failover whose ledger has one of 3 keys twice: as two transactions, or as two outcomes of one."""
     run = RunStore(root).create("failover", {"mode": "ANY 1", "level": "on"})
     file = run.path / "ledger" / "block-00000.ledger"
-    book = client_write_log.Ledger(file, ["pg1", "pg2"], epoch_ns=0)
+    book = client_write_log.WriteLogFile(file, ["pg1", "pg2"], epoch_ns=0)
     for key in (5, 6, 7):
         book.record_intent(key, 1, 0, now=10 * key)
         book.record_outcome(key, 1, 0, now=10 * key + 5, outcome=client_write_log.OK)
@@ -154,7 +154,7 @@ def acknowledged_twice(root: Path, where: str) -> Run:
         book.record_intent(6, 1, 0, now=90)
     book.record_outcome(6, 1, 0, now=95, outcome=client_write_log.OK)
     book.close()
-    client_write_log.move_ledger_to_table(file, run, 0)
+    client_write_log.move_write_log_to_table(file, run, 0)
     keys = np.array([5, 6, 7], np.int64)
     readback.record_rows(run, 0, "promoted", "pg2", keys, keys)
     readback.record_rows(run, 0, "other", "pg3", keys, keys)
@@ -167,7 +167,7 @@ def acknowledged_twice(root: Path, where: str) -> Run:
 def test_key_acknowledged_twice_is_a_write_log_defect_and_counts_once(where: str, tmp_path: Path) -> None:
     run = acknowledged_twice(tmp_path, where)
     judged = audit.audit_run(run, 0)
-    assert (judged.verdict, judged.acknowledged) == ("unknown", 3)
+    assert (judged.verdict, judged.acknowledged_count) == ("unknown", 3)
     assert re.search("ledger.* 1 key .* 6$", judged.reason)
     assert findings.tabulate_main_metrics(run).loc[0, "acknowledged"] == 3
     assert findings.tabulate_writes_by_outcome(run).loc["acknowledged"].to_dict() == {"transactions": "4", "rows": "3"}
@@ -209,9 +209,9 @@ def test_removing_an_entire_table_does_not_count_as_damage(tmp_path: Path) -> No
     run = a_failover(tmp_path)
     (part,) = (run.path / "ghosts").iterdir()
     part.unlink()
-    assert len(completeness.find_problems(run)) == 1
+    assert len(completeness.find_missing_or_damaged_data(run)) == 1
     part.parent.rmdir()
-    assert completeness.find_problems(run) == []
+    assert completeness.find_missing_or_damaged_data(run) == []
 
 
 def test_audit_without_checksums_warns_and_still_gives_a_verdict(tmp_path: Path) -> None:
@@ -227,25 +227,25 @@ def test_audit_without_checksums_warns_and_still_gives_a_verdict(tmp_path: Path)
 def test_truncated_last_event_is_skipped_and_reported(tmp_path: Path) -> None:
     run = a_failover(tmp_path)
     run.set_status("measured")  # as a run that was killed at its end
-    cut_off = completeness.find_problems(run)
+    cut_off = completeness.find_missing_or_damaged_data(run)
     for moment in (1, 2):
-        run.record_event(Stall(node="pg1", from_ns=moment, to_ns=moment + 1))
+        run.record_event(ServerStalled(node="pg1", from_ns=moment, to_ns=moment + 1))
     file = run.path / "events.jsonl"
     whole = file.read_bytes()
     second = whole.index(b"\n") + 1
     file.write_bytes(whole[:-1])
-    assert [stall.from_ns for stall in run.events_of(Stall)] == [1, 2], "the last event lacks only its newline"
-    assert completeness.find_problems(run) == cut_off
+    assert [stall.from_ns for stall in run.events_of(ServerStalled)] == [1, 2], "the last event lacks only its newline"
+    assert completeness.find_missing_or_damaged_data(run) == cut_off
     for end in range(second + 1, len(whole) - 1):
         file.write_bytes(whole[:end])
-        assert [stall.from_ns for stall in run.events_of(Stall)] == [1], end
+        assert [stall.from_ns for stall in run.events_of(ServerStalled)] == [1], end
         torn = "events.jsonl ends in the middle of a line: its last event is lost"
-        assert completeness.find_problems(run) == [*cut_off, torn], end
+        assert completeness.find_missing_or_damaged_data(run) == [*cut_off, torn], end
     for left, kept in ((whole[:-2], [1, 3]), (whole[:-1], [1, 2, 3])):
         file.write_bytes(left)
         with run.hold_lock():
-            run.record_event(Stall(node="pg1", from_ns=3, to_ns=4))
-        assert [stall.from_ns for stall in run.events_of(Stall)] == kept, "a resumed run starts a new line"
+            run.record_event(ServerStalled(node="pg1", from_ns=3, to_ns=4))
+        assert [stall.from_ns for stall in run.events_of(ServerStalled)] == kept, "a resumed run starts a new line"
     file.write_bytes(whole[: second - 5] + b"\n" + whole[second:])
     with pytest.raises(RunUnreadable, match="line 1"):
         run.events()
@@ -261,7 +261,7 @@ def test_unfinished_run_is_running_only_while_a_process_holds_it(
         assert re.search("no finished block.*running", invoke("report", run.id).stderr)
         with pytest.raises(RunError, match="another process"), read_run(run.path).hold_lock():
             pytest.fail("two processes hold one run")
-        (problem,) = completeness.find_problems(run)
+        (problem,) = completeness.find_missing_or_damaged_data(run)
         assert re.search("in progress.* 0 finished", problem)
     row = json.loads(invoke("runs", "-n", "1", "--json").stdout)[-1]
     assert (row["status"], row["state"]) == ("started", "cut off")
@@ -271,9 +271,9 @@ def test_missing_measurement_blocks_are_counted_per_workload_and_arm(tmp_path: P
     run = build(tmp_path, Recipe(rounds=2, workloads=("get-user",), status="failed"))
     planned = {f"get-user, {arm}": 3 for arm in ("primary-only", "replicas-round-robin")}
     run.update(planned=planned | {"search-users, primary-only": 1})
-    last = run.blocks[-1].changed(interrupted=True)
+    last = run.blocks[-1].with_changes(interrupted=True)
     run.record_blocks(last)
-    cut_off, missing = completeness.find_problems(run)
+    cut_off, missing = completeness.find_missing_or_damaged_data(run)
     assert re.search("not finish.*interrupted.*get-user, primary-only .* 2 s", cut_off)
     assert missing.startswith("3 of 7 ")
     assert missing.partition(": ")[2].split("; ") == [
@@ -282,8 +282,8 @@ def test_missing_measurement_blocks_are_counted_per_workload_and_arm(tmp_path: P
         "search-users, primary-only",
     ]
     assert frames.headline(run)["requests"].sum() > 0
-    run.record_blocks(last.changed(to_ns=last.warm_until_ns))
-    before_it_measured, missing = completeness.find_problems(run)
+    run.record_blocks(last.with_changes(to_ns=last.warm_until_ns))
+    before_it_measured, missing = completeness.find_missing_or_damaged_data(run)
     assert "cut short" not in before_it_measured
     assert re.search(r"4 of 7.*get-user, primary-only \(2 of 3\)", missing)
 
@@ -308,7 +308,7 @@ def test_report_of_an_unfinished_run_lists_missing_blocks_first_and_exits_with_1
     else:
         done = invoke("report", str(run.path))
     assert done.exit_code == 1
-    page = run.page.read_text(encoding="utf-8")
+    page = run.report_path.read_text(encoding="utf-8")
     said = {"failed": "the load was interrupted", "cut off": "was killed", "running": "is still in progress"}[how]
     head = page[page.index("<h1") : page.index("<p>text")]
     assert said in head
@@ -324,12 +324,12 @@ def test_the_report_of_a_damaged_run_exits_with_1_and_leaves_no_verdict(tmp_path
     run = build(tmp_path / "runs", Recipe(rounds=1))
     part = run.path / "ops" / "load.parquet"
     part.write_bytes(one_bit(part.read_bytes(), random.Random(1)))
-    run.page.write_text("as it was before", encoding="utf-8")
+    run.report_path.write_text("as it was before", encoding="utf-8")
     done = invoke("report", str(run.path))
     assert done.exit_code == 1
     assert str(part) in done.stderr
     summary = run.summary()
     assert summary is not None
     assert (summary.valid, summary.headline) == (False, [])
-    assert not run.page.exists()
+    assert not run.report_path.exists()
     assert "unknown" in summary.verdicts[0]

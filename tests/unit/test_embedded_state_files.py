@@ -21,7 +21,7 @@ def test_damaged_cluster_json_error_suggests_a_purge(tmp_path: Path, content: st
 
 def test_passwords_are_long_distinct_and_readable_only_by_the_owner(tmp_path: Path) -> None:
     (tmp_path / "lab").mkdir()
-    made = state.make_passwords(tmp_path, "lab", ["one", "two"])
+    made = state.generate_and_save_passwords(tmp_path, "lab", ["one", "two"])
     file = tmp_path / "lab" / "passwords.json"
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert state.read_passwords(tmp_path, "lab") == made

@@ -18,7 +18,7 @@ import labkit
 from labkit import errors
 from labkit._internal import error_text
 from labkit._internal.remedies import REMEDY_TEMPLATES, Remedy, make_env_variable_remedy, make_text_remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.cli import error_text as cli_error_text
 from labkit.cli import main
 from labkit.errors import BadInput, ClusterError, LabkitError, WaitTimeout
@@ -34,7 +34,9 @@ def offered() -> Iterator[Remedy]:
     for file in Path(labkit.__file__).parent.rglob("*.py"):
         for call in ast.walk(ast.parse(text)) if "emedy(" in (text := file.read_text(encoding="utf-8")) else ():
             match call:
-                case ast.Call(ast.Name("Remedy") | ast.Attribute(attr="remedy"), [ast.Constant(str(verb)), *_], named):
+                case ast.Call(
+                    ast.Name("Remedy") | ast.Attribute(attr="make_remedy"), [ast.Constant(str(verb)), *_], named
+                ):
                     given = {
                         each.arg: each.value.value if isinstance(each.value, ast.Constant) else VALUES.get(each.arg, 2)
                         for each in named
@@ -58,7 +60,8 @@ def test_every_remedy_is_a_valid_command_and_python_call_and_serializes() -> Non
     for remedy in every:
         assert Remedy.from_dict(remedy.as_dict()) == pickle.loads(pickle.dumps(remedy)) == remedy
         calls, lines = (
-            say(remedy).split("`")[1::2] for say in (error_text.format_for_python, error_text.format_for_shell)
+            say(remedy).split("`")[1::2]
+            for say in (error_text.format_remedy_for_python, error_text.format_remedy_for_shell)
         )
         if remedy.verb == "again":
             assert remedy.arguments.keys() <= asked
@@ -103,7 +106,7 @@ def test_remedies_are_formatted_as_shell_commands() -> None:
         (Remedy("list_contexts"), "`docker context ls`"),
         (Remedy("use_context", context="CONTEXT"), "`docker context use CONTEXT`"),
     ):
-        assert error_text.format_for_shell(remedy) == line
+        assert error_text.format_remedy_for_shell(remedy) == line
 
 
 def test_install_remedy_uses_the_local_package_manager(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,8 +115,8 @@ def test_install_remedy_uses_the_local_package_manager(monkeypatch: pytest.Monke
         monkeypatch.setattr(
             error_text.shutil, "which", lambda program, there=there: there if program == there else None
         )
-        assert error_text.format_for_shell(etcd) == f"`{line}`"
-    assert error_text.format_for_shell(repmgr) == "`apt install postgresql-15-repmgr`"  # Homebrew has none
+        assert error_text.format_remedy_for_shell(etcd) == f"`{line}`"
+    assert error_text.format_remedy_for_shell(repmgr) == "`apt install postgresql-15-repmgr`"  # Homebrew has none
 
 
 def test_remedies_are_formatted_as_python_calls() -> None:
@@ -126,7 +129,7 @@ def test_remedies_are_formatted_as_python_calls() -> None:
         (Remedy("add_account", user="postgres"), "`useradd --system postgres` in a shell"),
         (Remedy("report", run="latest"), '`labkit.report(labkit.open_run("latest"))`'),
     ):
-        assert error_text.format_for_python(remedy) == said
+        assert error_text.format_remedy_for_python(remedy) == said
 
 
 def test_several_remedies_are_joined_as_alternatives() -> None:
@@ -174,7 +177,7 @@ def test_errors_survive_pickle_and_dict_round_trips(error: LabkitError) -> None:
 
 def test_notebook_traceback_shows_the_call_site_and_hides_labkit_frames() -> None:
     with pytest.raises(BadInput) as caught:
-        Replication.parse("SOME 1")
+        SyncReplicationSetting.parse("SOME 1")
     shown = caught.value._render_traceback_()
     assert shown[0].endswith(': Replication.parse("SOME 1")')
     (line,) = shown[1:]

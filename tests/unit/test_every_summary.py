@@ -105,7 +105,7 @@ def test_cpu_use_by_other_programs_adds_a_warning_and_changes_no_count(experimen
 
     def beside(others: float) -> Answer:
         run, used = sample_of(experiment), a_host_cpu(others=others, idle=0.0)
-        run.record.blocks = [block.changed(host_cpu=used, disturbed=used.disturbed) for block in run.blocks]
+        run.record.blocks = [block.with_changes(host_cpu=used, disturbed=used.has_interference) for block in run.blocks]
         return checked(run)
 
     recorded = shared_run(min((paths.sample_runs_folder() / experiment).iterdir()))

@@ -17,7 +17,7 @@ from labkit.course import outline
 from labkit.course.exercises.on_runs import RUN_EXERCISES
 from labkit.course.exercises.ui import experiment_subprocess, registry, submissions
 from labkit.course.exercises.ui.controller import ButtonClick, ExerciseCardController
-from labkit.course.exercises.ui.view import CardView
+from labkit.course.exercises.ui.view import ExerciseCardView
 from labkit.errors import BadInput
 from labkit.results.store import open_run
 
@@ -27,9 +27,9 @@ def _own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", str(tmp_path))
 
 
-def click(controller: ExerciseCardController, verb: str, target: str = "", **filled: str) -> CardView:
-    controller.click(ButtonClick(verb, target, filled))
-    return controller.view()
+def click(controller: ExerciseCardController, verb: str, target: str = "", **filled: str) -> ExerciseCardView:
+    controller.handle_click(ButtonClick(verb, target, filled))
+    return controller.build_view()
 
 
 def test_every_lesson_has_exercises_with_three_sentence_explanations() -> None:
@@ -100,8 +100,8 @@ def test_every_exercise_starts_its_experiment_with_valid_parameters() -> None:
 def test_invalid_input_is_reported_and_starts_no_run(name: str, filled: dict[str, str], message: str) -> None:
     controller = ExerciseCardController(RUN_EXERCISES[name].lesson, None, lambda _: None)
     click(controller, "open", name)
-    controller.click(ButtonClick("make", "", filled))
-    assert message in controller.view().problem
+    controller.handle_click(ButtonClick("make", "", filled))
+    assert message in controller.build_view().problem
     assert not paths.runs_folder().exists()
 
 

@@ -26,7 +26,7 @@ def timings(
 def throttled(free: StatementTimings) -> StatementTimings:
     """Return the timings with every second execution slowed, as by a CPU limit."""
     slowed = {name: [ms * (1, 4)[i % 2] for i, ms in enumerate(free[name])] for name in ("took_ms", "control_ms")}
-    return free.changed(**slowed)
+    return free.with_changes(**slowed)
 
 
 @pytest.mark.parametrize(

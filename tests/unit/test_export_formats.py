@@ -82,7 +82,7 @@ def test_csv_export_escapes_formulas_and_keeps_numbers(make_run: Callable[..., R
         export.to_safe_csv(rows, "%g") == "name,'-p\n'=cmd(),-0.5\n\"'@a,b\n#c\",-1e-05\n'-1+2,3\na;'=b,\nget-user,0\n"
     )
     run = make_run(rounds=1)
-    run.update(blocks=[block.changed(workload="=1+1") for block in run.blocks])
+    run.update(blocks=[block.with_changes(workload="=1+1") for block in run.blocks])
     assert set(pd.read_csv(export.export_run(run, "blocks"))["workload"]) == {"'=1+1"}
 
 
@@ -96,7 +96,11 @@ def test_k6_export_has_the_structure_of_a_k6_summary(make_run: Callable[..., Run
     assert (duration["type"], duration["contains"]) == ("trend", "time")
     assert content["metrics"]["iterations"]["values"]["count"] == head["requests"].sum()
     pooled = np.concatenate(
-        [rows.successful_ms("latency") for block in read_measured_blocks(run) for rows in block.iter_request_chunks()]
+        [
+            rows.get_successful_latencies_ms("latency")
+            for block in read_measured_blocks(run)
+            for rows in block.iter_request_chunks()
+        ]
     )
     assert content["metrics"]["iteration_duration"]["values"]["med"] == pytest.approx(float(np.median(pooled)))
     assert content["metrics"]["vus"]["values"]["max"] == run.parameters["vus"]

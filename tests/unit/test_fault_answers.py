@@ -38,7 +38,7 @@ def sample(experiment: str, blocks: Sequence[Block] | None = None, **parameters:
 def matrix(*facts: dict[str, Any], **parameters: Any) -> Run:
     """Build a run with one trial per dict of overrides. The default is async commits that survived a kill."""
     first = sample(MATRIX).blocks_of(TrialBlock)[0]
-    return sample(MATRIX, [first.changed(block=i, **fact) for i, fact in enumerate(facts)], **parameters)
+    return sample(MATRIX, [first.with_changes(block=i, **fact) for i, fact in enumerate(facts)], **parameters)
 
 
 def answer_text(run: Run) -> str:
@@ -108,7 +108,7 @@ def test_durability_matrix_distinguishes_late_acknowledgements_from_a_slow_kill(
     assert "For 2 lost rows" in answer_text(late)
     assert "in flight" in answer_text(late)
     assert "one by one" not in answer_text(late)
-    assert "one by one" in matrix(LOSES | {"lost_late": None, "signalled_ms": None}).answer.doubt
+    assert "one by one" in matrix(LOSES | {"lost_late": None, "signalled_ms": None}).answer.main_warning
 
 
 def test_durability_matrix_with_four_faults_has_two_summary_rows_and_renders_each_fault() -> None:
@@ -155,11 +155,12 @@ def test_insignificant_commit_slowdown_is_not_reported_as_a_cost() -> None:
     local = [
         b
         for b in sample(QUORUM).blocks_of(QuorumCommitBlock)
-        if b.conditions_key == quorum.BASELINE_SETTING and b.round < 3
+        if b.comparison_group_key == quorum.BASELINE_SETTING and b.round < 3
     ]
     times = (1.0, 1.1, 0.9)
     waits = [
-        b.changed(block=99 + b.block, commit_p50_ms=(b.commit_p50_ms or 1) * times[b.round], **WAITS) for b in local
+        b.with_changes(block=99 + b.block, commit_p50_ms=(b.commit_p50_ms or 1) * times[b.round], **WAITS)
+        for b in local
     ]
     run = sample(QUORUM, [*local, *waits])
     run.record.comparisons = []
@@ -181,14 +182,16 @@ def test_commit_cost_is_inconclusive_after_two_rounds() -> None:
 
 
 def test_commit_cost_is_unknown_without_a_synchronous_commit_local_run() -> None:
-    run = sample(QUORUM, [block for block in sample(QUORUM).blocks if block.conditions_key != quorum.BASELINE_SETTING])
+    run = sample(
+        QUORUM, [block for block in sample(QUORUM).blocks if block.comparison_group_key != quorum.BASELINE_SETTING]
+    )
     assert "unknown" in run.answer.adds
     assert "%" not in run.answer.heading
 
 
 def test_run_with_cpu_interference_reports_blocked_commits_but_does_not_grade_the_prediction() -> None:
-    run = sample(QUORUM, [block.changed(**BUSY) for block in sample(QUORUM).blocks], expect_times=2)
-    assert run.answer.tag == "shared CPU"
+    run = sample(QUORUM, [block.with_changes(**BUSY) for block in sample(QUORUM).blocks], expect_times=2)
+    assert run.answer.short_warning == "shared CPU"
     assert re.search("continued.*FIRST 1 and ANY 1.*ANY 2.*waited.*1 s", answer_text(run))
     assert "You expected" not in answer_text(run)
     assert "You expected" in answer_text(sample(QUORUM, expect_times=2))
@@ -217,7 +220,7 @@ def test_sync_commit_slowdown_is_claimed_only_when_its_interval_excludes_zero(
 
 def attempts(**facts: Any) -> Run:
     """Build a run from the sample's first set-up, which crashed, with these fields overridden."""
-    return sample(CRASH, [sample(CRASH).blocks_of(PromotionAttemptBlock)[0].changed(**facts)])
+    return sample(CRASH, [sample(CRASH).blocks_of(PromotionAttemptBlock)[0].with_changes(**facts)])
 
 
 def test_crash_cause_is_named_only_when_the_log_shows_it() -> None:

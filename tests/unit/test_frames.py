@@ -50,7 +50,7 @@ def test_summary_table_counts_only_requests_scheduled_after_the_warm_up(recorded
 
 def test_errors_are_counted_and_kept_out_of_latency(make_run: MakeRun) -> None:
     run = make_run(failures={("get-user", "primary-only"): 30}, rounds=2)
-    run.update(blocks=[block.changed(problems={"57P01": f"first of {block.block}"}) for block in run.blocks])
+    run.update(blocks=[block.with_changes(problems={"57P01": f"first of {block.block}"}) for block in run.blocks])
     row = select_arm(frames.headline(run)).iloc[0]
     assert row["errors"] == 60
     assert row["requests_per_s"] == pytest.approx((row["requests"] - 60) / 4.0, rel=0.002)
@@ -66,7 +66,7 @@ def test_each_script_of_a_mix_has_its_own_statistics(make_run: MakeRun, recorded
     ops = run.table("ops")
     number = np.arange(len(ops), dtype=np.int32)
     which = np.where((ops["outcome"] == "fail") & (number % 5 == 0), 2, number % 3 // 2)
-    with run.writer("scripts", "load") as scripts:
+    with run.open_table_writer("scripts", "load") as scripts:
         same = {name: ops[name] for name in ("block", "start_ns", "latency_ns", "outcome")}
         scripts.write(same | {"script": (which, ["read", "write", ""])})
     found = frames.scripts(run)
@@ -123,7 +123,7 @@ def one_block(
     due = np.linspace(0, 10 * SECOND - 1, len(latency)).astype(np.int64)
     edges = sorted({0, len(latency), *(c for c in cuts if c < len(latency))})
     for number, (a, b) in enumerate(itertools.pairwise(edges)):
-        with run.writer("ops", f"part-{number}") as part:
+        with run.open_table_writer("ops", f"part-{number}") as part:
             part.write(requests(0, due[a:b], latency[a:b], outcome[a:b]))
     run.update(blocks=[a_load(vus=None if rate else 1, offered_per_s=rate, to_ns=10 * SECOND)])
     run.set_status("complete")
@@ -186,7 +186,7 @@ def test_counter_reset_gives_no_rate_and_no_rate_spans_two_blocks(make_run: Make
     counted = (samples["node"] == "pg1") & (samples["metric"] == "cpu_seconds_total")
     samples.loc[counted & (samples["t_ns"] >= restarted), "value"] -= 1000.0
     (run.path / "samples" / "sampler.parquet").unlink()
-    with run.writer("samples", "sampler") as part:
+    with run.open_table_writer("samples", "sampler") as part:
         part.write({name: samples[name].tolist() for name in samples.columns})
     usage = frames.resources(run)
     rates = usage[(usage["node"] == "pg1") & (usage["metric"] == "cpu_percent")]
@@ -224,7 +224,7 @@ def test_utilisation_is_in_cores_and_sums_to_the_core_count(make_run: MakeRun) -
 def test_utilisation_reports_time_throttled_by_a_cpu_limit(make_run: MakeRun) -> None:
     run = make_run(rounds=1)
     t_ns = np.arange(0, run.blocks[-1].to_ns, SECOND // 2)
-    with run.writer("samples", "throttling") as part:
+    with run.open_table_writer("samples", "throttling") as part:
         part.write(
             {
                 "t_ns": t_ns,
@@ -243,7 +243,7 @@ def test_bottleneck_probing_rounds_and_rerun_rounds_are_excluded_from_statistics
         pd.testing.assert_frame_equal(frame_of(run), frame_of(plain))
     assert len(frames.resources(run)) == len(frames.resources(plain))
     run = make_run(rounds=3, seed=5)
-    run.update(blocks=[block.changed(replaced=block.round == 1) for block in run.blocks])
+    run.update(blocks=[block.with_changes(replaced=block.round == 1) for block in run.blocks])
     assert set(frames.rounds(run)["round"]) == {0, 2}
     assert frames.headline(run)["measured_s"].to_numpy() == pytest.approx(4)
     assert set(compare.arms(run)["n"]) == {2}
@@ -253,7 +253,7 @@ def test_littles_law_check_passes_consistent_runs_and_flags_a_wrong_user_count(m
     for think_s in (0, 0.025):
         assert frames.littles_law(make_run(rounds=2, think_s=think_s))["ok"].all()
     run = make_run(rounds=2)
-    run.update(blocks=[block.changed(vus=60) for block in run.blocks])
+    run.update(blocks=[block.with_changes(vus=60) for block in run.blocks])
     law = frames.littles_law(run)
     assert not law["ok"].any()
     assert law["deviation_percent"].to_numpy() == pytest.approx(-100 / 6, abs=1.5)
@@ -303,7 +303,7 @@ def test_open_loop_run_reports_offered_rate_and_dropped_requests(make_run: Calla
 
 def test_block_shorter_than_the_sampling_interval_has_no_resource_metrics(make_run: Callable[..., Run]) -> None:
     run = make_run(rounds=1)
-    short = [block.changed(from_ns=block.from_ns + 1, to_ns=block.from_ns + 2) for block in run.blocks]
-    run.update(blocks=[block.changed(warm_until_ns=block.from_ns) for block in short])
+    short = [block.with_changes(from_ns=block.from_ns + 1, to_ns=block.from_ns + 2) for block in run.blocks]
+    run.update(blocks=[block.with_changes(warm_until_ns=block.from_ns) for block in short])
     assert frames.resources(run).empty
     assert frames.utilisation(run)["throttled_percent"].isna().all()

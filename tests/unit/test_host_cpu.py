@@ -67,7 +67,7 @@ def test_cpu_not_attributed_to_labkit_counts_as_other_programs() -> None:
     assert (used.generator, used.lab, used.idle, used.stolen) == pytest.approx((0.3, 0.04, 0.1, 0.1))
     assert used.kernel == pytest.approx(0.1), "kernel I/O threads are not other programs"
     assert used.others == pytest.approx(0.95)
-    assert used.disturbed
+    assert used.has_interference
 
 
 def test_http_service_cpu_is_counted_apart_from_servers_and_other_programs() -> None:
@@ -76,7 +76,7 @@ def test_http_service_cpu_is_counted_apart_from_servers_and_other_programs() -> 
     assert used is not None
     assert (used.servers, used.service) == (pytest.approx({"pg1": 0.3}), pytest.approx(0.9))
     assert used.others == pytest.approx(0.1)
-    assert compute_average_usage([(used, 1.0), (used.changed(service=0.7), 1.0)]).service == pytest.approx(0.8)
+    assert compute_average_usage([(used, 1.0), (used.with_changes(service=0.7), 1.0)]).service == pytest.approx(0.8)
 
 
 def test_service_cpu_column_appears_only_in_runs_with_a_service(make_run: MakeRun) -> None:
@@ -108,7 +108,7 @@ def test_cpu_shares_sum_to_the_core_count_in_any_window(parts: list[float], begi
 def test_cpu_interference_is_flagged_when_other_programs_and_steal_time_exceed_10_percent(
     others: float, stolen: float, disturbed: bool
 ) -> None:
-    assert a_host_cpu(others=others, stolen=stolen).disturbed is disturbed
+    assert a_host_cpu(others=others, stolen=stolen).has_interference is disturbed
 
 
 def test_server_cpu_is_still_counted_after_a_restart() -> None:
@@ -148,7 +148,7 @@ def test_host_busy_counter_is_constant_while_the_host_is_idle(busy: list[float],
 def test_cpu_of_other_programs_is_unknown_when_local_servers_are_unmeasured() -> None:
     used = CpuCounters(machine(1.5, 0.5, generator=0.4, lab=0.1), cores=2, blind=True).usage_between(0, 10 * SECOND)
     assert used is not None
-    assert (used.servers, used.others, used.disturbed) == (None, None, None)
+    assert (used.servers, used.others, used.has_interference) == (None, None, None)
     assert used.idle == pytest.approx(0.5)
 
 
@@ -182,7 +182,7 @@ def test_container_cpu_not_yet_reported_is_not_attributed_to_other_programs() ->
         counted = counters | {("pg1", PROCESS_CPU_SECONDS): (times[kept], values[kept])}
         used = CpuCounters(counted, cores=2, late={"pg1"}).usage_between(8 * SECOND, 9 * SECOND)
         assert used is not None
-        assert (used.servers, used.others, used.disturbed) == (None, None, None)
+        assert (used.servers, used.others, used.has_interference) == (None, None, None)
     known = CpuCounters(counters, cores=2, late={"pg1"}).usage_between(8 * SECOND, 9 * SECOND)
     assert known is not None
     assert known.others == pytest.approx(0.0, abs=1e-9)
@@ -212,7 +212,7 @@ def test_cpu_usage_is_unknown_without_host_samples() -> None:
 def test_average_cpu_usage_is_weighted_by_duration() -> None:
     one = compute_average_usage([(a_host_cpu(others=0.0, idle=0.5), 1.0), (a_host_cpu(others=0.4, idle=0.1), 3.0)])
     assert (one.others, one.idle, one.servers) == pytest.approx((0.3, 0.2, {"pg1": 0.8, "pg2": 0.05, "pg3": 0.05}))
-    assert compute_average_usage([(a_host_cpu(), 1.0), (a_host_cpu(others=None), 1.0)]).disturbed is None
+    assert compute_average_usage([(a_host_cpu(), 1.0), (a_host_cpu(others=None), 1.0)]).has_interference is None
 
 
 def test_host_cpu_is_reported_as_unmeasured_without_procfs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -272,9 +272,9 @@ def test_contention_on_the_same_core_lowers_measured_cpu_speed_but_not_cpu_share
     assert fast is not None
     assert slow is not None
     assert (fast.speed, slow.speed) == pytest.approx((1000, 500))
-    assert fast.changed(speed=None) == slow.changed(speed=None)
+    assert fast.with_changes(speed=None) == slow.with_changes(speed=None)
     assert compute_average_usage([(fast, 1.0), (slow, 1.0)]).speed == pytest.approx(750)
-    assert compute_average_usage([(fast, 1.0), (slow.changed(speed=None), 1.0)]).speed is None
+    assert compute_average_usage([(fast, 1.0), (slow.with_changes(speed=None), 1.0)]).speed is None
 
 
 def test_speed_probe_measures_cpu_time_of_one_work_unit_per_read() -> None:
@@ -323,19 +323,19 @@ def test_run_from_an_older_release_reports_its_cpu_interference(make_run: MakeRu
     assert np.isnan(found["lab"]).all()
     (message,) = frames.disturbances(run)
     assert re.search(r"12 of 12.*labkit among.*1\.26 of 2", message)
-    assert run.answer.doubt.startswith("Other programs used 63 % of the CPU:")
+    assert run.answer.main_warning.startswith("Other programs used 63 % of the CPU:")
     assert tables.utilisation(run)["lab, cores"].tolist() == ["–"] * 4
 
 
 def test_cpu_interference_is_reported_only_for_blocks_that_were_not_rerun(make_run: MakeRun) -> None:
     run = make_run(host_cpu=a_host_cpu())
     assert frames.disturbances(run) == []
-    disturbed = [block.changed(host_cpu=a_host_cpu(others=0.9, idle=0.0)) for block in run.blocks[:3]]
+    disturbed = [block.with_changes(host_cpu=a_host_cpu(others=0.9, idle=0.0)) for block in run.blocks[:3]]
     run.update(blocks=[*disturbed, *run.blocks[3:]])
     (message,) = frames.disturbances(run)
     assert re.search(r"3 of 12.*programs used 0\.90 of 2", message)
-    assert re.search("45 %.*3 of 12", run.answer.doubt)
+    assert re.search("45 %.*3 of 12", run.answer.main_warning)
     own = Caveat(phrase="One thing more", tag="own")
     assert [doubt.tag for doubt in caveats.add_cpu_warnings(run, [own])] == ["own", "shared CPU"]
-    run.update(blocks=[block.changed(replaced=True) for block in run.blocks[:4]] + list(run.blocks[4:]))
+    run.update(blocks=[block.with_changes(replaced=True) for block in run.blocks[:4]] + list(run.blocks[4:]))
     assert frames.disturbances(run) == [], "the disturbed blocks were replaced"

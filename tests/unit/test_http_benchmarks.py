@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from benchmarks import http_clients, http_load
 from benchmarks.http_clients import HttpJob, correct_latencies_like_wrk
 from labkit.loadgen import dataset
-from labkit.loadgen.workloads.get_user import GetUser
+from labkit.loadgen.workloads.get_user import GetUserWorkload
 
 JOB = HttpJob("http://127.0.0.1:1", seed=5, users=3, seconds=1.0)
 WRK = """Running 2s test
@@ -71,7 +71,7 @@ def test_latency_correction_matches_wrk(latencies_us: list[int], expected_us: in
 
 
 def test_labkit_requests_the_same_path_as_the_other_generators() -> None:
-    requests = GetUser(dataset.DatasetSpec(1, seed=JOB.seed)).http_requests(np.random.default_rng(1))
+    requests = GetUserWorkload(dataset.DatasetSpec(1, seed=JOB.seed)).generate_http_requests(np.random.default_rng(1))
     assert {next(requests)[0].decode() for _ in range(3)} == {JOB.path}
 
 

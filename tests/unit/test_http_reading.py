@@ -56,7 +56,7 @@ def wire() -> Iterator[Wire]:
         assert slot.poll_connect() == 0
         with served:
             yield Wire(slot, served)
-        slot.finish()
+        slot.disconnect()
 
 
 @st.composite

@@ -52,7 +52,7 @@ def test_importing_reports_installs_no_stub_modules() -> None:
 CHECKS = """
 import sys
 from labkit.cli import nbformat_import_speedup
-nbformat_import_speedup.defer_grammar_import()
+nbformat_import_speedup.import_jsonschema_without_rfc3987()
 from jsonschema import FormatChecker
 assert "rfc3987_syntax" not in sys.modules
 print([FormatChecker().conforms(text, "iri") for text in ("a:b", "b")], sys.modules["rfc3987_syntax"].is_real)

@@ -12,7 +12,7 @@ from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.analysis.formatting import TextTable
 from labkit.analysis.summaries import paired_changes, plain_text
 from labkit.experiments import quick_preset
-from labkit.metrics.sampler import TickSchedule
+from labkit.metrics.sampler import SampleSchedule
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, ArmTimeSlices, InterleavedResult
 
 
@@ -88,8 +88,8 @@ def test_rate_unmeasured_because_docker_stats_were_slow_has_a_reason(make_run, i
 
 @pytest.mark.parametrize(("length_s", "spans"), [(0.3, 1), (1.4, 1), (9.0, 9)])
 def test_a_block_is_sampled_at_both_boundaries_however_short_it_is(length_s, spans):
-    schedule, times = TickSchedule(1.0, start=100.0), []
-    schedule.align(100.25, 100.25 + length_s)
+    schedule, times = SampleSchedule(1.0, start=100.0), []
+    schedule.align_to_block(100.25, 100.25 + length_s)
     while (due := schedule.next_due) < 100.25 + length_s:
         times.append(due - 100.25)
         schedule.advance(due, due + 0.01)

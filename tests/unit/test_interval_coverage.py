@@ -51,7 +51,10 @@ def test_paired_ratio_interval_has_95_percent_coverage(noise: str) -> None:
 @pytest.mark.parametrize("noise", NOISE)
 def test_mean_interval_has_95_percent_coverage(noise: str) -> None:
     rng = np.random.default_rng(12)
-    found = {n: coverage_of(intervals.mean(NOISE[noise](rng, (4 * REPETITIONS, n))), MEAN[noise]) for n in ROUNDS}
+    found = {
+        n: coverage_of(intervals.mean_with_interval(NOISE[noise](rng, (4 * REPETITIONS, n))), MEAN[noise])
+        for n in ROUNDS
+    }
     assert all(0.93 <= coverage <= 0.97 for coverage in found.values()), found
 
 

@@ -51,7 +51,7 @@ def test_clustered_interval_widens_only_when_rounds_disagree() -> None:
 
 @pytest.mark.parametrize("rare", [0.5, 1e-3, 1e-6])
 def test_trials_needed_is_the_smallest_count_that_bounds_a_rare_event(rare: float) -> None:
-    needed = intervals.count_trials_needed(rare)
+    needed = intervals.count_trials_to_rule_out(rare)
     assert intervals.proportion_interval(0, needed)[1] <= rare < intervals.proportion_interval(0, needed - 1)[1]
 
 
@@ -86,8 +86,8 @@ def test_identical_values_give_no_interval_and_nonpositive_values_give_no_ratio(
     """Identical values would give an interval of zero width, which wrongly claims that the figure is exact."""
     several = np.array([3.0, 3.3, 2.9]) * 1.1
     for middle, low, high, truth in (
-        (*intervals.mean([3.0, 3.0, 3.0]), 3.0),
-        (*intervals.geometric_mean([3.1, 3.1, 3.1]), 3.1),
+        (*intervals.mean_with_interval([3.0, 3.0, 3.0]), 3.0),
+        (*intervals.geometric_mean_with_interval([3.1, 3.1, 3.1]), 3.1),
         (*intervals.unpaired_ratio([2.0] * 3, [3.0] * 4), 1.5),
         (*intervals.paired_ratio(several, 1.7 * several), 1.7),
         (*intervals.ratios_to_baseline(np.outer(several, [1.0, 1.7])), 1.7),
@@ -96,7 +96,7 @@ def test_identical_values_give_no_interval_and_nonpositive_values_give_no_ratio(
         assert np.isnan([low, high]).all()
     assert np.isnan(intervals.paired_ratio([1.0, 0.0, 2.0], [1.0, 1.0, 1.0])).all()
     assert np.isnan(intervals.unpaired_ratio([1.0, 1.0, 2.0], [1.0, -1.0, 1.0])).all()
-    middle, low, high = intervals.mean([0.0, 0.0, 0.0])
+    middle, low, high = intervals.mean_with_interval([0.0, 0.0, 0.0])
     assert middle == 0.0
     assert np.isnan([low, high]).all()
 
@@ -124,5 +124,5 @@ def test_ratios_to_baseline_match_two_way_anova() -> None:
 
 def test_median_interval_matches_the_published_order_statistics() -> None:
     """W. J. Conover's table gives the second and ninth values for n = 10."""
-    assert [float(limit) for limit in intervals.median(np.arange(10.0, 0, -1))] == [5.5, 2.0, 9.0]
-    assert np.isnan(intervals.median([1.0, 2, 3, 4, 5])[1:]).all()
+    assert [float(limit) for limit in intervals.median_with_interval(np.arange(10.0, 0, -1))] == [5.5, 2.0, 9.0]
+    assert np.isnan(intervals.median_with_interval([1.0, 2, 3, 4, 5])[1:]).all()

@@ -31,7 +31,7 @@ START_S = 120
 @pytest.fixture
 def work_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Use a temporary working folder."""
-    monkeypatch.setattr(paths, "working_folder", lambda: tmp_path)
+    monkeypatch.setattr(paths, "jupyter_root_folder", lambda: tmp_path)
     return tmp_path
 
 
@@ -161,7 +161,7 @@ def jupyter(checkout: Path) -> Iterator[Jupyter]:
         port = free.getsockname()[1]
     code = (
         f"import sys; from pathlib import Path; from labkit._internal import paths; "
-        f"paths.working_folder = lambda: Path({str(checkout)!r}); from labkit.cli import main; main()"
+        f"paths.jupyter_root_folder = lambda: Path({str(checkout)!r}); from labkit.cli import main; main()"
     )
     words = ["lab", f"--port={port}", "--ServerApp.port_retries=0", "--IdentityProvider.token=t"]
     with (checkout / "log").open("w") as log:

@@ -160,7 +160,7 @@ def test_percentiles_of_rounds_are_pooled_and_not_averaged(rounds: list[tuple[in
 
 
 def test_percentiles_missing_from_a_summary_stay_unknown() -> None:
-    plain = reported(np.arange(1.0, 101.0)).changed(percentiles_ms={"50": 11.0, "90": 20.0, "100": 90.0})
+    plain = reported(np.arange(1.0, 101.0)).with_changes(percentiles_ms={"50": 11.0, "90": 20.0, "100": 90.0})
     assert percentiles_from_summaries([plain], (50, 90, 99)) == pytest.approx([11, 20, np.nan], nan_ok=True)
     assert np.isnan(percentiles_from_summaries([plain, plain], (50,))).all()
 
@@ -169,7 +169,7 @@ def test_block_with_only_a_generator_summary_appears_in_the_tables(make_run: Cal
     run = make_run(workloads=("get-user",), arms=("primary-only",), rounds=2)
     latencies = np.random.default_rng(1).gamma(20, 5.0, 1000)
     summary = reported(latencies, errors=10, turn_ms=100.0)
-    run.update(blocks=[block.changed(reported=summary) for block in run.blocks])
+    run.update(blocks=[block.with_changes(reported=summary) for block in run.blocks])
     for part in (run.path / "ops").iterdir():
         part.unlink()
     (head,) = frames.headline(run).itertuples()

@@ -10,7 +10,7 @@ import labkit
 from labkit.analysis.animation import ReaderStats, WriterStats
 from labkit.course.lessons import durability_matrix, your_own_queries
 from labkit.course.playground.cluster_state import ClusterState, ServerState
-from labkit.course.playground.quests import QuestBoard
+from labkit.course.playground.quests import QuestTracker
 from labkit.course.playground.settings import PlaygroundSettings
 from labkit.course.runtime.guesses import GuessResult
 from labkit.course.runtime.lesson_spec import MeasuredAnswer
@@ -55,7 +55,10 @@ def test_fresh_reads_task_is_completed_only_by_settings_that_guarantee_fresh_rea
     replicas = (
         ServerState(name, "up" if name in ask else "dead", follows="pg1", streams=True) for name in ("pg2", "pg3")
     )
-    servers, board = (ServerState("pg1", "up", has_primary_role=True), *replicas), QuestBoard(["fresh"], managed=False)
+    servers, board = (
+        (ServerState("pg1", "up", has_primary_role=True), *replicas),
+        QuestTracker(["fresh"], managed=False),
+    )
     for time_s in (0, 5):
         board.update(
             ClusterState(

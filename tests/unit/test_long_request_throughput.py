@@ -46,7 +46,7 @@ def test_throughput_intervals_keep_coverage_for_short_and_long_requests(mean_s: 
 
     one, other = rates(mean_s), rates(1.045 * mean_s)
     for (_, low, high), truth in (
-        (intervals.mean(one), USERS / mean_s),
+        (intervals.mean_with_interval(one), USERS / mean_s),
         (intervals.paired_ratio(one, other), 1 / 1.045),
     ):
         held = int(((low <= truth) & (truth <= high)).sum())
@@ -64,7 +64,7 @@ def law(tmp_path: Path) -> Callable[[Times, Times], dict[str, float]]:
             begin = 4 * number * SECOND
             times = {"from_ns": begin, "warm_until_ns": begin + SECOND // 2, "to_ns": begin + 2 * SECOND}
             blocks.append(a_load(block=number, round=number, vus=USERS, **times))
-            with run.writer("ops", number) as part:
+            with run.open_table_writer("ops", number) as part:
                 part.write(requests(number, begin + start_ns, latency_ns))
         run.update(blocks=blocks)
         return frames.littles_law(run).iloc[0].to_dict()

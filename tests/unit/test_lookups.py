@@ -21,7 +21,7 @@ def load(*texts: str, weights: tuple[int, ...] = (1,), **known: int | str) -> Sc
 def test_presampled_values_are_uniform_and_a_repeated_variable_has_one_value() -> None:
     found = presample_lookups(load("\\set id random(1, 2 * :scale)\nSELECT :id, 'a', :id;", scale=5))
     assert found is not None
-    requests = list(itertools.islice(found.requests(np.random.default_rng(1)), 20_000))
+    requests = list(itertools.islice(found.generate_requests(np.random.default_rng(1)), 20_000))
     assert all(first == second for _, (first, second), _ in requests)
     counts = np.bincount([int(values[0]) for _, values, _ in requests if values])
     assert counts[0] == 0
@@ -32,7 +32,7 @@ def test_presampled_values_are_uniform_and_a_repeated_variable_has_one_value() -
 def test_scripts_are_sampled_in_proportion_to_their_weights() -> None:
     found = presample_lookups(load("SELECT 1;", "\\set a random(1, 3)\nSELECT :a;", weights=(3, 1)))
     assert found is not None
-    requests = list(itertools.islice(found.requests(np.random.default_rng(1)), 8000))
+    requests = list(itertools.islice(found.generate_requests(np.random.default_rng(1)), 8000))
     assert sum(values is None for _, values, _ in requests) == pytest.approx(6000, abs=200)
 
 

@@ -32,7 +32,7 @@ def test_malformed_lsn_is_refused(text: str) -> None:
 @given(st.lists(st.none() | lsns, min_size=4, max_size=4))
 def test_furthest_position_is_the_largest_known_lsn(known: list[int | None]) -> None:
     position = WalPosition("replica", *known)
-    assert position.furthest == max(lsn or 0 for lsn in known)
+    assert position.highest_lsn == max(lsn or 0 for lsn in known)
 
 
 SEGMENT_BYTES = st.sampled_from([2**20, 2**24, 2**30])

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from labkit.analysis.summaries import plain_text
 from labkit.experiments.managed_failover import figures, findings, summary, tables
-from labkit.results.schema import ManagedFailoverBlock, PhaseReached, PrimaryClaim, SkippedCase
+from labkit.results.schema import ManagedFailoverBlock, PhaseReached, ReportedPrimaryPeriod, SkippedCase
 from labkit.results.store import Run
 
 SLOW, FAST = {"preset": "default"}, {"preset": "fastest"}
@@ -45,7 +45,7 @@ def test_single_trial_reports_its_outage_without_an_interval(managed_run: MakeRu
     found = run.answer
     assert re.search(r"Node killed.*20 s \(Patroni\).*No row.*lost", found.heading)
     assert [(row.value, row.low, row.high) for row in found.rows] == [(20.1, None, None)]
-    assert found.tag == "few trials"
+    assert found.short_warning == "few trials"
     assert "1 failover" in found.next[0].answer
     assert "95 %" in found.next[0].answer
     assert tables.tabulate_needless_failovers_and_rejoins(run)["old primary back by itself"].tolist() == ["1 of 1"]
@@ -75,7 +75,7 @@ def test_trial_without_read_back_is_unknown_rather_than_lossless(managed_run: Ma
 def test_writes_that_never_resumed_are_reported_as_an_unending_outage(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(None), a_managed(None), a_managed(20.0)])
     assert re.search("not always.*Patroni", run.answer.says)
-    assert re.search("2 of 3.*not back.*60 s", run.answer.doubt)
+    assert re.search("2 of 3.*not back.*60 s", run.answer.main_warning)
     assert outages(run) == {"Patroni": None}
     assert tables.tabulate_outages(run)["without an end"].tolist() == ["2"]
     beside = managed_run([a_managed(None), a_managed(2.0, manager="repmgr")])
@@ -88,7 +88,7 @@ def test_writes_that_never_resumed_are_reported_as_an_unending_outage(managed_ru
 def test_outage_is_unknown_without_a_write_before_the_fault(managed_run: MakeRun) -> None:
     run = managed_run([a_managed(None, last_before_ns=None, **UNREAD)])
     assert "unknown" in run.answer.says
-    assert re.search("before the fault.*1 trial", run.answer.doubt)
+    assert re.search("before the fault.*1 trial", run.answer.main_warning)
     assert (outages(run), picture_html(run)) == ({"Patroni": None}, "")
     assert set(tables.tabulate_failover_phases(run).iloc[0]) == {"–"}
 
@@ -96,7 +96,7 @@ def test_outage_is_unknown_without_a_write_before_the_fault(managed_run: MakeRun
 def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings(managed_run: MakeRun) -> None:
     busy = a_host_cpu(others=1.0, generator=0.0, idle=0.0)
     run = managed_run([a_managed(20.0, host_cpu=busy), a_managed(22.0, **lost(1)), a_managed(22.0, host_cpu=busy)])
-    assert run.answer.tag == "shared CPU"
+    assert run.answer.short_warning == "shared CPU"
     assert outages(run) == {"Patroni": 22.0}
     assert "lost in 1 of 3 trials" in run.answer.adds
     assert tables.tabulate_outages(run)["timed"].tolist() == ["1"]
@@ -132,7 +132,7 @@ def test_split_brain_is_reported_with_acknowledged_and_surviving_rows(managed_ru
         "1 of 2 trials (Patroni, agent-killed). They acknowledged 17,000 rows meanwhile; 8,000 survived"
         in answer_text(run)
     )
-    assert findings.worst_split_brain_trial(run).fault == "agent-killed"
+    assert findings.find_worst_split_brain_trial(run).fault == "agent-killed"
     assert tables.tabulate_split_brains(run).iloc[0].tolist() == ["1 of 1", "1 of 1", "17,000", "8,000"]
     assert tables.tabulate_needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["1 of 1", "–"]
     unread = managed_run([a_managed(0.01, **two_primaries(9000, 8000))])
@@ -177,10 +177,13 @@ def test_needless_failovers_are_counted_for_faults_the_primary_survived(managed_
     ]
 
 
-def takes_writes(**after_s: float) -> list[PrimaryClaim]:
+def takes_writes(**after_s: float) -> list[ReportedPrimaryPeriod]:
     """Return claims of nodes that acknowledged a commit `after_s` after the fault, just after leaving recovery."""
     times = {node: FAULT + int(each * SECOND) for node, each in after_s.items()}
-    return [PrimaryClaim(node=node, from_ns=at - SECOND // 2, to_ns=at, committed_ns=at) for node, at in times.items()]
+    return [
+        ReportedPrimaryPeriod(node=node, from_ns=at - SECOND // 2, to_ns=at, committed_ns=at)
+        for node, at in times.items()
+    ]
 
 
 def test_writer_timeout_is_not_counted_in_the_outage_of_the_manager(managed_run: MakeRun) -> None:
@@ -196,7 +199,7 @@ def test_writer_timeout_is_not_counted_in_the_outage_of_the_manager(managed_run:
     assert tables.tabulate_recommendations(run)["take"]["Shortest outage"] == "Patroni fastest"
     assert outages(run) == {"Patroni fastest": 6.0, "Patroni default": 9.0}
     assert "6 s (Patroni fastest), 9 s (Patroni default)" in run.answer.says
-    assert "up to 4 s more" in run.answer.doubt
+    assert "up to 4 s more" in run.answer.main_warning
 
 
 def test_summary_mentions_an_outage_that_occurred_in_only_some_trials(managed_run: MakeRun) -> None:
@@ -254,7 +257,7 @@ def test_outage_of_the_builtin_failover_is_listed_last_as_a_lower_bound(managed_
     assert picture_html(run).index("Patroni") < picture_html(run).index("lower bound")
     untimed = managed_run([a_managed(0.3, manager="labkit"), a_managed(None, last_before_ns=None)])
     assert "unknown" in untimed.answer.says
-    assert managed_run([a_managed(0.3, manager="labkit")]).answer.tag == "no manager"
+    assert managed_run([a_managed(0.3, manager="labkit")]).answer.short_warning == "no manager"
     for sheet in (
         figures.plot_outages(findings.tabulate_managed_trials(run), findings.summarize_by_manager_and_fault(run)),
         figures.plot_failover_tradeoffs(findings.summarize_by_manager_preset(run)),
@@ -267,7 +270,7 @@ def test_failover_of_a_partitioned_synchronous_primary_is_not_needless(managed_r
     run = managed_run([a_managed(10.0, **cut), a_managed(0.1, mode="async", **cut)])
     assert tables.tabulate_needless_failovers_and_rejoins(run)["needless failover"].tolist() == ["–", "1 of 1"]
     assert "took over in 1 of the 1 trial" in answer_text(run)
-    assert "add is unknown" in run.answer.doubt
+    assert "add is unknown" in run.answer.main_warning
 
 
 def test_skipped_manager_is_named_with_its_reason(managed_run: MakeRun) -> None:
@@ -341,6 +344,6 @@ def test_figures_are_legible_and_not_clipped(managed_run: MakeRun) -> None:
         figures.plot_outages(trials, cells),
         figures.plot_outages(trials, cells, fatal=False),
         figures.plot_failover_tradeoffs(findings.summarize_by_manager_preset(run)),
-        figures.plot_split_brain(findings.worst_split_brain_trial(run)),
+        figures.plot_split_brain(findings.find_worst_split_brain_trial(run)),
     ):
         check_legible(sheet)

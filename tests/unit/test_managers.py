@@ -86,7 +86,7 @@ def test_check_installed_returns_a_version_or_an_error_for_each_manager(monkeypa
             raise ProviderUnavailable("repmgr is not installed")
 
     monkeypatch.setattr(managers, "get_manager", lambda name: Installed() if name == "patroni" else Missing())
-    found = managers.check_installed()
+    found = managers.report_installed_managers()
     assert found["patroni"] == "Patroni 4.1.5"
     assert isinstance(found["repmgr"], ProviderUnavailable)
     assert "external" not in found

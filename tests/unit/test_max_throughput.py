@@ -23,9 +23,9 @@ def search(tmp_path: Path) -> Run:
     run = as_if_asked(run, "max-throughput", **MaxThroughput().as_dict())
     run.update(
         blocks=[
-            trials[0].changed(phase="doubling"),
-            trials[1].changed(phase="doubling", offered_per_s=1000.0, holds=False, reasons=REASONS),
-            trials[2].changed(phase="bisection", offered_per_s=700.0, interrupted=True),
+            trials[0].with_changes(phase="doubling"),
+            trials[1].with_changes(phase="doubling", offered_per_s=1000.0, holds=False, reasons=REASONS),
+            trials[2].with_changes(phase="bisection", offered_per_s=700.0, interrupted=True),
         ]
     )
     return run
@@ -51,17 +51,20 @@ def test_completed_search_reports_when_no_rate_was_sustained(search: Run) -> Non
     search.set_status("complete")
     assert "No rate passed" in search.answer.says, "it held once, and was not confirmed"
     assert "no rate passed" in search.answer.problems[-1]
-    search.update(blocks=[block.changed(holds=False, reasons=["p99 30 ms"]) for block in search.blocks])
+    search.update(blocks=[block.with_changes(holds=False, reasons=["p99 30 ms"]) for block in search.blocks])
     assert read_run(search.path).answer.says.startswith("Not even 500 requests/s")
 
 
 def test_summary_reports_pass_counts_at_the_maximum_rate_and_the_next_rate(search: Run) -> None:
     search.set_status("complete")
     held, failed, other = search.blocks
-    again = [held.changed(block=9, phase="confirmation"), held.changed(block=10, phase="confirmation", holds=False)]
-    other = other.changed(interrupted=False, offered_per_s=700.0, holds=False, reasons=["p99 30 ms"])
+    again = [
+        held.with_changes(block=9, phase="confirmation"),
+        held.with_changes(block=10, phase="confirmation", holds=False),
+    ]
+    other = other.with_changes(interrupted=False, offered_per_s=700.0, holds=False, reasons=["p99 30 ms"])
     search.update(
-        blocks=[held, failed, other, other.changed(block=11, holds=True, reasons=[]), *again], found_per_s=500.0
+        blocks=[held, failed, other, other.with_changes(block=11, holds=True, reasons=[]), *again], found_per_s=500.0
     )
     assert rates(search) == [(500, "passed 2 of 3 trials"), (700, "passed 1 of 2 trials")]
     assert re.search("500 requests/s.*2 of 3.*700/s.*failed", search.answer.heading)
@@ -80,8 +83,8 @@ def test_trials_are_matched_to_the_found_rate_despite_rounding_error(search: Run
     search.set_status("complete")
     held, failed, _ = search.blocks
     rate, noted = 7336.032345637371, 7336.032345637372
-    unlucky = held.changed(block=9, offered_per_s=noted, holds=False)
-    trials = [held.changed(offered_per_s=noted), failed.changed(offered_per_s=8000.0), unlucky]
+    unlucky = held.with_changes(block=9, offered_per_s=noted, holds=False)
+    trials = [held.with_changes(offered_per_s=noted), failed.with_changes(offered_per_s=8000.0), unlucky]
     search.update(blocks=trials, found_per_s=rate)
     assert rates(search) == [(7336, "passed 1 of 2 trials"), (8000, "passed 0 of 1 trial")]
     assert len(findings.tabulate_main_metrics(search)) == 1
@@ -93,5 +96,5 @@ def test_failure_reasons_are_not_truncated_in_the_table(search: Run) -> None:
 
 def test_trial_interrupted_during_warm_up_is_left_out_of_the_table(search: Run) -> None:
     (last,) = search.blocks[-1:]
-    search.update(blocks=[*search.blocks[:-1], last.changed(to_ns=last.warm_until_ns - 1)])
+    search.update(blocks=[*search.blocks[:-1], last.with_changes(to_ns=last.warm_until_ns - 1)])
     assert len(findings.tabulate_results(search)) == 2

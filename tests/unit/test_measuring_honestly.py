@@ -14,7 +14,7 @@ from labkit.experiments.measuring_honestly import findings
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.experiments.measuring_honestly.summary import build_summary_chart
 from labkit.results.schema import LoadBlock
-from labkit.results.schema.events import Stall
+from labkit.results.schema.events import ServerStalled
 from labkit.results.store import Run, read_run
 
 
@@ -24,10 +24,10 @@ def honest(make_run: MakeRun) -> Run:
     run = make_run(rounds=8, workloads=("get-user",), host_cpu=a_host_cpu(others=0.9, idle=0.0))
     closed, opened, users, _, *others = run.blocks_of(LoadBlock)
     blocks = [
-        closed.changed(arm="closed loop"),
-        opened.changed(arm="open, constant rate", vus=None, offered_per_s=1000.0, arrival="constant"),
-        users.changed(arm="50 users"),
-        *(block.changed(arm=("A", "A again")[i % 2], round=i // 2) for i, block in enumerate(others)),
+        closed.with_changes(arm="closed loop"),
+        opened.with_changes(arm="open, constant rate", vus=None, offered_per_s=1000.0, arrival="constant"),
+        users.with_changes(arm="50 users"),
+        *(block.with_changes(arm=("A", "A again")[i % 2], round=i // 2) for i, block in enumerate(others)),
     ]
     p = MeasuringHonestly().as_dict()  # type: ignore[call-arg]
     run = as_if_asked(run, "measuring-honestly", **p | {"pairs": 3, "comparisons": 2})
@@ -35,7 +35,7 @@ def honest(make_run: MakeRun) -> Run:
     run.set_status("measured")
     for block in blocks[:2]:
         middle = block.warm_until_ns + 10**9
-        run.record_event(Stall(node="pg1", from_ns=middle, to_ns=middle + 500_000_000))
+        run.record_event(ServerStalled(node="pg1", from_ns=middle, to_ns=middle + 500_000_000))
     run.set_status("complete")
     return read_run(run.path)
 
@@ -53,7 +53,7 @@ def test_run_with_cpu_interference_reports_the_measured_stall_with_a_warning(hon
     answer = honest.answer
     assert "500 ms" in answer.question
     assert [(row.before, row.value) for row in answer.rows if row.label == "stall"] == [pytest.approx((500, 500))]
-    assert answer.tag == "shared CPU"
+    assert answer.short_warning == "shared CPU"
     assert "Little's law" not in [doubt.tag for doubt in answer.doubts]
 
 
@@ -77,7 +77,7 @@ def test_summary_claims_coordinated_omission_only_when_the_closed_loop_hid_the_s
 
 def test_summary_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None:
     honest.record.events = None  # older runs did not count their events
-    honest.update(blocks=[b.changed(round=3) if b.arm == "A" else b for b in honest.blocks_of(LoadBlock)])
+    honest.update(blocks=[b.with_changes(round=3) if b.arm == "A" else b for b in honest.blocks_of(LoadBlock)])
     (honest.path / "events.jsonl").unlink()
     run = read_run(honest.path)
     assert re.search("Inconclusive.*No stall", run.answer.heading)
@@ -88,7 +88,7 @@ def test_summary_is_inconclusive_when_no_stall_was_recorded(honest: Run) -> None
 
 
 def test_violation_of_littles_law_gives_a_warning(honest: Run) -> None:
-    honest.update(blocks=[b.changed(vus=60.0) if b.arm == "50 users" else b for b in honest.blocks_of(LoadBlock)])
+    honest.update(blocks=[b.with_changes(vus=60.0) if b.arm == "50 users" else b for b in honest.blocks_of(LoadBlock)])
     assert re.search("Little's law.*17 %", str(read_run(honest.path).answer.doubts))
 
 

@@ -12,7 +12,7 @@ import yaml
 from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 
-from labkit._internal.sync_replication_setting import LEVELS, Replication
+from labkit._internal.sync_replication_setting import LEVELS, SyncReplicationSetting
 from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
@@ -110,10 +110,12 @@ def test_text_parameters_are_parsed_into_typed_values() -> None:
     assert CpuBudget().arms == (PRIMARY_ONLY, make_first_replicas_arm(1), REPLICAS, ALL_NODES)
     assert ConcurrencySweep.build({"levels": "1,2,4,8"}).levels == (1, 2, 4, 8)
     lost = Failover.build({"mode": "first  2", "level": "remote_apply", "fault": "kill-one-behind"})
-    assert lost.replication == Replication("FIRST", 2, "remote_apply")
+    assert lost.replication == SyncReplicationSetting("FIRST", 2, "remote_apply")
     assert lost.fault == PrimaryFault("kill", "one")
     matrix = DurabilityMatrix.build({"modes": "ANY 1", "levels": "local,on", "faults": "pause"})
-    assert matrix.combinations == [(Replication("ANY", 1, level), PrimaryFault("pause")) for level in ("local", "on")]
+    assert matrix.combinations == [
+        (SyncReplicationSetting("ANY", 1, level), PrimaryFault("pause")) for level in ("local", "on")
+    ]
 
 
 @pytest.mark.parametrize("name", KINDS)
@@ -130,7 +132,7 @@ def test_parsed_values_still_behave_like_their_text(name: str) -> None:
 
 
 def test_replication_settings_with_different_levels_are_unequal() -> None:
-    waits = Replication("ANY", 1, "on")
+    waits = SyncReplicationSetting("ANY", 1, "on")
     assert waits != waits.with_level("local")
     assert {waits, waits.with_level("local"), waits.with_level("on")} == {waits.with_level("local"), waits}
 
@@ -138,7 +140,7 @@ def test_replication_settings_with_different_levels_are_unequal() -> None:
 def test_async_mode_is_measured_only_with_synchronous_commit_off_and_local() -> None:
     arms = QuorumCommit().replication_settings
     assert [arm.level for arm in arms if arm.mode == "off"] == ["off", "local"]
-    assert [arm.level for arm in arms if arm == Replication("ANY", 1, arm.level)] == list(LEVELS[2:])
+    assert [arm.level for arm in arms if arm == SyncReplicationSetting("ANY", 1, arm.level)] == list(LEVELS[2:])
     assert len(arms) == len(set(arms)) == 2 + 3 * 3
 
 

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from labkit._internal.remedies import Remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import server_account
 from labkit.errors import BadInput, ProviderUnavailable
@@ -100,31 +100,31 @@ def test_promotion_time_is_read_from_the_postgres_log() -> None:
 
 def test_invalid_timings_are_refused_rather_than_adjusted() -> None:
     """Patroni itself would silently adjust the timings until they are consistent."""
-    assert PATRONI.timings(FASTEST_PRESET, {"ttl": 25}) == PATRONI.timings(FASTEST_PRESET) | {"ttl": 25}
+    assert PATRONI.resolve_timings(FASTEST_PRESET, {"ttl": 25}) == PATRONI.resolve_timings(FASTEST_PRESET) | {"ttl": 25}
     for changed, problem in {
         "ttl": "ttl is 5, Patroni needs 20 or more",
         "loop_wait": "raise ttl to 31",
         "patience": "'patience' is not a timing of Patroni; there are: ttl, loop_wait",
     }.items():
         with pytest.raises(BadInput, match=problem):
-            PATRONI.timings(FASTEST_PRESET, {changed: 25 if changed == "loop_wait" else 5})
+            PATRONI.resolve_timings(FASTEST_PRESET, {changed: 25 if changed == "loop_wait" else 5})
     with pytest.raises(BadInput, match=r"'quick'.*default, fastest, pigsty-fast"):
-        PATRONI.timings("quick")
+        PATRONI.resolve_timings("quick")
 
 
 @pytest.mark.parametrize(
     ("wanted", "mode", "strict", "k"),
     [
-        (Replication("off"), False, False, None),
-        (Replication("FIRST", 2, "on"), True, True, 2),
-        (Replication("ANY", 1, "remote_apply"), "quorum", True, 1),
+        (SyncReplicationSetting("off"), False, False, None),
+        (SyncReplicationSetting("FIRST", 2, "on"), True, True, 2),
+        (SyncReplicationSetting("ANY", 1, "remote_apply"), "quorum", True, 1),
     ],
 )
 def test_replication_setting_maps_to_patroni_synchronous_mode(
-    wanted: Replication, mode: object, strict: bool, k: int | None
+    wanted: SyncReplicationSetting, mode: object, strict: bool, k: int | None
 ) -> None:
     before = configuration.build_dynamic_config(
-        PATRONI.timings(), {"wal_level": "replica"}, Replication("ANY", 2, "on")
+        PATRONI.resolve_timings(), {"wal_level": "replica"}, SyncReplicationSetting("ANY", 2, "on")
     )
     after = configuration.merge_config(before, configuration.build_sync_config(wanted))
     assert (after["synchronous_mode"], after["synchronous_mode_strict"]) == (mode, strict)
@@ -166,7 +166,7 @@ def test_wrapper_sends_postgres_stderr_to_the_server_log(tmp_path: Path) -> None
     for _ in range(2):
         ran = subprocess.run([starter, "--version", "a b"], capture_output=True, text=True, check=True)
         assert (ran.stdout, ran.stderr) == ("--version a b\n", "")
-    assert node.log.read_text(encoding="utf-8") == "a line\na line\n"
+    assert node.log_file.read_text(encoding="utf-8") == "a line\na line\n"
 
 
 def test_missing_labkit_python_interpreter_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,17 +13,17 @@ from labkit._internal import paths
 from labkit.analysis.animation import ReaderStats, WriterStats, to_plain_text
 from labkit.course.playground import actions, frame_builder, narration
 from labkit.course.playground.cluster_state import ClusterState, ServerState
-from labkit.course.playground.quests import QUEST_SPECS, QuestBoard
+from labkit.course.playground.quests import QUEST_SPECS, QuestTracker
 from labkit.course.playground.settings import QUESTS, PlaygroundSettings
 from labkit.errors import RunUnreadable
-from labkit.results.client_write_log import INTENT, OK, Ledger, LedgerTail
+from labkit.results.client_write_log import INTENT, OK, WriteLogFile, WriteLogTail
 
 
 def test_write_log_tail_reads_each_record_once_while_the_log_stays_small(tmp_path: Path) -> None:
     file = tmp_path / "ledger"
-    tail, seen = LedgerTail(file), []
+    tail, seen = WriteLogTail(file), []
     assert tail.read_new() == []
-    ledger = Ledger(file, ["pg1", "pg2"], 0, most_transactions=5)
+    ledger = WriteLogFile(file, ["pg1", "pg2"], 0, most_transactions=5)
     for key in range(100):
         ledger.record_intent(key, 1, 1, key)
         if key % 3 == 0:
@@ -37,10 +37,10 @@ def test_write_log_tail_reads_each_record_once_while_the_log_stays_small(tmp_pat
 
 
 def test_write_log_tail_waits_for_the_rest_of_a_partial_record(tmp_path: Path) -> None:
-    ledger = Ledger(tmp_path / "whole", ["pg1"], 0)
+    ledger = WriteLogFile(tmp_path / "whole", ["pg1"], 0)
     ledger.record_intent(7, 1, 0, 0)
     ledger.close()
-    tail, seen = LedgerTail(tmp_path / "slow"), []
+    tail, seen = WriteLogTail(tmp_path / "slow"), []
     with (tmp_path / "slow").open("wb", buffering=0) as slow:
         for byte in (tmp_path / "whole").read_bytes():
             assert not seen
@@ -92,7 +92,7 @@ def test_hint_suggests_an_available_action_in_every_cluster_state(manager: str) 
             manager,
         )
         for names in ((), *((name,) for name in QUESTS)):
-            move = QuestBoard(names, managed=bool(manager)).next_step(now)
+            move = QuestTracker(names, managed=bool(manager)).suggest_next_step(now)
             assert to_plain_text(move.hint)
             if move.click and move.click[0] in actions.ACTIONS:
                 assert not actions.explain_action_refusal(now, *move.click), now

@@ -9,7 +9,7 @@ import pytest
 
 import labkit
 from labkit._internal import paths, progress
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.animation import EventMark, Frame
 from labkit.course.playground.ui import session
 from labkit.course.playground.ui.session import downsample_frames
@@ -66,4 +66,4 @@ def test_downsampled_history_keeps_events_and_caption_changes():
 
 
 def test_replication_setting_is_not_equal_to_none_or_a_number():
-    assert Replication("ANY", 1, "on") not in (None, 0)
+    assert SyncReplicationSetting("ANY", 1, "on") not in (None, 0)

@@ -30,7 +30,7 @@ def check_rcparams_unchanged() -> Iterator[None]:
     assert dict(mpl.rcParams) == before
 
 
-def rows_of(sheet: plots.Sheet) -> list[list[object]]:
+def rows_of(sheet: plots.FigureWithAltText) -> list[list[object]]:
     return [list(band.axes) for band in sheet.subfigs]
 
 
@@ -99,7 +99,7 @@ def test_every_panel_is_drawn_or_marked_not_measured(panel: plots.Panel, recorde
     sheet = plots.beside(frame, panel, frames.not_measured(recorded_run))
     svg = sheet.svg()
     assert panel.title in svg
-    if len(panel.rows(frame)):
+    if len(panel.select_rows(frame)):
         for ax in itertools.chain(*rows_of(sheet)):
             assert ax.lines
             assert ax.get_xlabel()

@@ -22,7 +22,9 @@ MODES = ("async", "FIRST 1", "ANY 1", "ANY 2")
 FAULTS = ("kill", "kill-all-behind")
 
 
-def matrix_figure(modes: tuple[str, ...], levels: tuple[str, ...], faults: tuple[str, ...], kills: int) -> plots.Sheet:
+def matrix_figure(
+    modes: tuple[str, ...], levels: tuple[str, ...], faults: tuple[str, ...], kills: int
+) -> plots.FigureWithAltText:
     """Plot a matrix in which async loses rows in all trials but one, and no other mode loses any."""
     cells, trials = [], []
     for number, (mode, level, fault) in enumerate(itertools.product(modes, levels, faults)):

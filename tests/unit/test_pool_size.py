@@ -30,7 +30,7 @@ Sweep = Callable[..., Run]
 def a_pool(crowding: float = 0.0) -> dict[int, float]:
     """Return requests/s by pool size for a model of two nodes that saturates at 200."""
     pool = queueing.PoolModel(5e-3, 15e-3, crowding, intervals={}, relative_errors={}, noise_margin=0.0)
-    return {size: float(pool.rates(2 * size)[-1]) for size in SIZES}
+    return {size: float(pool.throughput_by_connections(2 * size)[-1]) for size in SIZES}
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def sweep(tmp_path: Path) -> Sweep:
         for turn, (size, rate) in itertools.product(range(ROUNDS), per_s.items()):
             start, number = 3 * len(blocks) * SECOND, round(2 * rate * rng.normal(1, noise))
             latency_ns = rng.integers(SECOND // 10, SECOND, number)
-            with run.writer("ops", len(blocks)) as ops:
+            with run.open_table_writer("ops", len(blocks)) as ops:
                 ops.write(requests(len(blocks), start + SECOND - latency_ns // 2, latency_ns))
             where = {"block": len(blocks), "arm": pool_size_arm_name(size), "round": turn, "vus": 1000}
             when = {"from_ns": start, "warm_until_ns": start, "to_ns": start + 2 * SECOND}
@@ -81,7 +81,10 @@ def test_throughput_loss_of_an_oversized_pool_is_reported(sweep: Sweep) -> None:
 def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> None:
     run = sweep(a_pool(), noise=0.2)
     assert (
-        pool_size.find_sufficient_size(pool_size.tabulate_throughput_by_round_and_size(run)).smallest_confirmed is None
+        pool_size.find_smallest_sufficient_pool_size(
+            pool_size.tabulate_throughput_by_round_and_size(run)
+        ).smallest_confirmed
+        is None
     )
     assert build_pool_size_follow_up(run).answer.startswith("Inconclusive after 4 rounds")
     (fits,) = theory_of(run)
@@ -91,7 +94,10 @@ def test_noisy_rounds_make_the_sufficient_size_inconclusive(sweep: Sweep) -> Non
 def test_largest_tried_size_is_reported_only_as_a_lower_bound(sweep: Sweep) -> None:
     run = sweep({size: 20.0 * size for size in (1, 2, 4, 8)})
     assert (
-        pool_size.find_sufficient_size(pool_size.tabulate_throughput_by_round_and_size(run)).smallest_confirmed is None
+        pool_size.find_smallest_sufficient_pool_size(
+            pool_size.tabulate_throughput_by_round_and_size(run)
+        ).smallest_confirmed
+        is None
     )
     assert build_pool_size_follow_up(run).answer.startswith("At least 8")
 
@@ -101,7 +107,8 @@ def test_too_small_a_pool_is_rarely_reported_as_sufficient() -> None:
     rng, truth = np.random.default_rng(1), np.where(np.array(SIZES) == 16, 1 + 1.01 * pool_size.MIN_GAIN, 1.0)
     drawn = (truth * np.exp(rng.normal(0, 0.03, (ROUNDS, len(SIZES)))) for _ in range(60))
     found = [
-        pool_size.find_sufficient_size(pd.DataFrame(rates, columns=list(SIZES))).smallest_confirmed for rates in drawn
+        pool_size.find_smallest_sufficient_pool_size(pd.DataFrame(rates, columns=list(SIZES))).smallest_confirmed
+        for rates in drawn
     ]
     assert sum(shown not in (16, None) for shown in found) <= intervals.binomial_upper_quantile(60)
     assert found.count(16) > 45

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from labkit._internal.error_text import format_remedies
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
 
-ANY_1 = Replication("ANY", 1, "on")
-ASYNC = Replication("off")
+ANY_1 = SyncReplicationSetting("ANY", 1, "on")
+ASYNC = SyncReplicationSetting("off")
 LSN = st.integers(1, 2**40)
 
 
@@ -24,7 +24,7 @@ def test_highest_received_lsn_wins_over_highest_replayed_lsn() -> None:
     )
     assert decision.chosen is not None
     assert decision.chosen.name == "pg3"
-    assert decision.table()[0].behind_best_bytes == 20
+    assert decision.tabulate_candidates()[0].behind_best_bytes == 20
 
 
 def test_newer_timeline_wins_over_higher_lsn() -> None:
@@ -66,7 +66,7 @@ def test_modelled_patroni_choice_matches_observed_patroni_behaviour(
     replication: str, survivors: list[SurveyedReplica], promoted: str | None
 ) -> None:
     """Seen on Patroni 4.1.5; the cases that tell rules apart are tried again in tests/cluster/test_patroni.py."""
-    assert choose_candidate(survivors, Replication.parse(replication)).choices["Patroni"] == promoted
+    assert choose_candidate(survivors, SyncReplicationSetting.parse(replication)).choices["Patroni"] == promoted
 
 
 def test_repmgr_ignores_wal_of_a_replica_that_has_not_streamed_since_restart() -> None:
@@ -116,10 +116,10 @@ def test_unknown_primary_lsn_is_refused_unless_a_quorum_proves_safety() -> None:
     survivors = [SurveyedReplica("pg2", received=100), SurveyedReplica("pg3", received=100)]
     (refusal,) = choose_candidate(survivors, ASYNC).refusals
     assert re.search("pg2.*not known", refusal)
-    assert not choose_candidate(survivors, Replication("ANY", 1, "on")).refusals, (
+    assert not choose_candidate(survivors, SyncReplicationSetting("ANY", 1, "on")).refusals, (
         "the quorum proves what the position would"
     )
-    assert choose_candidate(survivors, Replication("ANY", 1, "local")).refusals, "local waits for no replica"
+    assert choose_candidate(survivors, SyncReplicationSetting("ANY", 1, "local")).refusals, "local waits for no replica"
 
 
 def test_a_replica_too_far_behind_is_refused() -> None:
@@ -169,7 +169,7 @@ def test_replica_promoted_without_refusal_has_every_quorum_acknowledged_commit(
         SurveyedReplica(f"pg{i + 2}", answers=False) if i in lost else SurveyedReplica(f"pg{i + 2}", received=lsn)
         for i, lsn in enumerate(received)
     ]
-    decision = choose_candidate(survivors, Replication("ANY", k, "on"))
+    decision = choose_candidate(survivors, SyncReplicationSetting("ANY", k, "on"))
     if decision.chosen is not None and not decision.refusals:
         assert decision.chosen.highest_lsn >= acknowledged
     if len(lost) < k:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from labkit._internal.sync_replication_setting import Replication, choose_strictest_setting
+from labkit._internal.sync_replication_setting import SyncReplicationSetting, choose_strictest_setting
 from labkit.ha.failover import rules
 from labkit.ha.failover.candidates import FailedPrimaryEvidence, choose_candidate
 from labkit.ha.failover.rules import SurveyedReplica, UnreplicatedWal
 
-ANY_1, ANY_2, ASYNC = Replication("ANY", 1), Replication("ANY", 2), Replication("off")
+ANY_1, ANY_2, ASYNC = SyncReplicationSetting("ANY", 1), SyncReplicationSetting("ANY", 2), SyncReplicationSetting("off")
 SYNC_SETTINGS = st.sampled_from([ANY_1, ANY_2, ASYNC])
 
 

@@ -24,7 +24,7 @@ def test_site_links_run_ids_to_their_reports_except_in_code_blocks(tmp_path: Pat
     page.parent.mkdir()
     first.write_text("`failover/1`, `<other>`\n")
     page.write_text("See `labkit report failover/1 > a`.\n\n```\nlabkit report failover/1\n```\n")
-    doc_pages.link_reports(tmp_path, {"failover/1": "runs/samples/failover-1.html"})
+    doc_pages.link_run_ids_to_reports(tmp_path, {"failover/1": "runs/samples/failover-1.html"})
     assert first.read_text() == '<a href="runs/samples/failover-1.html"><code>failover/1</code></a>, `<other>`\n'
     linked, fence = page.read_text().split("\n", 1)
     assert linked == 'See <a href="../runs/samples/failover-1.html"><code>labkit report failover/1 &gt; a</code></a>.'

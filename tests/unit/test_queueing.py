@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from labkit.analysis.statistics import queueing
 from labkit.analysis.statistics.queueing import (
+    bound_added_service_time_s,
     combine_stations,
-    min_added_service_s,
     multi_server_rates,
     solve_closed_model,
     solve_open_model,
@@ -97,7 +97,7 @@ def test_min_added_service_time_is_a_lower_bound(
     users: int, think_s: float, one_s: float, other_s: float, added_s: float
 ) -> None:
     before, after = mva(users, think_s, one_s, other_s), mva(users, think_s, one_s + added_s, other_s)
-    assert min_added_service_s(before, after) <= added_s * (1 + 1e-9)
+    assert bound_added_service_time_s(before, after) <= added_s * (1 + 1e-9)
 
 
 def simulated(
@@ -171,7 +171,7 @@ def test_pool_model_fits_a_service_that_also_works_outside_connections(elsewhere
     connections = (1, 2, 4, 8, 16)
     rates = [simulated(100, 0.0, count, 80e-6, elsewhere_s, http_s=120e-6, answers=4_000)[0] for count in connections]
     found = queueing.fit_pool_model(connections, rates)
-    assert found.fits
+    assert found.is_good_fit
     assert found.busy_s == pytest.approx(200e-6, rel=0.05)
 
 
@@ -179,10 +179,12 @@ CONNECTIONS = np.repeat([1, 2, 4, 8, 16, 32, 64], 3)
 
 
 def test_pool_model_intervals_cover_the_true_parameters() -> None:
-    truth = queueing.PoolModel(150e-6, 600e-6, 0.002, intervals={}, relative_errors={}, noise_margin=0.0).rates(64)
+    truth = queueing.PoolModel(
+        150e-6, 600e-6, 0.002, intervals={}, relative_errors={}, noise_margin=0.0
+    ).throughput_by_connections(64)
     noise = np.random.default_rng(2).normal(1, 0.02, len(CONNECTIONS))
     found = queueing.fit_pool_model(CONNECTIONS.tolist(), (truth[CONNECTIONS - 1] * noise).tolist())
-    assert found.fits
+    assert found.is_good_fit
     for name, value in {"busy_s": 150e-6, "elsewhere_s": 600e-6, "crowding": 0.002}.items():
         low, high = found.intervals[name]
         assert low <= value <= high, name

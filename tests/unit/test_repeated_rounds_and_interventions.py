@@ -14,10 +14,10 @@ from fix_records import a_host_cpu, a_load
 from labkit.analysis.frames.request_stats import list_result_blocks
 from labkit.errors import LoadError
 from labkit.experiments import bottleneck_interventions
-from labkit.experiments.bottleneck_interventions import run_interventions
+from labkit.experiments.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.experiments.measured_rounds import measure_rounds
-from labkit.experiments.paired_rounds import order_in_round
-from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
+from labkit.experiments.read_load import PreparedReadLoad
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
@@ -45,14 +45,14 @@ class FakeLab:
         self.generators = SimpleNamespace(shards=1, is_local=True, uses_external_generator=False)
         nothing = lambda: None  # noqa: E731
         sampler = SimpleNamespace(sample_now=nothing, sample_between_loads=nothing, cpu_counters=lambda: self)
-        self.reads = ReadLoad(self.run, self.generators, bar, 0.0, 1.0, 0, None, {}, None, {}, sampler, [])
+        self.reads = PreparedReadLoad(self.run, self.generators, bar, 0.0, 1.0, 0, None, {}, None, {}, sampler, [])
 
     def usage_between(self, from_ns: int, to_ns: int) -> Any:
         """Return the host CPU usage of the block that spans this interval."""
         block = next(b for b in self.run.blocks_of(LoadBlock) if (b.warm_until_ns, b.to_ns) == (from_ns, to_ns))
         return BUSY if self.disturbed(block) else QUIET
 
-    def run_block(self, reads: ReadLoad, planned: ScheduledBlock[ServingNodes]) -> LoadBlock:
+    def run_block(self, reads: PreparedReadLoad, planned: ScheduledBlock[ServingNodes]) -> LoadBlock:
         cell, when = planned.cell, planned.arrivals
         planned.prepare_servers()
         if self.refused(cell):
@@ -108,7 +108,7 @@ def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeLab:
     monkeypatch.setattr(bottleneck_interventions, "GeneratorPool", started)
     monkeypatch.setattr(bottleneck_interventions.psutil, "cpu_count", lambda: 2)
     made = FakeLab(tmp_path)
-    monkeypatch.setattr(ReadLoad, "run_block", lambda reads, planned: made.run_block(reads, planned))
+    monkeypatch.setattr(PreparedReadLoad, "run_block", lambda reads, planned: made.run_block(reads, planned))
     return made
 
 
@@ -120,7 +120,7 @@ def plan_of(
         ScheduledBlock(BlockSchedulePosition(workload=workload, arm=arm, round=r), None, serving, when, 1.0)  # type: ignore[arg-type]
         for workload in workloads or ("get-user",)
         for r in range(rounds)
-        for arm in order_in_round(r, ARMS)
+        for arm in reverse_in_odd_rounds(r, ARMS)
     ]
 
 
@@ -176,7 +176,7 @@ def intervention_blocks(lab: FakeLab, plan: list[ScheduledBlock], **changes: Any
     measured(lab, plan)
     lab.asked.clear()
     lab.shard_counts.clear()
-    run_interventions(lab.reads, plan, ReadScaling.build(changes))
+    rerun_with_one_factor_changed(lab.reads, plan, ReadScaling.build(changes))
     return [block for block in lab.run.blocks_of(LoadBlock) if block.intervention]
 
 

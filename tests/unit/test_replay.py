@@ -14,14 +14,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit._internal import paths
-from labkit._internal.sync_replication_setting import Replication
-from labkit.analysis.animation import Clip, Frame, PotentialLoss, to_plain_text
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
+from labkit.analysis.animation import Frame, PotentialLoss, ReplayClip, to_plain_text
 from labkit.analysis.failover_playback import replay
 from labkit.analysis.failover_playback.failover_record import (
     NS_PER_MS,
     AcknowledgedRows,
     FailoverRecord,
-    FaultEffect,
+    FaultAppearance,
     NodeSample,
     to_int_array,
 )
@@ -37,7 +37,7 @@ REPLICAS = ("pg2", "pg3")
 ROW_BYTES = 160
 
 
-def opening_frame(shown: Clip) -> Frame:
+def opening_frame(shown: ReplayClip) -> Frame:
     return next(frame for frame in shown.frames if frame.time_s == shown.start_s)
 
 
@@ -73,12 +73,12 @@ def simulate_failover(
             "old": "pg1",
             "new": "pg1",
             "faulted_node": "pg1",
-            "fault_effect": FaultEffect(""),
+            "fault_effect": FaultAppearance(""),
         },
         **{"from_ns": 0, "fault_ns": 1000 * NS_PER_MS, "to_ns": 1000 * NS_PER_MS},
         acknowledged={"pg1": AcknowledgedRows(to_int_array(sent[order]), to_int_array(done[order]))},
         samples={node: [sample(node, at_ns) for at_ns in range(0, 1001 * NS_PER_MS, 50 * NS_PER_MS)] for node in nodes},
-        replication=Replication("ANY" if waits else "off"),
+        replication=SyncReplicationSetting("ANY" if waits else "off"),
     )
     return of, {"done": done, **arrived}
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from labkit.ha.managers.managed_cluster import ClusterMember
 from labkit.ha.managers.repmgr import cluster
-from labkit.ha.managers.repmgr.cluster import collect_rejoin_logs, parse_cluster_show
+from labkit.ha.managers.repmgr.cluster import parse_cluster_show, read_and_delete_rejoin_logs
 
 FAILOVER_LOG = """\
 [2026-12-17 17:39:43] [WARNING] unable to connect to upstream node "pg1" (ID: 1)
@@ -67,6 +67,6 @@ def test_rejoin_logs_are_read_only_from_regular_files_owned_by_the_user(tmp_path
     own.write_text("/servers/pg1 follows", encoding="utf-8")
     os.mkfifo(tmp_path / "node-rejoin.pipe.log")
     (tmp_path / "node-rejoin.link.log").symlink_to(own)
-    assert collect_rejoin_logs(tmp_path, os.geteuid() + 1, folders) == ""
-    assert collect_rejoin_logs(tmp_path, os.geteuid(), folders) == "/servers/pg1 follows"
+    assert read_and_delete_rejoin_logs(tmp_path, os.geteuid() + 1, folders) == ""
+    assert read_and_delete_rejoin_logs(tmp_path, os.geteuid(), folders) == "/servers/pg1 follows"
     assert not own.exists()

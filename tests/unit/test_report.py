@@ -13,9 +13,9 @@ from fix_runs import MakeRun, edit
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit.analysis import plots
-from labkit.analysis.formatting import Table, TextTable
+from labkit.analysis.formatting import TextTable, UntruncatedTable
 from labkit.analysis.report import html_embedding, report, tables
-from labkit.analysis.report.page import FrontMatter
+from labkit.analysis.report.page import ReportFrontMatter
 from labkit.experiments import catalogue
 from labkit.results.schema.answer import Answer, Caveat, FollowUp
 from labkit.results.store import Run, read_run
@@ -43,7 +43,7 @@ def page(tmp_path: Path) -> str:
     ]
     nbformat.write(new_notebook(cells=cells), tmp_path / "x.ipynb")
     return report.export_notebook_as_html(
-        tmp_path / "x.ipynb", tmp_path / "out" / "x.html", FrontMatter(footer="run & footer")
+        tmp_path / "x.ipynb", tmp_path / "out" / "x.html", ReportFrontMatter(footer="run & footer")
     ).read_text()
 
 
@@ -69,7 +69,7 @@ def test_figure_is_inlined_as_svg_with_an_accessible_label(page: str) -> None:
 def test_figures_share_a_page_without_sharing_ids_or_styles() -> None:
     """matplotlib reuses ids in every figure, and emits a style rule that would apply to the entire page."""
     with plots.style.style_context():
-        sheet = plots.Sheet()
+        sheet = plots.FigureWithAltText()
         (point,) = sheet.subplots().plot([1, 2], [1, 2], "o")
         plots.style.set_tooltip(point, "<2 & more")
     embedded = html_embedding.make_svg_embedder()
@@ -90,7 +90,7 @@ def test_table_width_is_estimated_and_sentence_cells_are_marked() -> None:
     narrow = pd.DataFrame({"p50, ms": ["0.2", "0.3"]}, index=["primary alone", "replicas"])
     wide = pd.DataFrame({f"figure {n}, ms": ["12,345"] for n in range(6)}, index=["primary alone"])
     reason = "p99 126 ms, 4,078 dropped, answers did not keep up with the offered rate"
-    trials = Table({"p99, ms": ["126"], "interval": ["+131.7 % (−14.6 … +528.6 %)"], "because of": [reason]})
+    trials = UntruncatedTable({"p99, ms": ["126"], "interval": ["+131.7 % (−14.6 … +528.6 %)"], "because of": [reason]})
     assert html_embedding.min_table_width(narrow.to_html()) < 370 < html_embedding.min_table_width(wide.to_html()) < 920
     assert html_embedding.min_table_width(pd.concat([wide] * 3, axis=1).to_html()) > 920
     long_names = narrow.set_axis(["the primary alone with more connections"] * 2)
@@ -152,7 +152,7 @@ def render_with_answer(folder: Path, text: str, **more: object) -> BeautifulSoup
     nbformat.write(new_notebook(cells=[new_markdown_cell(text)]), folder / "x.ipynb")
     answer = Answer.model_validate({"question": "Why?", "says": "Because.", "short": "because"} | more)
     written = report.export_notebook_as_html(
-        folder / "x.ipynb", folder / "x.html", FrontMatter(answer, facts=["x"], command="labkit <run>")
+        folder / "x.ipynb", folder / "x.html", ReportFrontMatter(answer, facts=["x"], command="labkit <run>")
     )
     return BeautifulSoup(written.read_text(encoding="utf-8"), "html.parser")
 

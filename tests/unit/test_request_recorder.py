@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from labkit.loadgen.generator import records
-from labkit.results.parquet import PartWriter, Tables
+from labkit.results.parquet import ParquetFileWriter, RunTables
 from labkit.results.schema import OUTCOMES
 
 record = st.tuples(
@@ -32,14 +32,14 @@ def test_records_round_trip_regardless_of_flush_points(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     folder = tmp_path_factory.mktemp("run")
-    with PartWriter(folder / "ops" / "part.parquet", "ops") as writer:
+    with ParquetFileWriter(folder / "ops" / "part.parquet", "ops") as writer:
         recorder = records.RequestRecorder(writer, block=7, nodes=NODES)
         for i, row in enumerate(rows):
             recorder.add(*row)
             if i in flushes:
                 recorder.flush()
         recorder.flush()
-    frame = Tables(folder).table("ops")
+    frame = RunTables(folder).read_table("ops")
     back = list(
         zip(
             *(frame[name] for name in ("start_ns", "wait_ns", "latency_ns", "rows", "sqlstate", "node", "outcome")),
@@ -52,7 +52,7 @@ def test_records_round_trip_regardless_of_flush_points(
 
 
 def test_full_buffer_flushes_automatically_and_counts_the_measured_window(tmp_path: Path) -> None:
-    with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
+    with ParquetFileWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = records.RequestRecorder(writer, block=0, nodes=NODES)
         recorder.window = (1000, 2000)
         n = recorder.limit // recorder.record_size
@@ -64,7 +64,7 @@ def test_full_buffer_flushes_automatically_and_counts_the_measured_window(tmp_pa
 
 
 def test_connection_busy_time_is_clipped_to_the_measured_window(tmp_path: Path) -> None:
-    with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
+    with ParquetFileWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = records.RequestRecorder(writer, block=0, nodes=NODES)
         recorder.window = (1000, 2000)
         for start, wait, latency in ((0, 0, 500), (900, 50, 250), (1500, 400, 800), (800, 0, 5000), (1990, 100, 200)):
@@ -74,7 +74,7 @@ def test_connection_busy_time_is_clipped_to_the_measured_window(tmp_path: Path) 
 
 
 def test_take_new_records_returns_each_record_once(tmp_path: Path) -> None:
-    with PartWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
+    with ParquetFileWriter(tmp_path / "ops" / "part.parquet", "ops") as writer:
         recorder = records.RequestRecorder(writer, block=0, nodes=NODES, keep_fresh=True)
         seen: list[np.ndarray] = []
         for i in range(10):
@@ -88,10 +88,10 @@ def test_take_new_records_returns_each_record_once(tmp_path: Path) -> None:
 
 
 def test_parquet_file_is_invisible_to_readers_until_its_writer_closes(tmp_path: Path) -> None:
-    writer = PartWriter(tmp_path / "ops" / "part.parquet", "ops")
+    writer = ParquetFileWriter(tmp_path / "ops" / "part.parquet", "ops")
     recorder = records.RequestRecorder(writer, block=0, nodes=NODES)
     recorder.add(1, 0, 1, 1, "", 0, records.OK)
     recorder.flush()
-    assert not Tables(tmp_path).has("ops")
+    assert not RunTables(tmp_path).has_table("ops")
     writer.close()
-    assert len(Tables(tmp_path).table("ops")) == 1
+    assert len(RunTables(tmp_path).read_table("ops")) == 1

@@ -17,7 +17,11 @@ from labkit._internal import paths
 from labkit.analysis import export
 from labkit.analysis.statistics import compare
 from labkit.experiments.routing import figures, findings
-from labkit.experiments.routing.failure_stats import is_write_trial, route_tradeoffs, summarize_failure_trials
+from labkit.experiments.routing.failure_stats import (
+    is_write_trial,
+    summarize_failure_trials,
+    tabulate_cpu_and_disruption_per_route,
+)
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.experiments.routing.summary import build_summary_chart
@@ -90,7 +94,7 @@ def _write(run: Run, number: int, done: np.ndarray, last: float, failing: int = 
     none = np.zeros(len(done), np.int32)
     by_last = (np.arange(len(done)) % 100 < 100 * last).astype(np.int32)
     outcome = np.where((np.arange(len(done)) >= 20) & (np.arange(len(done)) < 20 + failing), 1, 0).astype(np.int32)
-    with run.writer("ops", number) as ops:
+    with run.open_table_writer("ops", number) as ops:
         ops.write(
             {"block": none + number, "node": (by_last, list(NODES)), "start_ns": done - 1_000_000, "wait_ns": none}
             | {"latency_ns": none + 1_000_000, "outcome": (outcome, OUTCOMES), "sqlstate": (none, [""]), "rows": none}
@@ -147,11 +151,11 @@ def test_failure_trials_rank_routing_methods_and_are_excluded_from_steady_state_
     assert len(findings.tabulate_main_metrics(run)) == 2
     assert findings.find_validity_problems(run) == []
     assert summarize_failure_trials(run).set_index("route")["bad_s"].to_dict() == {"round-robin": 2.0, "libpq": 0.1}
-    assert route_tradeoffs(run)["bad_s"].tolist() == [2.0, 0.1]
-    assert findings.recommended_routes(run)["take"]["Reads continue when a replica dies"] == "libpq"
+    assert tabulate_cpu_and_disruption_per_route(run)["bad_s"].tolist() == [2.0, 0.1]
+    assert findings.tabulate_recommended_routes(run)["take"]["Reads continue when a replica dies"] == "libpq"
     assert re.search(r"2 failures.*0\.1 s instead.*2 s", run.answer.adds)
-    assert run.answer.tag == "2 trials"
-    (even_again,) = set(findings.failure_trials_table(run)["even again after, s"])
+    assert run.answer.short_warning == "2 trials"
+    (even_again,) = set(findings.tabulate_failure_trials(run)["even again after, s"])
     assert re.search("^not .*2 of 2", even_again)
     drawn = build_summary_chart(run)
     assert drawn is not None
@@ -168,7 +172,7 @@ def test_failure_trials_rank_routing_methods_and_are_excluded_from_steady_state_
 
 def test_run_without_failure_trials_reports_that_none_was_tried(run_of: RunOf) -> None:
     run = run_of({"round-robin": 1000})
-    assert findings.failure_trials_table(run).iloc[0, 0] == "none was tried"
+    assert findings.tabulate_failure_trials(run).iloc[0, 0] == "none was tried"
     assert run.answer.says == "Nothing was compared."
     assert build_summary_chart(run) is None
     assert "No failure" in run_of({"round-robin": 1000, BALANCED: 800}).answer.adds

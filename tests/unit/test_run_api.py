@@ -175,7 +175,7 @@ def test_latest_is_the_newest_run_with_results(own_runs: RunStore, caplog: pytes
 def test_warmup_commits_are_excluded_from_requests(own_runs: RunStore, warm_until_ns: int | None) -> None:
     run = own_runs.create("quorum-commit", {"warmup_s": 1.0})
     sent = np.array([1, 3, 5]) * SECOND // 2
-    with run.writer("writes", 0) as writes:
+    with run.open_table_writer("writes", 0) as writes:
         same = {"block": [0] * 3, "rows": [1] * 3, "node": ["pg1"] * 3, "outcome": ["ok"] * 3, "sqlstate": [""] * 3}
         writes.write(same | {"key": [0, 1, 2], "intent_ns": sent, "done_ns": sent + np.array([9, 1, 2]) * 10**6})
     figures = {"transactions": {"ok": 2}, "rate_per_s": 1.0, "commit_p50_ms": 1.5, "commit_p99_ms": 1.99}

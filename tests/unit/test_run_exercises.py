@@ -137,7 +137,7 @@ def test_pool_size_answer_is_graded_against_the_measured_sweep(monkeypatch: pyte
     run = ["--run", sample("service")]
     monkeypatch.setattr(
         pool_size,
-        "find_sufficient_size",
+        "find_smallest_sufficient_pool_size",
         lambda _: pool_size.SufficientPoolSize(
             smallest_confirmed=8, smallest_possible=4, measured_sizes=(1, 2, 4, 8, 16)
         ),
@@ -151,7 +151,7 @@ def test_pool_size_answer_is_graded_against_the_measured_sweep(monkeypatch: pyte
         assert "not a number" in refused.output
     monkeypatch.setattr(
         pool_size,
-        "find_sufficient_size",
+        "find_smallest_sufficient_pool_size",
         lambda _: pool_size.SufficientPoolSize(
             smallest_confirmed=None, smallest_possible=4, measured_sizes=(1, 2, 4, 8, 16)
         ),
@@ -268,7 +268,7 @@ def test_durability_exercises_require_a_safe_mode_and_a_nonzero_loss_bound(monke
 def test_routing_exercise_accepts_the_routing_methods_with_least_downtime(monkeypatch: pytest.MonkeyPatch) -> None:
     seconds = {"libpq": 4.0, "haproxy-leastconn": 1.2, "round-robin": 1.25, "pgpool-session": 9.0}
     known = pd.DataFrame({"route": list(seconds), "bad_s": list(seconds.values())})
-    monkeypatch.setattr(consistency_and_routing, "route_tradeoffs", lambda _: known)
+    monkeypatch.setattr(consistency_and_routing, "tabulate_cpu_and_disruption_per_route", lambda _: known)
     right = [judged("choose-a-route", route, "--run", sample("routing")) for route in known["route"]]
     assert right == [[False], [True], [True], [False]]
 
@@ -277,10 +277,10 @@ def test_anomaly_predictions_are_graded_per_policy(expect: Callable[..., None]) 
     run = open_run(sample("read-consistency"))
     found = compute_anomaly_rates(run).query("scenario == 'steady' and verdict == 'seen'")
     where = ("--run", str(run.path))
-    expect(**{names.expectation_parameter_name(anomaly): "primary-only" for anomaly in ANOMALIES})
+    expect(**{names.anomaly_prediction_parameter_name(anomaly): "primary-only" for anomaly in ANOMALIES})
     assert judged("foresee-the-anomalies", *where) == [False] * len(ANOMALIES)
     right = {
-        names.expectation_parameter_name(anomaly): ",".join(found["policy"][found["anomaly"] == anomaly])
+        names.anomaly_prediction_parameter_name(anomaly): ",".join(found["policy"][found["anomaly"] == anomaly])
         for anomaly in ANOMALIES
     }
     expect(**right)

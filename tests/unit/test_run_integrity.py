@@ -24,7 +24,7 @@ from labkit.experiments.failover import findings
 from labkit.experiments.streaming_replication import findings as streaming
 from labkit.ha.failover import readback
 from labkit.results.checkers import audit, completeness
-from labkit.results.schema.events import NodeSnapshot, Stall
+from labkit.results.schema.events import NodeSnapshot, ServerStalled
 from labkit.results.store import Run, RunStore, read_run
 
 PROMOTED = "survivors/block-00000-promoted.parquet"
@@ -34,7 +34,7 @@ def test_parquet_file_not_listed_in_run_json_is_reported_and_not_counted_as_dupl
     run = a_failover(tmp_path)
     stray = run.path / "survivors" / "block-00000-promoted-1.parquet"
     shutil.copy(run.path / PROMOTED, stray)
-    (problem,) = completeness.find_problems(read_run(run.path))
+    (problem,) = completeness.find_missing_or_damaged_data(read_run(run.path))
     assert problem.startswith(f"{stray} is not listed")
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
@@ -98,7 +98,7 @@ def interrupted_in_second_block(root: Path) -> Run:
         keys = np.arange(3, dtype=np.int64) + 10 * number
         columns: dict[str, Any] = {"block": np.full(3, number), "key": keys, "rows": np.ones(3, np.int32)}
         columns |= {"node": ["pg1"] * 3, "intent_ns": [1, 2, 3], "done_ns": [2, 3, 4]}
-        with run.writer("writes", number) as writer:
+        with run.open_table_writer("writes", number) as writer:
             writer.write(columns | {"outcome": ["ok"] * 3, "sqlstate": [""] * 3})
         readback.record_rows(run, number, "promoted", "pg2", keys, keys)
         if number == 0:
@@ -112,16 +112,18 @@ def test_parquet_files_of_an_unfinished_block_are_reported_and_not_read(tmp_path
     assert audit.audit_run(run, 0).verdict == "true"
     with pytest.raises(RunDamaged, match=r"00001-promoted.parquet .*not listed.*not finish"):
         run.table("survivors", block=1)
-    killed, missing, unread = completeness.find_problems(run)
+    killed, missing, unread = completeness.find_missing_or_damaged_data(run)
     assert re.search("not finish.*killed", killed)
     assert re.search("^1 of 2 .*missing: ANY 1/on kill", missing)
     assert unread.endswith("not read: writes/block-00001.parquet, survivors/block-00001-promoted.parquet")
     with run.hold_lock():
         running = read_run(run.path)
         assert running.table("survivors")["key"].tolist() == [0, 1, 2]
-        assert not any("not listed" in problem for problem in completeness.find_problems(running)), "still running"
-    run.drop_unfinished()
-    assert not run.has("survivors", 1)
+        assert not any("not listed" in problem for problem in completeness.find_missing_or_damaged_data(running)), (
+            "still running"
+        )
+    run.delete_unfinished_block_files()
+    assert not run.has_table("survivors", 1)
 
 
 def test_cli_reports_the_missing_blocks_of_a_durability_matrix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,7 +150,7 @@ def with_events(root: Path) -> Run:
     run = a_failover(root)
     run.set_status("measured")
     for moment in (1, 2, 3):
-        run.record_event(Stall(node="pg1", from_ns=moment, to_ns=moment + 1))
+        run.record_event(ServerStalled(node="pg1", from_ns=moment, to_ns=moment + 1))
     run.set_status("complete")
     return run
 
@@ -156,8 +158,8 @@ def with_events(root: Path) -> Run:
 @pytest.mark.parametrize("what", ["a line less", "another line", "the last line cut off", "one more line", "no file"])
 def test_modified_events_file_is_reported_as_damaged(what: str, tmp_path: Path) -> None:
     run = with_events(tmp_path)
-    assert [stall.from_ns for stall in read_run(run.path).events_of(Stall)] == [1, 2, 3]
-    assert completeness.find_problems(run) == []
+    assert [stall.from_ns for stall in read_run(run.path).events_of(ServerStalled)] == [1, 2, 3]
+    assert completeness.find_missing_or_damaged_data(run) == []
     file = run.path / "events.jsonl"
     first, second, third = file.read_bytes().splitlines(keepends=True)
     how = "does not match its recorded"
@@ -170,37 +172,39 @@ def test_modified_events_file_is_reported_as_damaged(what: str, tmp_path: Path) 
         file.write_bytes(b"".join(left[what]))
         how = "has lines" if what == "one more line" else how
     damaged = read_run(run.path)
-    (problem,) = completeness.find_problems(damaged)
+    (problem,) = completeness.find_missing_or_damaged_data(damaged)
     assert problem.startswith(f"{file} {how}")
     with pytest.raises(RunDamaged):
-        damaged.events_of(Stall)
+        damaged.events_of(ServerStalled)
     with pytest.raises(RunDamaged):
         findings.load_step_times(damaged)
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
     assert f"damaged: {file} {how}" in done.stderr
     damaged.set_status("complete")
-    assert len(completeness.find_problems(read_run(run.path))) == 1, "no digest is taken of what was damaged before"
+    assert len(completeness.find_missing_or_damaged_data(read_run(run.path))) == 1, (
+        "no digest is taken of what was damaged before"
+    )
 
 
 def test_complete_old_run_without_events_is_damaged_rather_than_interrupted(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("streaming-replication", {})
     with pytest.raises(RunUnreadable, match=r"interrupted.*'node'"):
-        streaming.require_events(run, NodeSnapshot)
+        streaming.read_required_events(run, NodeSnapshot)
     run.set_status("complete")
     run.record.events = None  # older runs have no digest of their events
     with pytest.raises(RunDamaged, match=r"complete.*events.jsonl.*'node'") as error:
-        streaming.require_events(run, NodeSnapshot)
+        streaming.read_required_events(run, NodeSnapshot)
     assert error.value.exit_code == 1
 
 
 def test_events_of_a_killed_run_are_verified_up_to_its_last_block(tmp_path: Path) -> None:
     run = RunStore(tmp_path).create("failover", {})
-    run.record_event(Stall(node="pg1", from_ns=1, to_ns=2))
+    run.record_event(ServerStalled(node="pg1", from_ns=1, to_ns=2))
     run.record_blocks(a_trial())
-    run.record_event(Stall(node="pg1", from_ns=2, to_ns=3))
+    run.record_event(ServerStalled(node="pg1", from_ns=2, to_ns=3))
     killed = read_run(run.path)
-    assert [stall.from_ns for stall in killed.events_of(Stall)] == [1, 2], "later events are read as well"
+    assert [stall.from_ns for stall in killed.events_of(ServerStalled)] == [1, 2], "later events are read as well"
     file = run.path / "events.jsonl"
     file.write_bytes(file.read_bytes().splitlines(keepends=True)[1])
     with pytest.raises(RunDamaged, match=r"events.jsonl .*sha256"):
@@ -227,7 +231,7 @@ def test_run_interrupted_during_its_first_warm_up_gets_no_report(tmp_path: Path)
     assert done.exit_code == 1
     assert re.search("no finished block.*SIGTERM", done.stderr)
     assert re.search("2 of 2.*missing", done.stderr)
-    assert (run.summary().valid, run.page.exists()) == (False, False)
+    assert (run.summary().valid, run.report_path.exists()) == (False, False)
 
 
 def test_conditions_table_lists_the_checksummed_files(tmp_path: Path) -> None:

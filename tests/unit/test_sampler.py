@@ -10,7 +10,7 @@ import pytest
 from labkit.errors import ClusterError
 from labkit.metrics import Sampler, sampler
 from labkit.metrics.probe import TimestampedReadings
-from labkit.metrics.sampler import TickSchedule
+from labkit.metrics.sampler import SampleSchedule
 from labkit.results.store import RunStore
 
 
@@ -60,7 +60,7 @@ def events(run, kind):
 
 
 def test_ticks_are_due_at_multiples_of_the_interval_regardless_of_duration():
-    schedule, due = TickSchedule(1.0, start=100.0), []
+    schedule, due = SampleSchedule(1.0, start=100.0), []
     for took_s in (0.3, 0.9, 2.5, 0.1):
         due.append(schedule.next_due)
         schedule.advance(due[-1], due[-1] + took_s)
@@ -74,8 +74,8 @@ def test_sample_now_samples_immediately_without_affecting_the_schedule(run, monk
         made.sample_now()
         made.sample_now()
         assert made.ticks == 3
-    assert len(values(run)) == made.summary().ticks == 4  # the first and the last are taken anyway
-    assert made.summary().missed == 0
+    assert len(values(run)) == made.summarize_overhead().ticks == 4  # the first and the last are taken anyway
+    assert made.summarize_overhead().missed == 0
     made.sample_now()  # must not block after the sampler has stopped
 
 
@@ -101,7 +101,9 @@ def test_missed_ticks_are_counted_and_not_caught_up(run):
     began = time.monotonic()
     with sampling(run, Probe(stall)) as made:
         wait_until(lambda: made.ticks >= 5)
-    assert 7 <= made.summary().missed <= (time.monotonic() - began) / 0.05 + 3 - made.summary().ticks
+    assert (
+        7 <= made.summarize_overhead().missed <= (time.monotonic() - began) / 0.05 + 3 - made.summarize_overhead().ticks
+    )
 
 
 def test_failing_probe_records_one_event_and_does_not_affect_other_probes(run):
@@ -162,8 +164,8 @@ def test_samples_are_flushed_periodically_and_a_second_sampler_appends(run, monk
     for _ in range(2):
         with sampling(run, Probe(lambda: 1.0)) as made:
             wait_until(lambda: made.ticks >= 10)
-            wait_until(lambda: run.has("samples"))  # before the end
-        rows += made.summary().rows
+            wait_until(lambda: run.has_table("samples"))  # before the end
+        rows += made.summarize_overhead().rows
     assert len(run.table("samples")) == rows
     assert len(list((run.path / "samples").glob("*.parquet"))) >= 4
 

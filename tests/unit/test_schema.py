@@ -91,7 +91,9 @@ def test_events_round_trip(
     for event in noted:
         run.record_event(event)
     found = run.events_of(Event)
-    assert [event.changed(t_ns=0, kind=event.kind) for event in noted] == [event.changed(t_ns=0) for event in found]
+    assert [event.with_changes(t_ns=0, kind=event.kind) for event in noted] == [
+        event.with_changes(t_ns=0) for event in found
+    ]
     assert [type(event) for event in found] == [type(event) for event in noted]
     assert all(event.t_ns > 0 for event in found)
     assert run.events()["kind"].tolist() == [event.kind for event in noted]
@@ -167,7 +169,7 @@ def test_missing_or_mistyped_parameter_is_reported_with_its_file(
     recorded = sample_of("quorum-commit")
     run = RunStore(tmp_path).create("quorum-commit", asked)
     run.update(blocks=recorded.blocks, demonstrations=recorded.record.demonstrations)
-    for read in (catalogue.build_answer, quorum_commit.commits_with_stopped_replicas):
+    for read in (catalogue.build_answer, quorum_commit.tabulate_commits_with_stopped_replicas):
         with pytest.raises(RunUnreadable) as caught:
             read(run)
         assert str(run.path / "run.json") in str(caught.value)

@@ -11,7 +11,7 @@ import pytest
 from labkit.errors import BadInput
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.loadgen.workloads.script.script_files import read_script_mix, read_setup
+from labkit.loadgen.workloads.script.script_files import read_script_mix, read_setup_file
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def test_scripts_with_windows_encodings_and_line_endings_are_read(tmp_path: Path
     (file := tmp_path / "mine.sql").write_text("SELECT 'Z\u00fcrich\n';\n-- writes\n", encoding, newline="\r\n")
     (script,) = read_script_mix(str(file)).scripts
     assert script.is_marked_as_writing
-    assert script.statements[0].sql == read_setup(str(file)).statements[0].sql == "SELECT 'Z\u00fcrich\n'"
+    assert script.statements[0].sql == read_setup_file(str(file)).statements[0].sql == "SELECT 'Z\u00fcrich\n'"
 
 
 def test_non_text_files_are_rejected_with_a_printable_message(tmp_path: Path) -> None:

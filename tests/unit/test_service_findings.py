@@ -63,8 +63,8 @@ def test_summary_reports_idle_connections_when_requests_wait_in_the_pool(make_se
 
 def test_bottleneck_is_unknown_when_other_programs_used_the_cpu(make_service_run: MakeRun) -> None:
     run = make_service_run(several=3000.0, pools=(), policies=())
-    run.update(blocks=[block.changed(host_cpu=a_host_cpu(others=1.0), disturbed=True) for block in run.blocks])
-    assert run.answer.tag == "shared CPU"
+    run.update(blocks=[block.with_changes(host_cpu=a_host_cpu(others=1.0), disturbed=True) for block in run.blocks])
+    assert run.answer.short_warning == "shared CPU"
     assert run.answer.next[0].answer.startswith("Unknown")
 
 
@@ -78,8 +78,8 @@ def test_latency_parts_sum_to_the_total_latency(service_run: Run) -> None:
 
 def test_latency_breakdown_is_withheld_when_parts_do_not_sum_to_the_total(make_service_run: MakeRun) -> None:
     run = make_service_run(timed_slower=1.1, pools=(), policies=())
-    assert run.answer.tag == "parts unknown"
-    assert re.search("110|109", run.answer.doubt)
+    assert run.answer.short_warning == "parts unknown"
+    assert re.search("110|109", run.answer.main_warning)
     assert "of its time" not in run.answer.heading
     assert isinstance(build_summary_chart(run), ChangeChart)
 
@@ -138,7 +138,7 @@ def test_invalid_service_parameters_are_rejected_up_front(values: dict[str, Any]
 
 def test_missing_interval_and_cpu_samples_are_reported(make_service_run: MakeRun) -> None:
     run = make_service_run(pools=(), policies=(), rounds=1)
-    run.update(blocks=[block.changed(host_cpu=None) for block in run.blocks])
+    run.update(blocks=[block.with_changes(host_cpu=None) for block in run.blocks])
     assert np.isnan(request_breakdown.compute_latency_breakdown(run)["low"]).all()
     assert re.search("1 round.*no confidence interval", run.answer.adds)
     assert "not known" in request_breakdown.tabulate_cpu_per_request(run).to_string()
@@ -158,7 +158,7 @@ def test_single_service_process_is_the_bottleneck_only_if_several_processes_are_
 @pytest.mark.parametrize("values", [{"connections": 2}, {"connections": 140, "step_s": 0}, {"vus": 1}])
 def test_service_uses_one_process_when_parameters_leave_no_room_for_more(values: dict[str, Any]) -> None:
     p = ThroughAService.build(values)
-    assert not p.includes_multi_process
+    assert not p.includes_multi_process_arms
     assert "service_processes: skipping the multi-process service" in p.list_adjustment_notices()[-1]
 
 

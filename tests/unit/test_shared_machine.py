@@ -34,7 +34,7 @@ def sample(experiment: str, account: Callable[[Block], HostCpu | None]) -> Run:
 
 
 def _with_host_cpu(block: Block, account: HostCpu | None) -> Block:
-    return block.changed(host_cpu=account, disturbed=account and account.disturbed)
+    return block.with_changes(host_cpu=account, disturbed=account and account.has_interference)
 
 
 def warnings_of(run: Run) -> str:
@@ -48,7 +48,7 @@ def counted(answer: Answer) -> list[tuple[str, int]]:
 def test_trials_with_cpu_interference_still_count_towards_durability_matrix_losses() -> None:
     quiet = sample("durability-matrix", lambda _: QUIET).answer
     run = sample("durability-matrix", lambda block: BUSY if block.block % 2 else QUIET)
-    assert f"in {len(run.blocks) // 2} of {len(run.blocks)} measurements" in run.answer.doubt
+    assert f"in {len(run.blocks) // 2} of {len(run.blocks)} measurements" in run.answer.main_warning
     assert (run.answer.says, counted(run.answer)) == (quiet.says, counted(quiet))
 
 
@@ -67,7 +67,7 @@ def test_killed_run_warns_about_missing_host_cpu_data(make_run: Callable[..., Ru
     run.update(blocks=run.blocks)
     assert run.state == "cut off"
     assert "not record whether" in warnings_of(read_run(run.path))
-    run.update(blocks=[block.changed(host_cpu=QUIET) for block in run.blocks[:3]] + list(run.blocks[3:]))
+    run.update(blocks=[block.with_changes(host_cpu=QUIET) for block in run.blocks[:3]] + list(run.blocks[3:]))
     assert re.search("1 of 4.*killed", frames.unaccounted(read_run(run.path))[0])
 
 
@@ -82,7 +82,7 @@ def test_uneven_machine_speed_between_rounds_is_reported(make_run: Callable[...,
     run = make_run(host_cpu=a_host_cpu(speed=10_000.0))
     assert frames.uneven_speed(run) == []
     first, *others = run.blocks
-    run.update(blocks=[first.changed(host_cpu=a_host_cpu(speed=5_200.0)), *others])
+    run.update(blocks=[first.with_changes(host_cpu=a_host_cpu(speed=5_200.0)), *others])
     (warning,) = frames.uneven_speed(run)
     assert "1.92 times" in warning
     assert "factor of 1.9" in warnings_of(run)
@@ -127,7 +127,7 @@ def test_single_subsecond_block_is_not_flagged_for_cpu_interference(tmp_path: Pa
         run, _sampler(lambda from_ns, _: a_host_cpu(others=0.3) if from_ns == begun_ns else QUIET)
     )
     assert run.blocks[0].host_cpu is not None
-    assert run.blocks[0].host_cpu.disturbed
+    assert run.blocks[0].host_cpu.has_interference
     assert not any(block.disturbed for block in run.blocks)
     assert frames.disturbances(run) == []
 
@@ -141,7 +141,7 @@ def test_cpu_only_sampler_measures_cpu_without_writing_samples(tmp_path: Path) -
         sampler.sample_now()
         ended = run.now_ns()
         used = sampler.cpu_counters().usage_between(began, ended)
-    assert (sampler.rows, run.has("samples")) == (0, False)
+    assert (sampler.rows, run.has_table("samples")) == (0, False)
     assert used is not None
     assert used.lab is not None
     assert used.lab * (ended - began) / 1e9 > 0.15, "CPU seconds, of the 0.3 that the loop used"

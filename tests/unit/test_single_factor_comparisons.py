@@ -36,7 +36,7 @@ def planned(p: ReadLoadParameters, rounds: int = 2) -> list[LoadBlock]:
     for turn, arm in itertools.product(range(rounds), p.measured_arms):
         last = 1 + (p.replicas if arm.replicas == "all" else arm.replicas)
         names = pg[0 if arm.primary else 1 : last]
-        serving = ServingNodes(names, arm.connections(p.connections, p.replicas))  # type: ignore[arg-type]
+        serving = ServingNodes(names, arm.count_connections(p.connections, p.replicas))  # type: ignore[arg-type]
         facts: dict[str, Any] = {"arm": str(arm), "nodes": names, "vus": 10.0, "block": len(blocks), "round": turn}
         blocks.append(a_load(**facts, connections=dict(serving.connections_by_node)))
     return blocks
@@ -72,15 +72,18 @@ def test_service_is_compared_with_direct_access_at_equal_nodes_and_connections()
     for arm, pool in pools.items():
         asked: dict[str, Any] = {"nodes": list(pool), "vus": 100.0}
         blocks.append(a_load(arm=arm, connections={"service": 100}, pools=pool, policy="round-robin", **asked))
-        blocks.append(a_load(arm=names.direct_arm_name(arm), connections=pool, **asked))
+        blocks.append(a_load(arm=names.service_bypass_arm_name(arm), connections=pool, **asked))
     for policy in ("round-robin", "round-robin-locked"):
         blocks.append(a_load(arm=policy, nodes=["pg2", "pg3"], pools=pools[names.REPLICAS], policy=policy))
     found = {(pair.against, pair.arm): pair.differences_text for pair in list_comparisons("service", blocks)}
     assert {pair: difference.rpartition(": ")[2] for pair, difference in found.items()} == {
         (names.PRIMARY_ONLY, names.REPLICAS): "pg1 → pg2, pg3",
-        (names.direct_arm_name(names.PRIMARY_ONLY), names.direct_arm_name(names.REPLICAS)): "pg1 → pg2, pg3",
-        (names.direct_arm_name(names.PRIMARY_ONLY), names.PRIMARY_ONLY): "direct → through the service",
-        (names.direct_arm_name(names.REPLICAS), names.REPLICAS): "direct → through the service",
+        (
+            names.service_bypass_arm_name(names.PRIMARY_ONLY),
+            names.service_bypass_arm_name(names.REPLICAS),
+        ): "pg1 → pg2, pg3",
+        (names.service_bypass_arm_name(names.PRIMARY_ONLY), names.PRIMARY_ONLY): "direct → through the service",
+        (names.service_bypass_arm_name(names.REPLICAS), names.REPLICAS): "direct → through the service",
         ("round-robin", "round-robin-locked"): "round-robin → round-robin-locked",
     }
     assert all(difference.count("→") == 1 for difference in found.values())
@@ -147,7 +150,7 @@ def test_summary_separates_the_effects_of_replicas_and_connections(make_run: Mak
 
 def test_legacy_run_warns_that_nodes_and_connections_both_differ(make_run: MakeRun) -> None:
     run = make_run(pools_to_each_node=True, rounds=3, workloads=("get-user",))
-    assert re.search("nodes.*connections.*unknown", run.answer.doubt)
+    assert re.search("nodes.*connections.*unknown", run.answer.main_warning)
 
 
 def test_legacy_and_current_runs_differ_in_effective_connections(
@@ -166,7 +169,7 @@ def test_comparisons_stored_in_run_json_are_not_recomputed(tmp_path: Path) -> No
     run.record_blocks(a_load(block=1, arm="replicas-round-robin", nodes=["pg2"], connections={"pg2": 4}))
     (derived,) = compare.comparisons(run)
     noted = SettingDifference(thing="mood", before="good", after="bad")
-    run.update(comparisons=[derived.changed(differs=[noted])])
+    run.update(comparisons=[derived.with_changes(differs=[noted])])
     assert compare.comparisons(read_run(run.path))[0].differs == [noted]
 
 

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from labkit.experiments.read_scaling import findings, slowdown_causes
-from labkit.results.schema.events import Event, ExplainSkipped, ServersCompared, StatementExplained
+from labkit.results.schema.events import CacheAndCpuCompared, Event, ExplainSkipped, StatementExplained
 from labkit.results.store import RunStore
 
 TIMINGS_MS = [1.0, 1.02, 0.99, 1.01, 1.03, 1.0]
 WARM = {"hit": 9000, "read": 0, "crowd_ms": TIMINGS_MS}
 
 
-def servers(primary: dict[str, Any], replica: dict[str, Any]) -> ServersCompared:
+def servers(primary: dict[str, Any], replica: dict[str, Any]) -> CacheAndCpuCompared:
     sides = {"primary": {"node": "pg1"} | WARM | primary, "replica": {"node": "pg2"} | WARM | replica}
-    return ServersCompared.model_validate({"sessions": 8} | sides)
+    return CacheAndCpuCompared.model_validate({"sessions": 8} | sides)
 
 
 def lookup(replica_round_trip_ms: float = 0.05) -> StatementExplained:
@@ -38,9 +38,9 @@ def lookup(replica_round_trip_ms: float = 0.05) -> StatementExplained:
 def under_a_quota() -> StatementExplained:
     """Build timings of a replica that has the faster core but is throttled in every second execution."""
     found, turns = lookup(), [ms for each in TIMINGS_MS for ms in (0.7 * each, 5 * each)]
-    primary = found.primary.changed(took_ms=TIMINGS_MS * 2, control_ms=TIMINGS_MS * 2)
+    primary = found.primary.with_changes(took_ms=TIMINGS_MS * 2, control_ms=TIMINGS_MS * 2)
     control = [ms for each in TIMINGS_MS for ms in (each, 5 * each)]
-    return found.changed(primary=primary, replica=found.replica.changed(took_ms=turns, control_ms=control))
+    return found.with_changes(primary=primary, replica=found.replica.with_changes(took_ms=turns, control_ms=control))
 
 
 HALF_THE_CORES = {"crowd_ms": [2.0, 2.1, 1.9, 2.0, 2.2, 2.0]}

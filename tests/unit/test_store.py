@@ -16,7 +16,7 @@ import pytest
 from fix_runs import edit
 
 from labkit.errors import RunNotFound, RunUnreadable
-from labkit.results.parquet import PartWriter
+from labkit.results.parquet import ParquetFileWriter
 from labkit.results.store import Run, RunStore
 
 OPS = {
@@ -37,21 +37,23 @@ from pathlib import Path
 import numpy as np
 import labkit.loadgen.generator.engine
 from labkit.results.layout import Table, View
-from labkit.results.parquet import SCHEMAS, PartWriter, Tables
+from labkit.results.parquet import SCHEMAS, ParquetFileWriter, RunTables
 rows = {OPS!r}
-with PartWriter(Path(sys.argv[1]), "ops") as writer:
+with ParquetFileWriter(Path(sys.argv[1]), "ops") as writer:
     known = set(sys.modules)
     writer.write({{name: np.array(values) if isinstance(values[0], int) else values for name, values in rows.items()}})
     print(sorted(set(sys.modules) - known | {{"pandas"}} & set(sys.modules)))
 """
 
 
-@pytest.mark.parametrize("read", [lambda run: run.table("ops"), lambda run: list(run.batches("ops", ["rows"]))])
+@pytest.mark.parametrize(
+    "read", [lambda run: run.table("ops"), lambda run: list(run.iter_table_batches("ops", ["rows"]))]
+)
 def test_parquet_file_with_wrong_columns_is_reported_with_its_path_and_columns(
     store: RunStore, read: Callable[[Run], object]
 ) -> None:
     run = store.create("read-scaling", {})
-    with run.writer("ops", "a") as writer:
+    with run.open_table_writer("ops", "a") as writer:
         writer.write(OPS)
     file = run.path / "ops" / "a.parquet"
     frame = pd.read_parquet(file)
@@ -88,7 +90,7 @@ def test_run_is_found_by_id_suffix_path_or_latest(store: RunStore) -> None:
 def test_table_concatenates_all_its_parquet_files(store: RunStore) -> None:
     run = store.create("read-scaling", {})
     for part in ("a", "b"):
-        with run.writer("ops", part) as writer:
+        with run.open_table_writer("ops", part) as writer:
             writer.write(OPS)
     assert len(run.table("ops")) == 4, "the writer can read a part before its block has ended"
     run.set_status("measured")
@@ -116,7 +118,7 @@ def full_disk() -> Iterator[None]:
 def test_failed_parquet_write_keeps_raising_and_leaves_no_file(tmp_path: Path) -> None:
     numbers = np.random.default_rng(1).integers(0, 2**60, 10_000)
     rows = {name: value * (len(numbers) // 2) for name, value in OPS.items()} | {"start_ns": numbers}
-    with full_disk(), PartWriter(tmp_path / "ops" / "a.parquet", "ops") as writer:
+    with full_disk(), ParquetFileWriter(tmp_path / "ops" / "a.parquet", "ops") as writer:
         with pytest.raises(OSError, match="too large") as first:
             writer.write(rows)
         with pytest.raises(OSError, match="too large") as again:
@@ -127,10 +129,10 @@ def test_failed_parquet_write_keeps_raising_and_leaves_no_file(tmp_path: Path) -
 
 def test_existing_parquet_file_is_never_overwritten(store: RunStore) -> None:
     run = store.create("read-scaling", {})
-    with run.writer("ops", "a") as writer:
+    with run.open_table_writer("ops", "a") as writer:
         writer.write(OPS)
     with pytest.raises(RunUnreadable, match="already written"):
-        run.writer("ops", "a")
+        run.open_table_writer("ops", "a")
 
 
 def test_ambiguous_run_name_error_lists_the_matching_runs(store: RunStore) -> None:
@@ -167,7 +169,7 @@ def test_snapshot_of_many_row_versions_is_stored_as_one_row(store: RunStore) -> 
     run = store.create("read-consistency", {})
     seen = np.array([[1, 0, 7], [1, 2, 7]])
     rows = {"block": [0, 0], "observer": [0, 1], "start_ns": [1, 2], "end_ns": [3, 4]}
-    with run.writer("snapshots", 0) as writer:
+    with run.open_table_writer("snapshots", 0) as writer:
         writer.write(rows | {"node": ([0, 1], ["pg1", "pg2"]), "versions": seen})
         writer.write(rows | {"node": ([0, 1], ["pg1", "pg2"]), "versions": seen[:, :2]})
     frame = run.table("snapshots", block=0)

@@ -10,7 +10,7 @@ import pytest
 from fix_figures import check_legible
 from matplotlib.colors import to_hex
 
-from labkit.analysis.plots import Sheet
+from labkit.analysis.plots import FigureWithAltText
 from labkit.analysis.plots.style import BLACK
 from labkit.experiments.streaming_replication import figures, findings
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
@@ -70,22 +70,22 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 @pytest.fixture(scope="module", params=["plot_wal_positions", "plot_replication_lag", "plot_row_visibility"])
-def sheet(request: pytest.FixtureRequest, run: Run) -> Sheet:
+def sheet(request: pytest.FixtureRequest, run: Run) -> FigureWithAltText:
     return getattr(figures, request.param)(run)
 
 
-def test_each_replica_has_a_nonempty_panel(sheet: Sheet) -> None:
+def test_each_replica_has_a_nonempty_panel(sheet: FigureWithAltText) -> None:
     assert len(sheet.axes) == len(REPLICAS)
     for ax, node in zip(sheet.axes, REPLICAS, strict=True):
         assert node in ax.get_title(loc="left")
         assert len(ax.lines) >= 3
 
 
-def test_labels_do_not_overlap_and_are_not_clipped(sheet: Sheet) -> None:
+def test_labels_do_not_overlap_and_are_not_clipped(sheet: FigureWithAltText) -> None:
     check_legible(sheet)
 
 
-def test_lines_differ_in_colour_and_dash_style(sheet: Sheet) -> None:
+def test_lines_differ_in_colour_and_dash_style(sheet: FigureWithAltText) -> None:
     lines = [line for line in sheet.axes[0].lines if not str(line.get_label()).startswith("_")]
     colours = [to_hex(line.get_color()) for line in lines]
     assert len(set(colours)) == len(lines)

@@ -27,7 +27,7 @@ from labkit.analysis.charts import (
     Segment,
     Series,
 )
-from labkit.analysis.formatting import Sentences
+from labkit.analysis.formatting import SentenceList
 from labkit.analysis.summaries import formatting, html, paired_changes
 from labkit.experiments import catalogue
 from labkit.results.schema import LoadBlock, TrialBlock
@@ -132,7 +132,7 @@ def test_user_supplied_names_are_html_escaped():
     asked = FollowUp(question=name, answer=f"`{name}`", section=name, command=name)
     facts = {"doubts": [Caveat(phrase=name, tag=name)], "next": [asked], "problems": [name]}
     answer = Answer(question=name, says=name, adds=name, short=name, **facts)
-    assert "<script>" not in Sentences([name])._repr_html_()
+    assert "<script>" not in SentenceList([name])._repr_html_()
     for chart in (
         ChangeChart([row], (name, name)),
         BarChart(name, [Bar(name, 1.0, name, name, parts=[Segment(name, 1.0, name)])], name),
@@ -181,14 +181,16 @@ def test_summary_names_a_manager_that_would_refuse_to_promote(tmp_path):
     run = read_run(Path(shutil.copytree(labkit.open_run("422c93").path, tmp_path / "failover" / "copy")))
     (trial,) = run.blocks_of(TrialBlock)
     assert "refuse" not in str(labkit.verdicts(run))
-    run.update(blocks=[trial.changed(choices=trial.choices | {"repmgr": None})])
+    run.update(blocks=[trial.with_changes(choices=trial.choices | {"repmgr": None})])
     assert "repmgr would refuse" in str(labkit.verdicts(read_run(run.path)))
 
 
 def test_loss_is_not_blamed_on_an_inactive_sync_mode_or_an_unpromoted_replica():
     run = read_run(labkit.open_run("3c6e03").path)
     assert "disconnects the replicas" in run.answer.next[0].answer
-    run.record.blocks = [run.blocks[0].changed(mode="ANY 1", level="local", fault="kill-one-behind", rejoined=None)]
+    run.record.blocks = [
+        run.blocks[0].with_changes(mode="ANY 1", level="local", fault="kill-one-behind", rejoined=None)
+    ]
     assert run.answer.short.startswith("ANY 1/local: 7,448 rows lost")
     assert "No commit waited" in run.answer.next[0].answer
     assert "None ran" not in str(labkit.verdicts(run))
@@ -196,7 +198,7 @@ def test_loss_is_not_blamed_on_an_inactive_sync_mode_or_an_unpromoted_replica():
 
 def test_manual_failover_warning_precedes_the_shared_cpu_warning(tmp_path):
     run = read_run(Path(shutil.copytree(labkit.open_run("422c93").path, tmp_path / "failover" / "copy")))
-    disturbed = [block.changed(host_cpu=a_host_cpu(others=0.9, idle=0.0)) for block in run.blocks]
+    disturbed = [block.with_changes(host_cpu=a_host_cpu(others=0.9, idle=0.0)) for block in run.blocks]
     run.update(blocks=disturbed)
     run = Run(run.path, run.record.model_copy(update={"parameters": dict(run.parameters) | {"by_hand": True}}))
     assert [doubt.tag for doubt in run.answer.doubts][:2] == ["by hand", "shared CPU"]

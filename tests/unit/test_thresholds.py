@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 import labkit
 from benchmarks import verdicts
-from labkit.analysis.report.page import FrontMatter, render_page
+from labkit.analysis.report.page import ReportFrontMatter, render_page
 from labkit.analysis.statistics import compare
 from labkit.analysis.thresholds import parser
 from labkit.analysis.thresholds.results import ThresholdReport
@@ -85,7 +85,7 @@ def test_verdicts_follow_the_interval_and_set_exit_code_and_junit_report(make_ru
     words = [word for text in texts for word in ("--expect", text)]
     done = invoke("report", "<b> & co", *words, "--junit", str(file), "--no-report", "--json")
     assert (done.exit_code, json.loads(done.stdout)["thresholds"]["passed"]) == (1, False)
-    assert not run.page.exists()
+    assert not run.report_path.exists()
     suite = ElementTree.parse(file).getroot()[0]
     assert (suite.get("name"), suite.get("failures"), suite.get("skipped")) == ("labkit <b> & co", "1", "1")
     assert invoke("report", run.id, "--expect", "p99 < soon", "--junit", str(file)).exit_code == 2
@@ -104,7 +104,7 @@ def test_error_threshold_overrides_only_the_default_error_limit(make_run: MakeRu
     assert (done.exit_code, "Not valid" in done.stdout) == (0, False)
     assert "Allowed" in done.stdout
     assert "Passed: 2 held" in render_page(
-        {"cells": [], "metadata": {}}, FrontMatter(thresholds=labkit.expect(run, "errors < 5 %"))
+        {"cells": [], "metadata": {}}, ReportFrontMatter(thresholds=labkit.expect(run, "errors < 5 %"))
     )
     assert verdicts_of(labkit.expect(run, "replicas: errors < 2 %")) == ["broken"]
     assert not labkit.expect(run, "primary: errors < 5 %")
@@ -122,7 +122,7 @@ def test_comparison_by_label_fails_on_a_regression(make_run: MakeRun) -> None:
 
     plain = ServerConfiguration(version="15.4", tls=False, settings={}, indexes={})
     tuned = {"work_mem": NonDefaultSetting(value="64MB", default="4MB")}
-    old = runs("with index, 15", 1000, plain.changed(indexes={"public.by_day": "orders (day)"}, settings=tuned))
+    old = runs("with index, 15", 1000, plain.with_changes(indexes={"public.by_day": "orders (day)"}, settings=tuned))
     new = runs("main", 500, plain)
     assert labkit.open_run("main").label == "main"
     assert "with index, 15" in invoke("runs", "-n", "6").stdout

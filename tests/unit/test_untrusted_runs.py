@@ -69,7 +69,7 @@ def test_run_with_unsafe_paths_special_files_or_invalid_fields_is_unreadable(
 def test_a_run_with_a_control_character_in_a_name_is_listed_as_unreadable(run: Run, where: str) -> None:
     path = run.path.rename(f"{run.path}{CLEAR}") if where == "directory" else run.path
     if where == "workload":
-        run.update(blocks=[block.changed(workload=f"a{CLEAR}") for block in run.blocks])
+        run.update(blocks=[block.with_changes(workload=f"a{CLEAR}") for block in run.blocks])
     listed, refused = invoke("runs", "-n", "1").stdout, invoke("report", str(path)).stderr
     found = run_collection.collect_runs([str(path.parent)])[-1]
     assert isinstance(found, run_collection.UnreadableRun)
@@ -85,7 +85,7 @@ def test_site_build_survives_any_exception_from_one_run(
 ) -> None:
     nbformat.write(nbformat.v4.new_notebook(), notebook := tmp_path / "drawn.ipynb")
     long = read_run(run.path.rename(run.path.with_name("n" * 250)))
-    card = gallery.build_card(run_collection.CollectedRun(long, "ann"), notebook, tmp_path)
+    card = gallery.write_report_and_build_card(run_collection.RunWithMachineName(long, "ann"), notebook, tmp_path)
     assert card.state == "unreadable"
     assert "too long" in card.heading
     monkeypatch.setattr(headless, "execute_lesson", lambda *_, **__: 1 / 0)
@@ -97,7 +97,7 @@ def test_site_build_survives_any_exception_from_one_run(
 
 
 def test_table_with_a_control_character_in_a_node_name_is_unreadable(run: Run) -> None:
-    with run.writer("samples") as writer:
+    with run.open_table_writer("samples") as writer:
         writer.write({"t_ns": [0], "node": [CLEAR], "metric": ["load1"], "value": [0.0]})
     with pytest.raises(RunUnreadable, match="control character"):
         run.table("samples")

@@ -12,7 +12,7 @@ from labkit.clusters.url import Url
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "/run/Sockets"])
 def test_url_round_trips_to_libpq_and_django_and_hides_the_password(host: str) -> None:
     given = {"host": host, "port": "5", "user": "a b", "password": "s3cr:@/%t", "dbname": "d/b", "options": "-c a=b"}
-    url = Url.of(given)
+    url = Url.from_libpq_keywords(given)
     assert conninfo_to_dict(url) == given
     entry = url.django()
     assert [entry[key] for key in ("HOST", "PORT", "USER", "PASSWORD", "NAME")] == list(given.values())[:5]

@@ -28,9 +28,9 @@ def test_fit_recovers_the_parameters_of_exact_points(lam: float, sigma: float, k
     found = scalability_law.fit_usl(USERS.tolist(), scalability_law.usl_throughput(USERS, lam, sigma, kappa).tolist())
     assert found.lam == pytest.approx(lam, rel=0.02)
     assert found.throughput(USERS) == pytest.approx(scalability_law.usl_throughput(USERS, lam, sigma, kappa), rel=0.02)
-    assert found.fits
-    if found.knee < math.inf:
-        assert found.knee == pytest.approx(math.sqrt((1 - found.sigma) / found.kappa))
+    assert found.is_good_fit
+    if found.users_at_peak_throughput < math.inf:
+        assert found.users_at_peak_throughput == pytest.approx(math.sqrt((1 - found.sigma) / found.kappa))
 
 
 def test_fit_ignores_blocks_with_zero_throughput() -> None:
@@ -82,7 +82,7 @@ def test_throughput_peak_is_reported_only_where_throughput_was_seen_to_fall(scat
             found = scalability_law.fit_usl(
                 users.tolist(), (1000 * truth * rng.normal(1, scatter, len(users))).tolist()
             )
-            knees[name] += found.knee < 64
+            knees[name] += found.users_at_peak_throughput < 64
     assert knees["flat"] <= 3  # the fit alone found a knee in more than half
     assert knees["falls"] >= 36
 
@@ -92,12 +92,12 @@ def test_fit_tolerates_noise_but_not_a_systematic_misfit() -> None:
     users = np.repeat(USERS, 3)
     law = scalability_law.usl_throughput(users, 3000, 0.05, 1e-5)
     noisy = scalability_law.fit_usl(users.tolist(), (law * np.exp(0.1 * rng.normal(size=len(users)))).tolist())
-    assert noisy.fits
+    assert noisy.is_good_fit
     assert noisy.noise_margin > curve_fitting.MISFIT_TOLERANCE
     bent = np.where(users == 50, 1.6, 1.0)
     assert not scalability_law.fit_usl(
         users.tolist(), (law * bent * np.exp(0.3 * rng.normal(size=len(users)))).tolist()
-    ).fits
+    ).is_good_fit
 
 
 def test_independent_nodes_extrapolate_linearly() -> None:

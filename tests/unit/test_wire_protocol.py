@@ -64,26 +64,26 @@ def test_simple_response_parser_rejects_truncated_responses_and_unexpected_messa
         rows, columns = some_rows(rng)
         messages = response(rows, columns)
         whole = b"".join(messages)
-        assert found.read(whole)
+        assert found.try_parse(whole)
         assert [[found.get_value(r, c) for c in range(found.nfields)] for r in range(found.ntuples)] == rows
         assert found.get_value(len(rows), 0) is None
-        assert not any(found.read(whole[:cut]) for cut in range(len(whole)))
-        assert not any(found.read(whole + OTHERS[0][:cut]) for cut in range(1, 8))
+        assert not any(found.try_parse(whole[:cut]) for cut in range(len(whole)))
+        assert not any(found.try_parse(whole + OTHERS[0][:cut]) for cut in range(1, 8))
         for at in range(len(messages) + 1):
-            assert not any(found.read(b"".join([*messages[:at], other, *messages[at:]])) for other in OTHERS)
-            assert at == len(messages) or not found.read(b"".join(messages[:at] + messages[at + 1 :]))
-        assert not found.read(b"".join(messages[:-2] + ending(len(rows), b"T")))
+            assert not any(found.try_parse(b"".join([*messages[:at], other, *messages[at:]])) for other in OTHERS)
+            assert at == len(messages) or not found.try_parse(b"".join(messages[:at] + messages[at + 1 :]))
+        assert not found.try_parse(b"".join(messages[:-2] + ending(len(rows), b"T")))
 
 
 def test_responses_above_the_row_limit_are_left_to_libpq() -> None:
-    assert SimpleResponseParser().read(b"".join(response([[b"1"]] * MAX_DIRECTLY_PARSED_ROWS, 1)))
-    assert not SimpleResponseParser().read(b"".join(response([[b"1"]] * (MAX_DIRECTLY_PARSED_ROWS + 1), 1)))
+    assert SimpleResponseParser().try_parse(b"".join(response([[b"1"]] * MAX_DIRECTLY_PARSED_ROWS, 1)))
+    assert not SimpleResponseParser().try_parse(b"".join(response([[b"1"]] * (MAX_DIRECTLY_PARSED_ROWS + 1), 1)))
 
 
 @pytest.mark.parametrize("key", [b"", b"key"])
 def test_truncated_longer_response_is_not_mistaken_for_a_single_row_response(key: bytes) -> None:
     found, whole = SimpleResponseParser(), b"".join(response([[b"key", b"12345"]], 2))
-    assert found.read(whole)
+    assert found.try_parse(whole)
     begins = found.get_row_prefix(key) + key
     assert whole.startswith(begins)
     assert found.get_row_prefix(b"yek") == b""

@@ -27,5 +27,5 @@ def test_workload_requests_only_paths_that_the_service_serves(name: str) -> None
     load = create_workload(name, DatasetSpec(100), hit_ratio=0.5)
     assert isinstance(load, HttpWorkload)
     served = re.compile("|".join(re.sub(r"\{\w+\}", "[^/]+", path) for path in SERVICE_ENDPOINTS[name].paths))
-    for path, *_ in itertools.islice(load.http_requests(np.random.default_rng(1)), 2 * BATCH_SIZE):
+    for path, *_ in itertools.islice(load.generate_http_requests(np.random.default_rng(1)), 2 * BATCH_SIZE):
         assert served.fullmatch(path.decode().partition("?")[0])

@@ -21,8 +21,11 @@ from labkit.ha import up_down
 from labkit.ha.failover import progress_journal
 
 SIDE_EFFECTS: tuple[tuple[Any, str], ...] = (
-    *((EmbeddedServer, name) for name in ("start", "stop", "kill", "write_file", "clear", "run_program")),
-    *((sql, name) for name in ("configure", "create_slot", "drop_slot", "begin_promotion")),
+    *(
+        (EmbeddedServer, name)
+        for name in ("start", "stop", "kill", "write_file", "delete_data_directory", "run_program")
+    ),
+    *((sql, name) for name in ("alter_system_and_reload", "create_slot", "drop_slot", "begin_promotion")),
     *((progress_journal, name) for name in ("write_failover_progress", "remove_failover_progress")),
 )
 """The calls that change servers, their files or the failover journal. A `Surprise` can precede each of them."""
@@ -153,7 +156,7 @@ def _expect(surprise: Surprise, cluster: str) -> None:
 def _happen(surprise: Surprise, cluster: str) -> None:
     if not surprise.node:
         os.kill(os.getpid(), signal.SIGKILL)
-    found = up_down.find(cluster)
+    found = up_down.find_cluster(cluster)
     assert found is not None
     node = found.node(surprise.node)
     node.control.start()  # also resumes a frozen server

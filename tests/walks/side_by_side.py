@@ -28,7 +28,7 @@ def walkers(many: int) -> Iterator[Executor]:
     finally:
         pool.shutdown(cancel_futures=True)  # after a signal, finish only the walks that have started
         provider = EmbeddedProvider()
-        for name in provider.names():
+        for name in provider.list_cluster_names():
             provider.down(name, purge=True)
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from fix_cluster import break_promotion
 
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from walks import commands
@@ -15,12 +15,12 @@ from walks.commands import Surprise
 from walks.world import World, server
 
 PROMISES = (
-    Replication("off", 1, "on"),
-    Replication("ANY", 1, "on"),
-    Replication("ANY", 2, "on"),
-    Replication("FIRST", 1, "on"),
-    Replication("ANY", 1, "remote_apply"),
-    Replication("ANY", 1, "local"),
+    SyncReplicationSetting("off", 1, "on"),
+    SyncReplicationSetting("ANY", 1, "on"),
+    SyncReplicationSetting("ANY", 2, "on"),
+    SyncReplicationSetting("FIRST", 1, "on"),
+    SyncReplicationSetting("ANY", 1, "remote_apply"),
+    SyncReplicationSetting("ANY", 1, "local"),
 )
 """None has the level `off`: a crash then loses commits that no file has, so labkit cannot report them."""
 
@@ -55,7 +55,7 @@ def _of_all(nodes: int) -> Iterator[Step]:
     for promise in PROMISES:
         if promise.k < nodes:
 
-            def apply(world: World, promise: Replication = promise) -> None:
+            def apply(world: World, promise: SyncReplicationSetting = promise) -> None:
                 world.promise(promise)
 
             yield Step(f"commits wait for {promise}, {promise.level}", _has_primary, apply, "promise", 3)
@@ -195,7 +195,7 @@ def _promote_by_hand(world: World, node: Node) -> None:
 
 def _hang_and_promote(_: World, node: Node) -> None:
     server(node).pause()
-    server(node).run_program("pg_ctl", "promote", "--no-wait", f"--pgdata={server(node).data}")
+    server(node).run_program("pg_ctl", "promote", "--no-wait", f"--pgdata={server(node).data_directory_path}")
 
 
 def _break_segment_creation(_: World, node: Node) -> None:

@@ -44,7 +44,7 @@ def _advice(world: World) -> list[tuple[str, ...]]:
         return [("failover",), ("failover", "--accept-data-loss"), ("up",)]
     if world.primary() is None:
         return [("up",), ("failover",), ("failover", "--accept-data-loss", "--old", world.leader.name)]
-    if detached := _unfinished_rejoins(world) or world.cluster.detached_replicas():
+    if detached := _unfinished_rejoins(world) or world.cluster.find_non_replicating_nodes():
         return [("rejoin", name) for name in detached]
     return [("up",), *(("replicas", "rebuild", name) for name in world.left_behind(_others(world), PATIENCE_S))]
 
@@ -54,7 +54,7 @@ def _undo(world: World) -> None:
     world.enlarge_others()
     for node in (*world.replicas(), *world.primaries()):
         with contextlib.suppress(ClusterError), node.session() as connection:
-            sql.configure(connection, {"recovery_min_apply_delay": None})
+            sql.alter_system_and_reload(connection, {"recovery_min_apply_delay": None})
             connection.execute("SELECT pg_wal_replay_resume() WHERE pg_is_in_recovery()")
 
 

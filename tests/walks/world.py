@@ -12,7 +12,7 @@ import psycopg
 from fix_cluster import prepare, restart
 
 from labkit._internal import paths
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -49,7 +49,7 @@ class World:
     def __init__(self, name: str, cluster: Cluster, commands: Commands, writers: Writers) -> None:
         self.name, self.cluster, self.writers = name, cluster, writers
         self._commands, self._began = commands, time.monotonic()
-        self.asked = Replication("off", 1, "on")
+        self.asked = SyncReplicationSetting("off", 1, "on")
         self.leader: Node = cluster.nodes[0]
         """The last node that was the only primary."""
         self.roles: dict[str, Role | None] = {}
@@ -124,7 +124,7 @@ class World:
     def will_come_back(self) -> bool:
         """Return whether a node that cannot acknowledge commits now would stream again without a rejoin."""
         others = {node.name for node in self.cluster.nodes} - {self.leader.name}
-        return bool(others - self._counted() - self.cluster.detached_replicas().keys())
+        return bool(others - self._counted() - self.cluster.find_non_replicating_nodes().keys())
 
     def _counted(self) -> set[str]:
         """Return the streaming replicas whose replay is neither delayed nor paused."""
@@ -171,7 +171,7 @@ class World:
         except LabkitError as error:
             self.say(f"refused: {error}")
 
-    def promise(self, wanted: Replication) -> None:
+    def promise(self, wanted: SyncReplicationSetting) -> None:
         def apply() -> None:
             self.cluster.synchronous(wanted.mode, wanted.k, wanted.level, deadline_s=5.0)
             self.asked = wanted
@@ -189,7 +189,7 @@ class World:
     def hear(self, node: Node) -> None:
         """Make the replica stream again, from the current primary."""
         with self.leader.session() as source, node.session() as connection:
-            node.follow(self.leader, connection, source)
+            node.repoint_without_waiting(self.leader, connection, source)
 
     def commit_alone(self) -> None:
         """Clear synchronous_standby_names while the writers commit, then restore it, as an operator might."""
@@ -266,7 +266,7 @@ class Worlds:
     def new(self, nodes: int) -> Iterator[World]:
         provider = EmbeddedProvider()
         provider.down(self.name, purge=True)
-        self._prepared.copy(paths.clusters_folder(), self.name, nodes - 1)
+        self._prepared.create_clone(paths.clusters_folder(), self.name, nodes - 1)
         cluster = provider.up(ClusterSpec(self.name, nodes - 1, settings=SETTINGS))
         with cluster.primary().session() as connection:
             connection.execute(TABLE)

@@ -6,7 +6,7 @@ Code that produces frames belongs to the callers.
 
 from labkit.analysis.animation.captions import format_count, format_loss
 from labkit.analysis.animation.component import (
-    Clip,
+    ReplayClip,
     build_animation_script,
     build_replay_cell_output,
     frames_to_json,
@@ -21,8 +21,8 @@ from labkit.analysis.animation.frame import (
     LeaderLease,
     LostOrDivergedRows,
     OptionSelector,
+    PlaygroundQuest,
     PotentialLoss,
-    Quest,
     ReaderStats,
     RichText,
     SelectorOption,
@@ -39,16 +39,16 @@ from labkit.analysis.animation.frame import (
 __all__ = [
     "ActionButton",
     "ActionStatus",
-    "Clip",
     "EventMark",
     "Frame",
     "Icon",
     "LeaderLease",
     "LostOrDivergedRows",
     "OptionSelector",
+    "PlaygroundQuest",
     "PotentialLoss",
-    "Quest",
     "ReaderStats",
+    "ReplayClip",
     "RichText",
     "SelectorOption",
     "ServerView",

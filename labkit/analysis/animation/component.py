@@ -62,7 +62,7 @@ def _read_minified(file: Path) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Clip:
+class ReplayClip:
     """The frames of one replay. A single frame is shown as a still, without the time slider."""
 
     label: str
@@ -73,7 +73,7 @@ class Clip:
     """The text below the time slider, which explains how the numbers were obtained."""
 
 
-def render_replay_html(clips: Sequence[Clip], *, with_script: bool = True) -> str:
+def render_replay_html(clips: Sequence[ReplayClip], *, with_script: bool = True) -> str:
     """Return self-contained HTML for a replay. With several clips, the reader gets buttons to choose one.
 
     For a page with a Content Security Policy, pass `with_script=False`. That page must include the script from
@@ -87,7 +87,7 @@ def render_replay_html(clips: Sequence[Clip], *, with_script: bool = True) -> st
     )
 
 
-def build_replay_cell_output(clips: Sequence[Clip]) -> dict[str, str]:
+def build_replay_cell_output(clips: Sequence[ReplayClip]) -> dict[str, str]:
     """Return a replay as a notebook's JavaScript output, by MIME type.
 
     An HTML sanitizer removes a JavaScript output cleanly, but would display a script inside an HTML output as text.
@@ -97,7 +97,7 @@ def build_replay_cell_output(clips: Sequence[Clip]) -> dict[str, str]:
     return {"application/javascript": code, "text/plain": ""}
 
 
-def _render_json_script(clip: Clip) -> str:
+def _render_json_script(clip: ReplayClip) -> str:
     start_s = clip.frames[0].time_s if clip.start_s is None else clip.start_s
     return (
         f'<script type="application/json" data-label="{escape(clip.label)}" data-note="{escape(clip.note)}"'

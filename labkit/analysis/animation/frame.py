@@ -154,7 +154,7 @@ class OptionSelector:
 
 
 @dataclass(frozen=True, slots=True)
-class Quest:
+class PlaygroundQuest:
     """A goal for the user of the playground. Its explanation and lesson link appear once the goal is reached."""
 
     name: str
@@ -231,7 +231,7 @@ class Frame:
     The default is the smallest loss among the servers' `price` fields.
     """
     switches: tuple[OptionSelector, ...] = ()
-    quests: tuple[Quest, ...] = ()
+    quests: tuple[PlaygroundQuest, ...] = ()
     audit: tuple[LostOrDivergedRows, ...] = ()
     marks: tuple[EventMark, ...] = ()
     lease: LeaderLease | None = None

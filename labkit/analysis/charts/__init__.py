@@ -8,8 +8,9 @@ matplotlib code belongs in `labkit.analysis.plots`.
     PhaseChart            a duration split into consecutive phases
     Plot                  lines, dots and columns on x and y axes
     GridChart             a table with coloured cells
-    Panels, ChartTabs     small plots on shared axes, and tabs to switch between them (`labkit.over_time`)
-    SideBySide, Stacked   layouts of several charts
+    PlotRows, ChartTabs   small plots on shared axes, and tabs to switch between them (`labkit.over_time`)
+    SideBySideCharts      several charts in a row
+    StackedCharts         several charts in a column
 """
 
 # mypy: implicit-reexport
@@ -17,6 +18,13 @@ matplotlib code belongs in `labkit.analysis.plots`.
 from labkit.analysis.charts.bars import Bar, BarChart, PhaseChart, Segment
 from labkit.analysis.charts.change_chart import ChangeChart
 from labkit.analysis.charts.grid_chart import GridCell, GridChart
-from labkit.analysis.charts.markup import Chart, SideBySide, Stacked, Tone, read_style_sheet, with_style_sheet
+from labkit.analysis.charts.markup import (
+    Chart,
+    SideBySideCharts,
+    StackedCharts,
+    Tone,
+    read_style_sheet,
+    with_style_sheet,
+)
 from labkit.analysis.charts.scales import Axis
 from labkit.analysis.charts.xy_plot import Annotation, Plot, Series

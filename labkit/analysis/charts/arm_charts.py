@@ -7,7 +7,7 @@ import pandas as pd
 from labkit.analysis import frames
 from labkit.analysis.charts.bars import Bar, BarChart
 from labkit.analysis.charts.change_chart import ChangeChart
-from labkit.analysis.charts.markup import Chart, SideBySide, Stacked, assign_arm_colours
+from labkit.analysis.charts.markup import Chart, SideBySideCharts, StackedCharts, assign_arm_colours
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import formatting
@@ -30,15 +30,15 @@ def throughput_chart(run: Run) -> Chart:
     for workload, measured in rounds.groupby("workload", sort=False):
         sources = {"this run": measured, "original report": reference[reference["workload"] == workload]}
         bars = [_build_throughput_bars(f"{workload}, {name}", frame) for name, frame in sources.items() if len(frame)]
-        rows.append(SideBySide(bars))
-    return Stacked(rows)
+        rows.append(SideBySideCharts(bars))
+    return StackedCharts(rows)
 
 
 def _build_throughput_bars(title: str, rounds: pd.DataFrame) -> BarChart:
     bars = []
     for arm, tone in assign_arm_colours(rounds["arm"]).items():
         rates = rounds.loc[rounds["arm"] == arm, "requests_per_s"]
-        mean, low, high = (formatting.finite_or_none(float(limit)) for limit in intervals.mean(rates))
+        mean, low, high = (formatting.finite_or_none(float(limit)) for limit in intervals.mean_with_interval(rates))
         bars.append(Bar(arm_label(arm), mean, low=low, high=high, tone=tone))
     return BarChart(title, bars, hint="requests/s")
 
@@ -53,4 +53,4 @@ def changes_chart(run: Run) -> Chart:
             for row in build_arm_comparison_rows(run, pair.arm, pair.against, metric)
         ]:
             charts.append(ChangeChart(select_rows_to_plot(rows), (arm_label(pair.against), arm_label(pair.arm))))
-    return Stacked(charts)
+    return StackedCharts(charts)

@@ -49,11 +49,13 @@ class BarChart(Chart):
     hint: str = ""
     most: float | None = None
 
-    def scale(self) -> Scale:
-        return Axis(high=self.most).scale((value for bar in self.bars for value in (bar.value, bar.high)), margin=0)
+    def compute_scale(self) -> Scale:
+        return Axis(high=self.most).compute_scale(
+            (value for bar in self.bars for value in (bar.value, bar.high)), margin=0
+        )
 
     def html(self) -> Markup:
-        scale = self.scale()
+        scale = self.compute_scale()
         legend = render_legend((part.name, part.tone) for bar in self.bars for part in bar.parts)
         rows = tag("div.rows", [_render_bar(bar, scale) for bar in self.bars])
         return render_titled_figure("bars", self.title, rows, legend, hint=self.hint)
@@ -63,13 +65,15 @@ def _render_bar(bar: Bar, scale: Scale) -> Markup:
     value, low, high = (finite_or_none(number) for number in (bar.value, bar.low, bar.high))
     shapes, start = [], 0.0
     for part in bar.parts or [Segment(bar.label, value or 0.0, bar.text, bar.tone)]:
-        left = scale.fraction(start)
-        position = format_css_position(left=left, width=scale.fraction(start + part.value) - left)
+        left = scale.to_axis_fraction(start)
+        position = format_css_position(left=left, width=scale.to_axis_fraction(start + part.value) - left)
         tooltip = f"{part.name}: {part.text or format_number(part.value)}"
         shapes.append(tag(f"i.{part.tone}", style=position, title=tooltip))
         start += part.value
     if low is not None and high is not None:
-        position = format_css_position(left=scale.fraction(low), width=scale.fraction(high) - scale.fraction(low))
+        position = format_css_position(
+            left=scale.to_axis_fraction(low), width=scale.to_axis_fraction(high) - scale.to_axis_fraction(low)
+        )
         shapes.append(tag("u", style=position, title=format_value_interval(low, high)))
     small = tag("small", bar.small) if bar.small else ""
     value_label = tag("span.value", tag("b", bar.text or format_number(bar.value)), " ", small)

@@ -36,9 +36,9 @@ class ChangeChart(Chart):
     unit: str = "round"
 
     def html(self) -> Markup:
-        scale, is_interleaved = self.scale(), any(row.interleaved for row in self.rows)
+        scale, is_interleaved = self.compute_scale(), any(row.interleaved for row in self.rows)
         # Omit the ticks at either end of the axis, because their labels would overlap the adjacent column headers.
-        inner_ticks = [tick for tick in scale.ticks(5) if 0.04 < scale.fraction(tick) < 0.96]
+        inner_ticks = [tick for tick in scale.ticks(5) if 0.04 < scale.to_axis_fraction(tick) < 0.96]
         ticks = [tag("span", format_change_tick(tick), style=_position_at(tick, scale)) for tick in inner_ticks]
         names = [tag("span.n", name) for name in self.sides]
         corner = tag("span", "" if is_interleaved else f"in a typical {self.unit}")
@@ -53,7 +53,7 @@ class ChangeChart(Chart):
         notes = [tag("small", note) for note in formatting.explain_throughput_drift(self.rows)]
         return tag("figure.changes", parts, render_legend(legend_entries), notes)
 
-    def scale(self) -> Scale:
+    def compute_scale(self) -> Scale:
         """Return a scale that covers all confidence intervals and all rounds except far outliers."""
         limits = [limit for row in self.rows for limit in (row.low, row.high) if limit is not None]
         rounds = [change for row in self.rows for change in row.rounds]
@@ -76,14 +76,16 @@ def format_change_tick(share: float) -> str:
 
 
 def _position_at(change: float, scale: Scale) -> str:
-    return format_css_position(left=scale.fraction(change))
+    return format_css_position(left=scale.to_axis_fraction(change))
 
 
 def _render_row(row: KeyFigure, scale: Scale) -> Markup:
     shapes = [tag("i.zero", style=_position_at(0, scale))]
     if row.low is not None and row.high is not None:
-        left = scale.fraction(row.low)
-        shapes.append(tag("i.range", style=format_css_position(left=left, width=scale.fraction(row.high) - left)))
+        left = scale.to_axis_fraction(row.low)
+        shapes.append(
+            tag("i.range", style=format_css_position(left=left, width=scale.to_axis_fraction(row.high) - left))
+        )
     for change in row.rounds:
         clipped_class = "" if scale.low <= change <= scale.high else "beyond"
         tooltip = formatting.format_relative_change(change)

@@ -90,15 +90,15 @@ class Chart(ABC):
     def html(self) -> Markup:
         """Return the chart's HTML, to be placed inside an element of the CSS class `lk`."""
 
-    def outputs(self) -> list[CellOutput]:
+    def to_cell_outputs(self) -> list[CellOutput]:
         """Convert the chart to notebook cell outputs: images, plain tables and text."""
         # Import on demand, because the module loads matplotlib, which is slow.
-        from labkit.analysis.charts.notebook_conversion import chart_to_cell_outputs
+        from labkit.analysis.charts.cell_outputs import chart_to_cell_outputs
 
         return list(chart_to_cell_outputs(self))
 
     def _ipython_display_(self) -> None:
-        display_outputs(self.outputs())
+        display_outputs(self.to_cell_outputs())
 
     def _repr_html_(self) -> str:
         return with_style_sheet(tag("div.lk", self.html()))
@@ -108,7 +108,7 @@ class Chart(ABC):
 
 
 @dataclass(frozen=True)
-class SideBySide(Chart):
+class SideBySideCharts(Chart):
     """Charts side by side, or stacked on a narrow screen."""
 
     charts: Sequence[Chart]
@@ -118,7 +118,7 @@ class SideBySide(Chart):
 
 
 @dataclass(frozen=True)
-class Stacked(Chart):
+class StackedCharts(Chart):
     """Charts stacked vertically."""
 
     charts: Sequence[Chart]

@@ -9,7 +9,7 @@ from labkit._internal.number_formatting import MIB
 
 
 @dataclass(frozen=True)
-class Metric:
+class MetricDefinition:
     """The definition of one chartable metric.
 
     `name` labels the metric's tab. `columns` names columns of the `per_second` frame, or metrics of the `resources`
@@ -31,14 +31,16 @@ class Metric:
     postgres_hint: str = ""
 
 
-def _define_latency_metric(name: str, title: str, prefix: str, hint: str) -> Metric:
+def _define_latency_metric(name: str, title: str, prefix: str, hint: str) -> MetricDefinition:
     lines = ("p50", "p90", "p99")
-    return Metric(name, title, "ms", tuple(f"{prefix}{line}_ms" for line in lines), hint, "per_second", lines=lines)
+    return MetricDefinition(
+        name, title, "ms", tuple(f"{prefix}{line}_ms" for line in lines), hint, "per_second", lines=lines
+    )
 
 
-def _define_byte_metric(name: str, title: str, column: str, hint: str) -> Metric:
+def _define_byte_metric(name: str, title: str, column: str, hint: str) -> MetricDefinition:
     unit = "MiB/s" if column.endswith("_per_s") else "MiB"
-    return Metric(
+    return MetricDefinition(
         name, title, unit, (column,), hint, nodes="host" if name.startswith("host") else "servers", divisor=MIB
     )
 
@@ -53,14 +55,14 @@ _LOOPBACK_HINT = "Traffic includes the loopback interface, if the system counts 
 _LAG_HINT = "A read on a replica can be this stale. Without writes it should stay near zero."
 
 METRICS = (
-    Metric(
+    MetricDefinition(
         "throughput", "Throughput", "requests/s", ("requests_per_s",), _STEP_HINT, "per_second", postgres_hint=_DIP_HINT
     ),
-    Metric(
+    MetricDefinition(
         "errors", "Errors", "per minute", ("errors_per_minute",), "Requests without a correct response.", "per_second"
     ),
     _define_latency_metric("latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
-    Metric(
+    MetricDefinition(
         "distribution",
         "Distribution of latency",
         "% of requests",
@@ -77,9 +79,13 @@ METRICS = (
     _define_latency_metric(
         "service time", "Latency without the wait for a connection", "service_", "Time spent using a connection."
     ),
-    Metric("connections", "Open connections", "", _CONNECTION_STATES, "Users wait if they outnumber connections."),
-    Metric("active", "Connections running a query", "", _CONNECTION_STATES[:1], "Idle ones wait for their client."),
-    Metric(
+    MetricDefinition(
+        "connections", "Open connections", "", _CONNECTION_STATES, "Users wait if they outnumber connections."
+    ),
+    MetricDefinition(
+        "active", "Connections running a query", "", _CONNECTION_STATES[:1], "Idle ones wait for their client."
+    ),
+    MetricDefinition(
         "pool in use",
         "Connections in use in the service's pools",
         "",
@@ -87,10 +93,10 @@ METRICS = (
         "If requests wait while connections are free, the service is too busy to assign them.",
         optional=True,
     ),
-    Metric(
+    MetricDefinition(
         "pool size", "Open connections of the service's pools", "", ("pool_size",), "One pool per node.", optional=True
     ),
-    Metric(
+    MetricDefinition(
         "pool acquire time",
         "Waiting for a connection of the service's pools",
         "ms",
@@ -98,14 +104,14 @@ METRICS = (
         "The mean wait, as the service measured it.",
         optional=True,
     ),
-    Metric(
+    MetricDefinition(
         "CPU",
         "CPU of servers, load generator and labkit",
         "% of one core",
         ("cpu_percent",),
         "See which servers are busy. On one machine, replicas use the same cores as the primary.",
     ),
-    Metric(
+    MetricDefinition(
         "CPU of limit",
         "CPU of the servers",
         "% of their limit",
@@ -113,7 +119,7 @@ METRICS = (
         "Near 100 % a server has no CPU left.",
         optional=True,
     ),
-    Metric(
+    MetricDefinition(
         "throttled",
         "Time throttled by a CPU limit",
         "%",
@@ -121,8 +127,10 @@ METRICS = (
         "Above zero, the limit slows the server.",
         optional=True,
     ),
-    Metric("host CPU", "CPU of the host", "% of all cores", ("cpu_percent",), "At 100 % no CPU is left.", nodes="host"),
-    Metric(
+    MetricDefinition(
+        "host CPU", "CPU of the host", "% of all cores", ("cpu_percent",), "At 100 % no CPU is left.", nodes="host"
+    ),
+    MetricDefinition(
         "load average",
         "Load average of the host",
         "tasks",
@@ -150,14 +158,14 @@ METRICS = (
     _define_byte_metric("sent", "Network sent by the servers", "sent_bytes_per_s", _TRAFFIC_HINT),
     _define_byte_metric("host received", "Network received by the host", "received_bytes_per_s", _LOOPBACK_HINT),
     _define_byte_metric("host sent", "Network sent by the host", "sent_bytes_per_s", _LOOPBACK_HINT),
-    Metric("lag", "Replication lag", "KiB of WAL", ("lag_bytes",), _LAG_HINT, divisor=1024),
-    Metric("lag in time", "Replication lag in time", "s", ("lag_s",), _LAG_HINT),
+    MetricDefinition("lag", "Replication lag", "KiB of WAL", ("lag_bytes",), _LAG_HINT, divisor=1024),
+    MetricDefinition("lag in time", "Replication lag in time", "s", ("lag_s",), _LAG_HINT),
 )
 
 _BY_NAME = {metric.name: metric for metric in METRICS}
 
 
-def _define_overview_metric(name: str, title: str, hint: str = "", **changes: Any) -> Metric:
+def _define_overview_metric(name: str, title: str, hint: str = "", **changes: Any) -> MetricDefinition:
     return replace(_BY_NAME[name], title=title, hint=hint, postgres_hint="", **changes)
 
 

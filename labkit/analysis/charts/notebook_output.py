@@ -17,7 +17,7 @@ class CellOutput:
     metadata: Mapping[str, Any] = field(default_factory=dict)
 
 
-def html_output(*blocks: str) -> CellOutput:
+def build_html_output(*blocks: str) -> CellOutput:
     """Build a cell output from blocks of text or markup. Each block starts on a new line.
 
     Use only a, b, code, div, em, li, ol, span, strong, table, td, tr and ul: nbconvert's sanitizer shows other tags as

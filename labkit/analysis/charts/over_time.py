@@ -15,8 +15,8 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.charts.markup import TONES, Chart, Tone, assign_arm_colours
-from labkit.analysis.charts.metric_definitions import METRICS, OVERVIEW_METRICS, Metric
-from labkit.analysis.charts.panels import ChartTabs, Overview, Panels
+from labkit.analysis.charts.metric_definitions import METRICS, OVERVIEW_METRICS, MetricDefinition
+from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart
 from labkit.analysis.charts.scales import Axis
 from labkit.analysis.charts.xy_plot import Plot, Series, Shape
 from labkit.analysis.formatting import arm_label
@@ -70,10 +70,10 @@ def over_time(
     load = _LoadTimeSeries(a, b, arms)
     if not load.columns:
         return ChartTabs("Over time", {}, ["No load was measured over time."])
-    views: dict[str, Panels] = {}
+    views: dict[str, PlotRows] = {}
     not_drawn: dict[str, list[str]] = {}
     for metric in (spec for spec in METRICS if not metrics or spec.name in metrics):
-        lines, missing_nodes = load.lines(metric), load.missing_nodes(metric)
+        lines, missing_nodes = load.build_metric_lines(metric), load.find_unmeasured_nodes(metric)
         values = np.concatenate([[], *(y for plot in lines.values() for _, y in plot.values())])
         if np.nan_to_num(values).any():
             views[metric.name] = _build_panels(load, metric, lines, _describe_missing_nodes(missing_nodes, lines))
@@ -94,10 +94,10 @@ def build_overview_chart(run: Run) -> Chart:
     """
     load = _LoadTimeSeries([run], [], ())
     roles = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in run.record.nodes}
-    rows: dict[str, list[Panels]] = {workload: [] for workload in load.rows}
+    rows: dict[str, list[PlotRows]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
     for metric in OVERVIEW_METRICS:
-        lines, missing_nodes = load.lines(metric), load.missing_nodes(metric)
+        lines, missing_nodes = load.build_metric_lines(metric), load.find_unmeasured_nodes(metric)
         if metric.frame == "resources" and metric.nodes == "servers":
             lines = {key: {node: line for node, line in plot.items() if node in roles} for key, plot in lines.items()}
             missing_nodes = {
@@ -113,7 +113,7 @@ def build_overview_chart(run: Run) -> Chart:
             missing.setdefault("; ".join(missing_nodes) or "the run has no values", []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: not measured ({reason})." for reason, titles in missing.items()]
     figures = {
-        workload: Overview(search_hit_ratio.workload_label(run, workload), panels)
+        workload: WorkloadOverviewChart(search_hit_ratio.workload_label(run, workload), panels)
         for workload, panels in rows.items()
         if panels
     }
@@ -174,14 +174,14 @@ class _LoadTimeSeries:
     def _not_measured_frame(self) -> pd.DataFrame:
         return pd.concat([frames.not_measured(run) for run in (*self._a, *self._b)])
 
-    def missing_nodes(self, metric: Metric) -> dict[str, list[str]]:
+    def find_unmeasured_nodes(self, metric: MetricDefinition) -> dict[str, list[str]]:
         """Return the nodes on which the metric was not measured, grouped by reason."""
         if metric.frame != "resources":
             return {}
         rows = _select_metric_rows(self._not_measured_frame, metric)
         return {str(why): list(dict.fromkeys(group["node"])) for why, group in rows.groupby("reason", sort=False)}
 
-    def lines(self, metric: Metric) -> LinesByPlot:
+    def build_metric_lines(self, metric: MetricDefinition) -> LinesByPlot:
         """Return the lines of one metric as {(grid row, grid column): {line name: (x values, y values)}}."""
         lines: LinesByPlot = {}
         frame, x = self._to_long_format(metric), "latency_ms" if metric.frame == "ecdf" else "second"
@@ -193,7 +193,7 @@ class _LoadTimeSeries:
                 lines.setdefault(plot_key, {})[line] = xs[ordered], ys[ordered]
         return lines
 
-    def _to_long_format(self, metric: Metric) -> pd.DataFrame:
+    def _to_long_format(self, metric: MetricDefinition) -> pd.DataFrame:
         """Return the metric in long format: a row per point, with the columns `line` and `value`."""
         line_by_column = dict(zip(metric.columns, metric.lines or itertools.repeat(""), strict=False))
         if metric.frame == "ecdf":
@@ -223,7 +223,7 @@ def _read_resources_with_pool_waits(run: Run) -> pd.DataFrame:
     return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True) if has_pool_metrics else usage
 
 
-def _select_metric_rows(frame: pd.DataFrame, metric: Metric) -> pd.DataFrame:
+def _select_metric_rows(frame: pd.DataFrame, metric: MetricDefinition) -> pd.DataFrame:
     return frame[frame["metric"].isin(metric.columns) & ((frame["node"] == "host") == (metric.nodes == "host"))]
 
 
@@ -235,8 +235,12 @@ def _describe_missing_nodes(missing_nodes: dict[str, list[str]], lines: LinesByP
 
 
 def _build_panels(
-    load: _LoadTimeSeries, metric: Metric, lines: LinesByPlot, note: str, labels: Mapping[str, str] | None = None
-) -> Panels:
+    load: _LoadTimeSeries,
+    metric: MetricDefinition,
+    lines: LinesByPlot,
+    note: str,
+    labels: Mapping[str, str] | None = None,
+) -> PlotRows:
     line_names = {name for plot in lines.values() for name in plot}
     order = list(metric.lines) or sorted(line_names, key=lambda name: (name in _NON_SERVER_STYLES, len(name), name))
     tones = assign_arm_colours(load.columns)
@@ -267,7 +271,7 @@ def _build_panels(
         row: [build_plot(row, column) for column in load.columns if (row, column) in load.measured] for row in load.rows
     }
     hint = f"{metric.hint} {metric.postgres_hint * load.is_recorded_by_labkit}".rstrip()
-    return Panels(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
+    return PlotRows(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
 
 
 def _break_at_gaps(x: FloatArray, y: FloatArray) -> tuple[FloatArray, FloatArray]:

@@ -19,7 +19,7 @@ _CHECKED_RADIO, _UNCHECKED_RADIO = (Markup(f'<input type="radio" name="view"{sta
 
 
 @dataclass(frozen=True)
-class Panels(Chart):
+class PlotRows(Chart):
     """Named rows of plots. The plots of a row share their axes. `note` explains any missing data."""
 
     title: str
@@ -37,11 +37,11 @@ class Panels(Chart):
 
 
 @dataclass(frozen=True)
-class Overview(Chart):
+class WorkloadOverviewChart(Chart):
     """The plots of one workload: a row for each metric and a column for each arm, all on one time axis."""
 
     title: str
-    metrics: Sequence[Panels]
+    metrics: Sequence[PlotRows]
 
     def html(self) -> Markup:
         rows = [(metric, plots) for metric in self.metrics for plots in metric.rows.values()]
@@ -62,8 +62,8 @@ def _render_row(name: str, plots: Sequence[Plot]) -> Markup:
 def share_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
     """Return the plots with identical axis limits. The x axis extends at least to `end`."""
     series = [line for plot in plots for line in plot.series]
-    x = plots[0].x.scale([end, *(value for line in series for value in line.x)], margin=0.03)
-    y = plots[0].y.scale(value for line in series for value in line.y)
+    x = plots[0].x.compute_scale([end, *(value for line in series for value in line.x)], margin=0.03)
+    y = plots[0].y.compute_scale(value for line in series for value in line.y)
     x_axis, y_axis = replace(plots[0].x, low=x.low, high=x.high), replace(plots[0].y, low=y.low, high=y.high)
     return [replace(plot, x=x_axis, y=y_axis) for plot in plots]
 
@@ -74,7 +74,7 @@ def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) ->
         tag(
             "div.plot",
             tag("span.name", plot.title),
-            replace(plot, title=f"{name}, {plot.title}").render_area(ticks=4)
+            replace(plot, title=f"{name}, {plot.title}").render_axes_and_data(ticks=4)
             if plot.series
             else tag("small", "no sample in these rounds"),
             data_name=plot.title,

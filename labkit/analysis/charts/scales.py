@@ -24,7 +24,7 @@ class Axis:
     def label(self) -> str:
         return ", ".join(filter(None, (self.name, self.unit)))
 
-    def scale(self, values: Iterable[float | None], margin: float = 0.06) -> Scale:
+    def compute_scale(self, values: Iterable[float | None], margin: float = 0.06) -> Scale:
         """Return a scale that covers `values`. `margin` is the padding at the top, as a fraction of the axis length."""
         finite = [
             value for value in values if value is not None and math.isfinite(value) and (value > 0 or not self.log)
@@ -48,7 +48,7 @@ class Scale:
     high: float
     log: bool = False
 
-    def fraction(self, value: float) -> float:
+    def to_axis_fraction(self, value: float) -> float:
         """Return the position of a value from 0 to 1, clamped to the limits."""
         value = min(max(value, self.low), self.high)
         if self.log:

@@ -73,22 +73,22 @@ class Plot(Chart):
     def html(self) -> Markup:
         legend = render_series_legend(self.series) if len(self.series) > 1 else ""
         footer = tag("div.foot", legend, tag("span.axis", self.x.label))
-        return render_titled_figure("plot", self.title, self.render_area(), footer, hint=self.hint)
+        return render_titled_figure("plot", self.title, self.render_axes_and_data(), footer, hint=self.hint)
 
-    def scales(self) -> tuple[Scale, Scale]:
+    def compute_scales(self) -> tuple[Scale, Scale]:
         """Return the x and y scales, which cover all series and annotations."""
         xs = [*(x for series in self.series for x in series.x), *(x for m in self.marks for x in (m.x, m.until))]
         ys = [*(y for series in self.series for y in (*series.y, *series.high)), *(mark.y for mark in self.marks)]
-        return self.x.scale(xs, margin=0.04), self.y.scale(ys, margin=0.14 if self.marks else 0.06)
+        return self.x.compute_scale(xs, margin=0.04), self.y.compute_scale(ys, margin=0.14 if self.marks else 0.06)
 
-    def render_area(self, ticks: int = 6) -> Markup:
+    def render_axes_and_data(self, ticks: int = 6) -> Markup:
         """Render the axes and the data, with at most `ticks` ticks on the x axis.
 
         The attributes `data-x` and `data-y` describe the scales to the report's JavaScript.
         """
-        x, y = self.scales()
+        x, y = self.compute_scales()
         y_tick_count = 6 if self.height >= _TALL_PLOT_LINES else 4
-        dividers = "".join(f"M{_VIEWBOX * x.fraction(divider):.0f} 0V{_VIEWBOX}" for divider in self.dividers)
+        dividers = "".join(f"M{_VIEWBOX * x.to_axis_fraction(divider):.0f} 0V{_VIEWBOX}" for divider in self.dividers)
         shapes = tag(
             "svg",
             tag("path.dividers", d=dividers) if dividers else "",
@@ -101,11 +101,11 @@ class Plot(Chart):
         return tag(
             "div.area",
             [
-                tag("span.y", tag("b", format_tick(tick)), style=format_css_position(bottom=y.fraction(tick)))
+                tag("span.y", tag("b", format_tick(tick)), style=format_css_position(bottom=y.to_axis_fraction(tick)))
                 for tick in y.ticks(y_tick_count)
             ],
             [
-                tag("span.x", format_tick(tick), style=format_css_position(left=x.fraction(tick)))
+                tag("span.x", format_tick(tick), style=format_css_position(left=x.to_axis_fraction(tick)))
                 for tick in x.ticks(ticks)
             ],
             shapes,
@@ -117,7 +117,7 @@ class Plot(Chart):
             ],
             [_render_annotation(mark, x, y) for mark in self.marks],
             _render_labels(
-                (x.fraction(px), y.fraction(py), label)
+                (x.to_axis_fraction(px), y.to_axis_fraction(py), label)
                 for series in self.series
                 for px, py, label in _iter_finite_points(series)
                 if label
@@ -130,7 +130,7 @@ class Plot(Chart):
     def _render_dot(self, series: Series, px: float, py: float, label: str, x: Scale, y: Scale) -> Markup:
         unit = self.x.unit or (self.x.name.removesuffix("s") if px == 1 else self.x.name)
         tooltip = f"{label or series.name}: {format_number(py)} {self.y.unit} at {format_number(px)} {unit}"
-        position = format_css_position(left=x.fraction(px), bottom=y.fraction(py))
+        position = format_css_position(left=x.to_axis_fraction(px), bottom=y.to_axis_fraction(py))
         return tag(f"i.dot.{series.tone}", style=position, title=" ".join(tooltip.split()), data_name=series.name)
 
 
@@ -154,7 +154,7 @@ def _iter_finite_points(series: Series) -> Iterator[tuple[float, float, str]]:
 
 def _render_series(series: Series, x: Scale, y: Scale) -> Markup:
     def to_svg_xy(px: float, py: float) -> str:
-        return f"{_VIEWBOX * x.fraction(px):.0f} {_VIEWBOX * (1 - y.fraction(py)):.0f}"
+        return f"{_VIEWBOX * x.to_axis_fraction(px):.0f} {_VIEWBOX * (1 - y.to_axis_fraction(py)):.0f}"
 
     path = ""
     if series.shape == "columns":
@@ -185,11 +185,13 @@ def _render_series(series: Series, x: Scale, y: Scale) -> Markup:
 def _render_annotation(mark: Annotation, x: Scale, y: Scale) -> Markup:
     label = tag("b", mark.text)
     if mark.x is None:
-        return tag(f"span.mark.level.{mark.tone}", label, style=format_css_position(bottom=y.fraction(mark.y or 0.0)))
-    left = x.fraction(mark.x)
+        return tag(
+            f"span.mark.level.{mark.tone}", label, style=format_css_position(bottom=y.to_axis_fraction(mark.y or 0.0))
+        )
+    left = x.to_axis_fraction(mark.x)
     if mark.until is None:
         return tag(f"span.mark.moment.{mark.tone}.{'late' * (left > 0.7)}", label, style=format_css_position(left=left))
-    position = format_css_position(left=left, width=x.fraction(mark.until) - left)
+    position = format_css_position(left=left, width=x.to_axis_fraction(mark.until) - left)
     return tag(f"span.mark.span.{mark.tone}", label, style=position)
 
 

@@ -9,9 +9,9 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.animation import Icon
-from labkit.results.schema import PrimaryClaim
+from labkit.results.schema import ReportedPrimaryPeriod
 
 IntArray = npt.NDArray[np.int64]
 NEVER_NS = 2**62
@@ -78,7 +78,7 @@ class MissingRows:
 
 
 @dataclass(frozen=True)
-class FaultEffect:
+class FaultAppearance:
     """How a replay shows a fault. `description` is a sentence such as "{} is dead", with {} for the node's name."""
 
     description: str
@@ -98,14 +98,14 @@ class FailoverRecord:
     new: str | None
     """The node that was primary when the trial ended."""
     faulted_node: str
-    fault_effect: FaultEffect
+    fault_effect: FaultAppearance
     from_ns: int
     fault_ns: int
     to_ns: int
     acknowledged: Mapping[str, AcknowledgedRows]
     samples: Mapping[str, Sequence[NodeSample]]
     """The samples of each node; empty if the run recorded no WAL positions."""
-    replication: Replication | None = None
+    replication: SyncReplicationSetting | None = None
     """The synchronous replication setting; None if it is unknown or differs between writers."""
     rows_per_tx: int = 1
     estimated: bool = False
@@ -121,7 +121,7 @@ class FailoverRecord:
     """For each replica that was made to lag on purpose, the time at which it stopped receiving WAL."""
     follow_ns: int = NEVER_NS
     """The time at which the other replicas were repointed to the new primary."""
-    claims: Sequence[PrimaryClaim] = ()
+    claims: Sequence[ReportedPrimaryPeriod] = ()
     steps: Sequence[tuple[int, str]] = ()
     """The start time and a one-sentence description of each step of the failover."""
     is_builtin_failover: bool = False

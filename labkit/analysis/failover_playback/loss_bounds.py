@@ -73,7 +73,7 @@ class PrimaryTenure:
         )
         self._insert_lsn = np.minimum.accumulate(to_int_array([s.inserted for s in reversed(samples)]))[::-1]
 
-    def min_rows_after(self, lsn: int, at_ns: int) -> int:
+    def min_rows_after_lsn(self, lsn: int, at_ns: int) -> int:
         """Return a lower bound on the number of rows acknowledged by `at_ns` whose commit follows `lsn`."""
         rows = self.acknowledged.count_until(at_ns)
         if self.fork_lsns and lsn <= self.fork_lsns[0]:
@@ -84,7 +84,7 @@ class PrimaryTenure:
         since_ns = int(self._responded_ns[sample_index])
         return int((self.acknowledged.sent_ns[self.acknowledged.count_until(since_ns) : rows] > since_ns).sum())
 
-    def max_rows_after(self, lsn: int, at_ns: int) -> int:
+    def max_rows_after_lsn(self, lsn: int, at_ns: int) -> int:
         """Return an upper bound on the number of rows acknowledged by `at_ns` whose commit follows `lsn`.
 
         Start with all acknowledged rows, and subtract those that a sample shows to be before `lsn`. Then cap the result
@@ -166,7 +166,7 @@ class RowCountBounds:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeObservation:
+class EstimatedNodeState:
     """A node's state at one moment. Its WAL ends between `min_lsn` and `sample.wal_end`."""
 
     sample: NodeSample
@@ -200,7 +200,7 @@ class LossEstimator:
         index = bisect.bisect_right(samples, at_ns, key=lambda sample: sample.asked_ns)
         return samples[index - 1] if index else None
 
-    def observe_node(self, node: str, at_ns: int) -> NodeObservation | None:
+    def estimate_node_state(self, node: str, at_ns: int) -> EstimatedNodeState | None:
         """Return the node's state at `at_ns`, or None if it did not respond around that time."""
         samples, last = self.record.samples.get(node, ()), self.last_sample(node, at_ns)
         index = bisect.bisect_left(samples, at_ns, key=lambda sample: sample.asked_ns)
@@ -212,20 +212,22 @@ class LossEstimator:
             next_sample is None or self.acknowledged_count(recent_sample.asked_ns) == self.acknowledged_count(at_ns)
         ):
             is_late = recent_sample.t_ns - at_ns >= UNRESPONSIVE_NS
-            return None if is_late else NodeObservation(recent_sample, recent_sample.wal_end)
+            return None if is_late else EstimatedNodeState(recent_sample, recent_sample.wal_end)
         if next_sample is None:
             return None
         is_timely = next_sample.t_ns - at_ns <= _MAX_SAMPLE_AGE_NS
         if not is_timely and last and at_ns - last.asked_ns >= UNRESPONSIVE_NS:
             return None
         earlier_lsn = samples[index - 1].wal_end if index and samples[index - 1].role == "replica" else 0
-        return NodeObservation(next_sample, next_sample.wal_end if is_timely else min(earlier_lsn, next_sample.wal_end))
+        return EstimatedNodeState(
+            next_sample, next_sample.wal_end if is_timely else min(earlier_lsn, next_sample.wal_end)
+        )
 
-    def potential_losses(self, at_ns: int) -> dict[str, RowCountBounds]:
+    def estimate_promotion_losses(self, at_ns: int) -> dict[str, RowCountBounds]:
         """Return bounds on the rows that promoting each other node at `at_ns` would lose. Omit nodes without data."""
         tenure = self.tenure_at(at_ns)
         others = [node for node in self.record.nodes if node != tenure.node]
-        observations = {node: observation for node in others if (observation := self.observe_node(node, at_ns))}
+        observations = {node: observation for node in others if (observation := self.estimate_node_state(node, at_ns))}
         synchronous = self._find_synchronous_replicas(tenure, observations, at_ns)
         by_node = {
             node: self._bound_loss_from_audit(tenure, node, at_ns) for node in others if node not in self.record.samples
@@ -236,7 +238,7 @@ class LossEstimator:
         }
         return {node: bounds for node, bounds in by_node.items() if bounds}
 
-    def lost_rows(self, tenure: PrimaryTenure, at_ns: int) -> RowCountBounds | None:
+    def estimate_lost_row_count(self, tenure: PrimaryTenure, at_ns: int) -> RowCountBounds | None:
         """Return bounds on the rows that promoting `tenure.node` has lost, as of `at_ns`.
 
         These are the rows that other primaries acknowledged, but that this node does not have.
@@ -252,7 +254,7 @@ class LossEstimator:
         return self._bound_missing_rows(previous, tenure.fork_lsns[1], tenure.fork_lsns[0], at_ns)
 
     def _bound_loss_from_sample(
-        self, tenure: PrimaryTenure, observation: NodeObservation, at_ns: int, *, safe: bool
+        self, tenure: PrimaryTenure, observation: EstimatedNodeState, at_ns: int, *, safe: bool
     ) -> RowCountBounds | None:
         sample, previous = observation.sample, self.previous_tenure(tenure)
         if sample.role == "primary" and previous is not None and not tenure.is_followed_by(sample):
@@ -270,7 +272,7 @@ class LossEstimator:
             missing_new_rows = RowCountBounds(rows := tenure.acknowledged.count_until(at_ns), rows)
         else:
             return None
-        lost = self.lost_rows(tenure, at_ns)
+        lost = self.estimate_lost_row_count(tenure, at_ns)
         if previous is None or tenure.fork_lsns is None or lost is None or sample.wal_end >= tenure.fork_lsns[0]:
             return missing_new_rows
         missing_old_rows = self._bound_missing_rows(previous, sample.wal_end, observation.min_lsn, at_ns)
@@ -283,7 +285,7 @@ class LossEstimator:
         )
 
     def _is_primary(self, node: str, at_ns: int) -> bool:
-        observation = self.observe_node(node, at_ns)
+        observation = self.estimate_node_state(node, at_ns)
         return observation is not None and observation.sample.role == "primary"
 
     def _bound_missing_rows(self, tenure: PrimaryTenure, max_lsn: int, min_lsn: int, at_ns: int) -> RowCountBounds:
@@ -291,7 +293,7 @@ class LossEstimator:
 
         `tenure` identifies the primary. The other node's WAL ends somewhere between `min_lsn` and `max_lsn`.
         """
-        min_rows, max_rows = tenure.min_rows_after(max_lsn, at_ns), tenure.max_rows_after(min_lsn, at_ns)
+        min_rows, max_rows = tenure.min_rows_after_lsn(max_lsn, at_ns), tenure.max_rows_after_lsn(min_lsn, at_ns)
         if tenure is self.tenures[0] and len(self.tenures) == 2:
             successor = self.tenures[1]
             for node, missed in self.record.missing_rows.items():
@@ -305,7 +307,7 @@ class LossEstimator:
         return RowCountBounds(min_rows, max(min_rows, max_rows))
 
     def _find_synchronous_replicas(
-        self, tenure: PrimaryTenure, observations: Mapping[str, NodeObservation], at_ns: int
+        self, tenure: PrimaryTenure, observations: Mapping[str, EstimatedNodeState], at_ns: int
     ) -> set[str]:
         """Return the replicas that must have every row because of synchronous replication.
 

@@ -42,7 +42,7 @@ def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_n
         # text then reads "took over within 2 s" instead of "after 2 s".
         preposition = "after" if record.samples or record.claims or record.promoted_ns else "within"
         delay = format_duration((tenure.from_ns - _failure_time_ns(record)) / NS_PER_MS)
-        lost = _describe_loss(views.losses.lost_rows(tenure, at_ns))
+        lost = _describe_loss(views.losses.estimate_lost_row_count(tenure, at_ns))
         hint = _describe_state_after_promotion(views, servers, at_ns)
         return (f"{tenure.node} took over {preposition} {delay}. ", lost), (hint,)
     if not views.is_fault_active(at_ns) and primaries:

@@ -15,7 +15,7 @@ from labkit.analysis.failover_playback.failover_record import (
     NEVER_NS,
     AcknowledgedRows,
     FailoverRecord,
-    FaultEffect,
+    FaultAppearance,
     MissingRows,
     NodeSample,
     to_int_array,
@@ -27,28 +27,30 @@ from labkit.results.schema import Block, ConsistencyBlock, ManagedFailoverBlock,
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
 
-_KILLED = FaultEffect("{} is dead", "kill", "dead")
-_UNRESPONSIVE = FaultEffect("{} is unresponsive", "freeze", "frozen")
-_FAULT_EFFECTS: Mapping[str, FaultEffect] = {
+_KILLED = FaultAppearance("{} is dead", "kill", "dead")
+_UNRESPONSIVE = FaultAppearance("{} is unresponsive", "freeze", "frozen")
+_FAULT_EFFECTS: Mapping[str, FaultAppearance] = {
     "kill": _KILLED,
     "server-killed": _KILLED,
     "postmaster": _KILLED,
     "postgres-killed": _KILLED,
-    "node-killed": FaultEffect("{} is dead, and so is its agent", "plug", "dead"),
+    "node-killed": FaultAppearance("{} is dead, and so is its agent", "plug", "dead"),
     "pause": _UNRESPONSIVE,
     "host-silent": _UNRESPONSIVE,
-    "isolate": FaultEffect("{} is isolated from the network", "cut", cuts="everything"),
-    "switchover": FaultEffect("{} is shut down cleanly", "switch", "dead"),
-    "agent-killed": FaultEffect("The agent of {} is dead"),
-    "agent-paused": FaultEffect("The agent of {} is paused", "freeze"),
-    "store-gone": FaultEffect("The manager's DCS is down", "plug"),
-    "primary-cut-off": FaultEffect("{} is partitioned from its replicas, not from its clients", "cut", cuts="wires"),
-    "replica-cut-off": FaultEffect("{} is partitioned from the other nodes", "cut", cuts="wires"),
-    "slow-link": FaultEffect("The links of {} are slow", "switch"),
-    "lossy-link": FaultEffect("The links of {} fail repeatedly", "cut"),
+    "isolate": FaultAppearance("{} is isolated from the network", "cut", cuts="everything"),
+    "switchover": FaultAppearance("{} is shut down cleanly", "switch", "dead"),
+    "agent-killed": FaultAppearance("The agent of {} is dead"),
+    "agent-paused": FaultAppearance("The agent of {} is paused", "freeze"),
+    "store-gone": FaultAppearance("The manager's DCS is down", "plug"),
+    "primary-cut-off": FaultAppearance(
+        "{} is partitioned from its replicas, not from its clients", "cut", cuts="wires"
+    ),
+    "replica-cut-off": FaultAppearance("{} is partitioned from the other nodes", "cut", cuts="wires"),
+    "slow-link": FaultAppearance("The links of {} are slow", "switch"),
+    "lossy-link": FaultAppearance("The links of {} fail repeatedly", "cut"),
 }
 """The effect of each fault, keyed by a prefix of the fault's name."""
-_DEFAULT_EFFECT = FaultEffect("The operator is in control of the servers", "switch")
+_DEFAULT_EFFECT = FaultAppearance("The operator is in control of the servers", "switch")
 _STEP_TEXTS = {
     failover_steps.SURVEY: "Each replica is queried for its WAL position.",
     failover_steps.DECIDE: "A replica is being chosen.",
@@ -96,7 +98,7 @@ def _read_audited_trial(
 
     If the run has no `writes` table, commit times are estimated from `spans`: (node, first time, last time, row count).
     """
-    writes = run.table("writes", block=block.block) if run.has("writes", block.block) else None
+    writes = run.table("writes", block=block.block) if run.has_table("writes", block.block) else None
     confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
     # Ignore the WAL samples if there is no `writes` table. Bounding the lost rows needs its exact commit times.
     samples = {} if writes is None else _read_samples(run, block.block)
@@ -104,7 +106,7 @@ def _read_audited_trial(
     node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
     record = FailoverRecord(
         block=block.block,
-        title=block.conditions_key,
+        title=block.comparison_group_key,
         nodes=[name for name in dict.fromkeys(node_names) if name],
         old=block.old,
         new=block.new,
@@ -217,7 +219,7 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
     kills = [item for item in block.disturbances if item.node == block.primary]
     if not kills:
         return None
-    if has_sessions := run.has("sessions", block.block):
+    if has_sessions := run.has_table("sessions", block.block):
         operations = run.table("sessions", ["op", "node", "start_ns", "end_ns", "outcome"], block.block)
         writes = operations[operations["op"] == "write"].rename(columns={"start_ns": "intent_ns", "end_ns": "done_ns"})
         confirmed = _group_acknowledged_rows(writes.assign(rows=1))
@@ -228,7 +230,7 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
         )
     return FailoverRecord(
         block=block.block,
-        title=block.conditions_key,
+        title=block.comparison_group_key,
         nodes=sorted(block.nodes),
         old=block.primary,
         new=block.promoted,
@@ -248,7 +250,9 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
 def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None:
     """Read the failover of a routing trial, combining the writes of all routes."""
     trial = [block for block in run.blocks_of(RouteBlock) if block.trouble_ns == first.trouble_ns]
-    write_blocks = [block for block in trial if block.workload == names.APPEND_ROWS and run.has("ops", block.block)]
+    write_blocks = [
+        block for block in trial if block.workload == names.APPEND_ROWS and run.has_table("ops", block.block)
+    ]
     confirmed = {}
     if write_blocks:
         ops = pd.concat([run.table("ops", block=block.block).astype({"node": str}) for block in write_blocks])
@@ -306,7 +310,7 @@ def _estimate_evenly_spaced_rows(spans: Iterable[tuple[str, int, int, int]]) -> 
 def _read_samples(run: Run, block: int) -> dict[str, list[NodeSample]]:
     """Return each node's samples in time order; empty if the run has no `positions` for the block."""
     by_node: dict[str, list[NodeSample]] = {}
-    if not run.has("positions", block):
+    if not run.has_table("positions", block):
         return by_node
     columns = ["node", "asked_ns", "t_ns", "role", "timeline", "streams", "waits_for"]
     lsns = ["received", "replayed", "flushed", "inserted"]

@@ -14,15 +14,15 @@ from html import escape
 import numpy as np
 
 from labkit.analysis.animation import (
-    Clip,
     Frame,
+    ReplayClip,
     ServerView,
     WriterStats,
     build_replay_cell_output,
     render_replay_html,
     to_plain_text,
 )
-from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
+from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.failover_playback import narration, run_reader
 from labkit.analysis.failover_playback.failover_record import NS_PER_MS, NS_PER_SECOND, FailoverRecord
 from labkit.analysis.failover_playback.loss_bounds import LossEstimator
@@ -41,8 +41,8 @@ _MARGIN_NS = 5 * NS_PER_SECOND
 _MIN_ROWS_PER_RATE = 40
 
 
-def build_clip(record: FailoverRecord, label: str, description: str = "") -> Clip:
-    """Build the animation of one failover, as a Clip of frames.
+def build_clip(record: FailoverRecord, label: str, description: str = "") -> ReplayClip:
+    """Build the animation of one failover, as a ReplayClip.
 
     The first frame shown is the split brain, if there was one. Otherwise it is the frame just before the promotion
     or, without a promotion, the frame with the most rows at risk.
@@ -66,7 +66,7 @@ def build_clip(record: FailoverRecord, label: str, description: str = "") -> Cli
         frame for frame in frames if any(server.alone for server in frame.servers if server.name != record.new)
     ]
     note = f"{description} {narration.explain_row_count_precision(views)}".strip()
-    return Clip(label, frames, (split_brain or [first_frame])[-1].time_s, note)
+    return ReplayClip(label, frames, (split_brain or [first_frame])[-1].time_s, note)
 
 
 def choose_frame_times(views: ServerViewBuilder) -> list[int]:
@@ -157,7 +157,7 @@ class Replay:
     """The failovers of a run as animations. A notebook shows them with a time slider. Falsy if there are none."""
 
     run_id: str
-    clips: Sequence[Clip]
+    clips: Sequence[ReplayClip]
 
     def __bool__(self) -> bool:
         return bool(self.clips)
@@ -172,7 +172,7 @@ class Replay:
     def _ipython_display_(self) -> None:
         """Show the replay, then each failover's outcome as text, which stays visible if a viewer strips scripts."""
         replays = [CellOutput(build_replay_cell_output(self.clips))] if self else []
-        display_outputs([*replays, html_output(*repr(self).splitlines())])
+        display_outputs([*replays, build_html_output(*repr(self).splitlines())])
 
     def __repr__(self) -> str:
         lines = [f"{clip.label}: {to_plain_text(clip.frames[-1].story)}" for clip in self.clips]
@@ -190,7 +190,7 @@ def replay(run: Run | str, trial: int | None = None) -> Replay:
     run = open_run(run) if isinstance(run, str) else run
     blocks = run_reader.find_failovers(run)
     requested = [
-        (block.conditions_key, block) for block in blocks if block.block == trial and not isinstance(trial, bool)
+        (block.comparison_group_key, block) for block in blocks if block.block == trial and not isinstance(trial, bool)
     ]
     if trial is not None and not requested:
         numbers = [str(block.block) for block in blocks]
@@ -210,7 +210,7 @@ def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
     """Choose a few instructive trials, each with a short label."""
     trials = [block for block in blocks if isinstance(block, AuditedBlock)]
     if len(blocks) == 1 or not trials:
-        kinds = {getattr(block, "trouble", None) or block.conditions_key: block for block in reversed(blocks)}
+        kinds = {getattr(block, "trouble", None) or block.comparison_group_key: block for block in reversed(blocks)}
         return sorted(kinds.items(), key=lambda item: item[1].block)[:_MAX_CLIPS]
     losing = [trial for trial in trials if _count_lost_rows(trial)]
     lossless = [trial for trial in trials if trial.counts and not _count_lost_rows(trial) and trial.new != trial.old]

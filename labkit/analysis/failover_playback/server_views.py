@@ -25,7 +25,7 @@ class ServerViewBuilder:
         losses, tenure = self.losses, self.losses.tenure_at(at_ns)
         views = [self._build_base_view(node, at_ns) for node in self.record.nodes]
         primaries = [view.name for view in views if view.role == "primary" and view.state == "up"]
-        lost, missing = losses.lost_rows(tenure, at_ns), losses.potential_losses(at_ns)
+        lost, missing = losses.estimate_lost_row_count(tenure, at_ns), losses.estimate_promotion_losses(at_ns)
         rows = losses.acknowledged_count(at_ns) - (lost.low if lost else 0)
         is_split = len(primaries) > 1 and tenure.node in primaries
         complete_views = []
@@ -48,7 +48,7 @@ class ServerViewBuilder:
 
     def _build_base_view(self, node: str, at_ns: int) -> ServerView:
         """Return a view with the node's role, state and WAL positions."""
-        record, observation = self.record, self.losses.observe_node(node, at_ns)
+        record, observation = self.record, self.losses.estimate_node_state(node, at_ns)
         faulted = node == record.faulted_node and self.is_fault_active(at_ns)
         stopped = faulted and (record.fault_effect.state != "up" or record.is_builtin_failover)
         sample = (
@@ -105,7 +105,10 @@ class ServerViewBuilder:
     def _with_upstream(self, view: ServerView, primaries: list[str], at_ns: int) -> ServerView:
         """Add the replica's upstream node, and whether WAL is streaming from it."""
         record, tenure = self.record, self.losses.tenure_at(at_ns)
-        observation, is_first_tenure = self.losses.observe_node(view.name, at_ns), tenure is self.losses.tenures[0]
+        observation, is_first_tenure = (
+            self.losses.estimate_node_state(view.name, at_ns),
+            tenure is self.losses.tenures[0],
+        )
         follows: str | None = tenure.node
         if observation is not None:
             streaming = observation.sample.streams

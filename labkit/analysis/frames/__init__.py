@@ -33,13 +33,19 @@ second count the successful responses that arrived in that part.
 from labkit._internal import deprecation
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.block_timeline import faults
-from labkit.analysis.frames.diagnostics import littles_law, piled_up, utilisation, validity, validity_problems
 from labkit.analysis.frames.host_cpu import disturbances, disturbed_blocks, host_cpu, unaccounted, uneven_speed
 from labkit.analysis.frames.interleaved_time_slices import interleaved
 from labkit.analysis.frames.node_time_series import by_node
 from labkit.analysis.frames.reference_report import reference
 from labkit.analysis.frames.request_stats import ecdf, errors, headline, is_open, per_second, rounds, scripts
 from labkit.analysis.frames.resource_samples import disk_space, not_measured, resources
+from labkit.analysis.frames.utilisation_and_validity import (
+    littles_law,
+    piled_up,
+    utilisation,
+    validity,
+    validity_problems,
+)
 
 __all__ = [
     "blocks",

@@ -6,11 +6,11 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.results.schema import IMPORTED
 from labkit.results.store import Run
 

@@ -18,7 +18,7 @@ from labkit.results.schema import (
     StreamingReplicationBlock,
     TrialBlock,
 )
-from labkit.results.schema.events import Stall, UserOperation
+from labkit.results.schema.events import ServerStalled, UserOperation
 from labkit.results.store import Run
 
 _COLUMNS = ["block", "workload", "arm", "round", "phase", "from_ns", "to_ns", "fault_ns"]
@@ -45,7 +45,7 @@ def tabulate_block_times(run: Run) -> pd.DataFrame:
     ]
     frame = pd.DataFrame(rows, columns=[*_COLUMNS, *_LOAD_COLUMNS, *METRIC_COLUMNS]).set_index("block")
     frame = frame.astype(dict.fromkeys(["fault_ns", *_LOAD_COLUMNS, *METRIC_COLUMNS], float))
-    if not is_sweep(run):
+    if not is_concurrency_sweep(run):
         frame["vus"] = frame.groupby(["workload", "arm"])["vus"].transform("mean")
     if rows and isinstance(run.blocks[0], ManagedFailoverBlock):
         managed = iter_rows(managed_trials.tabulate_managed_trials(run))
@@ -70,7 +70,7 @@ def faults(run: Run) -> pd.DataFrame:
     operations = [
         (max(event.at_ns, blocks["from_ns"].min()), event.what, None) for event in run.events_of(UserOperation)
     ]
-    operations += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(Stall)]
+    operations += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(ServerStalled)]
     # Trials may run concurrently, so match each trial's fault by block number, not only by time.
     trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedFailoverBlock)]
     trial_faults = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
@@ -83,7 +83,7 @@ def faults(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["workload", "arm", "second", "what"]).astype({"second": float})
 
 
-def is_sweep(run: Run) -> bool:
+def is_concurrency_sweep(run: Run) -> bool:
     """Return whether the run measures each arm at several user counts. Such blocks must not be pooled."""
     return run.experiment == "concurrency-sweep"
 
@@ -101,7 +101,7 @@ def _build_block_row(run: Run, block: Block) -> dict[str, Any]:
         row |= {"workload": block.workload, "arm": block.policy, "round": block.round, "phase": block.scenario}
         return row | {"requests_per_s": block.reads_per_s, "p50_ms": block.read_p50_ms, "p99_ms": block.read_p99_ms}
     assert isinstance(block, QuorumCommitBlock | TrialBlock | ManagedFailoverBlock)
-    row |= {"workload": APPEND_ROWS, "arm": block.conditions_key, "requests_per_s": block.rate_per_s}
+    row |= {"workload": APPEND_ROWS, "arm": block.comparison_group_key, "requests_per_s": block.rate_per_s}
     row |= {"p50_ms": block.commit_p50_ms, "p99_ms": block.commit_p99_ms}
     if not isinstance(block, QuorumCommitBlock):
         return row | {"to_ns": block.to_ns, "fault_ns": block.fault_ns, "rto_ms": block.rto_ms}

@@ -11,7 +11,7 @@ import pandas as pd
 
 from labkit._internal.names import APPEND_ROWS
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.errors import RunUnreadable
@@ -88,7 +88,7 @@ def summarize_data_loss(trials: pd.DataFrame) -> dict[str, Any]:
     }
 
 
-def add_headline_columns(cells: pd.DataFrame, arm: pd.Series[str]) -> pd.DataFrame:
+def add_main_result_columns(cells: pd.DataFrame, arm: pd.Series[str]) -> pd.DataFrame:
     """Add the columns that every experiment's main result table has: workload, arm, requests_per_s and p99_ms."""
     frame = cells.drop(columns="arm", errors="ignore")
     frame.insert(0, "workload", APPEND_ROWS)
@@ -99,7 +99,8 @@ def add_headline_columns(cells: pd.DataFrame, arm: pd.Series[str]) -> pd.DataFra
 def is_synchronous(rows: pd.DataFrame) -> npt.NDArray[np.bool_]:
     """Return for each row (a trial or a group of trials) whether its commits waited for a replica."""
     return np.array(
-        [Replication.parse(row.mode, row.level).guaranteed_replicas > 0 for row in iter_rows(rows)], dtype=bool
+        [SyncReplicationSetting.parse(row.mode, row.level).guaranteed_replicas > 0 for row in iter_rows(rows)],
+        dtype=bool,
     )
 
 

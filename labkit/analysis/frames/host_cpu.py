@@ -47,15 +47,15 @@ def host_cpu(run: Run) -> pd.DataFrame:
     rows = []
     for block in run.blocks:
         if (usage := usage_by_block[block.block]) is not None:
-            names = {"block": block.block, "cell": block.conditions_key}
+            names = {"block": block.block, "cell": block.comparison_group_key}
             if isinstance(block, LoadBlock):
                 names |= {"workload": block.workload, "arm": block.arm, "round": block.round}
                 names |= {"intervention": block.intervention or "", "counts": block.counts_in_results}
-            rows.append(names | cores_by_consumer(usage) | {"disturbed": usage.disturbed})
+            rows.append(names | split_cpu_usage_by_consumer(usage) | {"disturbed": usage.has_interference})
     return pd.DataFrame(rows)
 
 
-def cores_by_consumer(usage: HostCpu) -> dict[str, float]:
+def split_cpu_usage_by_consumer(usage: HostCpu) -> dict[str, float]:
     """Return CPU usage in cores by name: each server, the load generator, the kernel and so on; NaN if unknown."""
     parts = {name: getattr(usage, name) for name in _CPU_FIELDS}
     if usage.service is not None:
@@ -117,7 +117,7 @@ def summarize_cpu_interference(run: Run) -> tuple[int, int, HostCpu] | None:
 
 def disturbed_blocks(run: Run) -> frozenset[int]:
     """Return the numbers of the blocks in which other programs took CPU, making latency and throughput unreliable."""
-    verdicts = checker.find_disturbed_blocks(
+    verdicts = checker.find_blocks_with_cpu_interference(
         [(block, usage) for block, usage in _measured_blocks_with_usage(run) if usage is not None]
     )
     return frozenset(number for number, is_disturbed in verdicts.items() if is_disturbed)
@@ -129,7 +129,7 @@ def unaccounted(run: Run) -> list[str]:
     There is no warning for a run in progress, whose usage is not known yet, or for an imported run, which has no host.
     """
     blocks = _measured_blocks_with_usage(run)
-    unknown = [block for block, usage in blocks if usage is None or usage.disturbed is None]
+    unknown = [block for block, usage in blocks if usage is None or usage.has_interference is None]
     if not unknown or run.state == "running" or run.experiment == IMPORTED:
         return []
     where = "" if len(unknown) == len(blocks) else f" in {len(unknown)} of {format_quantity(len(blocks), 'block')}"
@@ -159,7 +159,7 @@ def compute_slowest_relative_cpu_speed(run: Run) -> float:
     speeds: dict[str, list[float]] = {}
     for block, usage in _measured_blocks_with_usage(run):
         if usage is not None and usage.speed is not None:
-            speeds.setdefault(block.conditions_key, []).append(usage.speed)
+            speeds.setdefault(block.comparison_group_key, []).append(usage.speed)
     return min((min(cell_speeds) / max(cell_speeds) for cell_speeds in speeds.values()), default=1.0)
 
 
@@ -175,7 +175,7 @@ def _measured_blocks_with_usage(run: Run) -> list[tuple[Block, HostCpu | None]]:
 def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
     """Build CPU counters from the samples, for a run whose run.json lacks the CPU usage of some or all blocks."""
     host = run.record.host
-    if host is None or not run.has("samples"):
+    if host is None or not run.has_table("samples"):
         return None
     samples = run.table("samples").sort_values("t_ns", kind="stable").astype({"node": str, "metric": str})
     has_unmeasured_servers = any(PROCESS_CPU_SECONDS in reasons for reasons in run.record.not_measured.values())

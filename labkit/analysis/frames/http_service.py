@@ -33,7 +33,11 @@ def latency_breakdown_by_block(run: Run) -> pd.DataFrame:
     """
     rows = []
     for block in read_measured_blocks(run):
-        if block.facts.pools and run.has("timings", block.facts.block) and (means := _mean_latency_parts(run, block)):
+        if (
+            block.facts.pools
+            and run.has_table("timings", block.facts.block)
+            and (means := _mean_latency_parts(run, block))
+        ):
             mean_ms = block.latency_ms / block.requests
             sum_of_parts = sum(means[name] for name in _MS_COLUMNS)
             means |= {"requests": block.requests, "latency_ms": mean_ms, "added_up": sum_of_parts / mean_ms}
@@ -44,7 +48,7 @@ def latency_breakdown_by_block(run: Run) -> pd.DataFrame:
 def _mean_latency_parts(run: Run, block: MeasuredBlock) -> dict[str, Any]:
     """Return a block's mean latency breakdown in ms, after the warm-up; empty if the service reported no timings."""
     sums, timed = np.zeros(len(LATENCY_PARTS)), 0
-    for batch in run.batches("timings", ["start_ns", "latency_ns", *_NS_COLUMNS], block.facts.block):
+    for batch in run.iter_table_batches("timings", ["start_ns", "latency_ns", *_NS_COLUMNS], block.facts.block):
         measured = batch[block.facts.scheduled_mask(batch["start_ns"], batch["latency_ns"])]
         sums += measured[_NS_COLUMNS].sum().to_numpy(dtype=np.float64)
         timed += len(measured)

@@ -10,11 +10,11 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import names
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.frames.host_cpu import disturbed_blocks
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.errors import RunUnreadable
-from labkit.results.schema import ManagedFailoverBlock, ManagerPreset, PrimaryClaim
+from labkit.results.schema import ManagedFailoverBlock, ManagerPreset, ReportedPrimaryPeriod
 from labkit.results.store import Run
 
 PHASES: tuple[names.FailoverPhase, ...] = get_args(names.FailoverPhase)
@@ -140,7 +140,10 @@ def _assess_failover_necessity(block: ManagedFailoverBlock, *, fatal: bool) -> d
 
     A primary that is partitioned from its synchronous replicas is alive, but cannot acknowledge any commit.
     """
-    stuck = block.fault == "primary-cut-off" and Replication.parse(block.mode, block.level).guaranteed_replicas > 0
+    stuck = (
+        block.fault == "primary-cut-off"
+        and SyncReplicationSetting.parse(block.mode, block.level).guaranteed_replicas > 0
+    )
     return {"able": not fatal and not stuck, "false_failover": 0.0 if stuck else _float_or_nan(block.false_failover)}
 
 
@@ -182,7 +185,7 @@ def _summarize_split_brain(block: ManagedFailoverBlock) -> dict[str, Any]:
     }
 
 
-def longest_dual_primary_ns(claims: Sequence[PrimaryClaim]) -> int:
+def longest_dual_primary_ns(claims: Sequence[ReportedPrimaryPeriod]) -> int:
     """Return the longest time for which two nodes both reported being primary; 0 or less if they never did."""
     pairs = ((a, b) for a, b in itertools.combinations(claims, 2) if a.node != b.node)
     return max((min(a.to_ns, b.to_ns) - max(a.from_ns, b.from_ns) for a, b in pairs), default=0)

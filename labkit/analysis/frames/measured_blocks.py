@@ -22,7 +22,7 @@ from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelec
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.errors import RunUnreadable
-from labkit.results.parquet import RowGroupLocation, Tables
+from labkit.results.parquet import RowGroupLocation, RunTables
 from labkit.results.schema import SQLSTATE_DROPPED, SQLSTATE_UNEXPLAINED, GeneratorSummary, LoadBlock
 from labkit.results.store import Run
 
@@ -52,7 +52,7 @@ class RequestArrays:
     due: BoolArray  # whether the request's scheduled start is in the measured part
     completed: BoolArray  # whether the request's response arrived in the measured part
 
-    def successful_ms(self, column: LatencyKind) -> Float32Array:
+    def get_successful_latencies_ms(self, column: LatencyKind) -> Float32Array:
         """Return a time in ms for each successful request: latency, connection wait, or latency minus that wait."""
         if column == "latency":
             return self.latency_ms[self.ok]
@@ -61,7 +61,7 @@ class RequestArrays:
         return self.latency_ms[self.ok] - self.wait_ms[self.ok]
 
     @property
-    def due_s(self) -> Float32Array:
+    def scheduled_start_s(self) -> Float32Array:
         """The time at which each request was due, in seconds since the end of the warm-up."""
         return self.done_s - self.latency_ms / np.float32(1e3)
 
@@ -110,7 +110,7 @@ class _RequestChunk:
     last_done_s: float  # time of the last response
     rows: RequestArrays | None
 
-    def begins_s(self, *, asked: bool) -> float:
+    def get_first_time_s(self, *, asked: bool) -> float:
         return self.first_due_s if asked else self.first_done_s
 
 
@@ -174,8 +174,8 @@ class MeasuredBlock:
         """
         last_bin = np.inf if count is None else count - 1
         edges, buffered_rows = [0.0], 0
-        for chunk in sorted(self._pieces, key=lambda chunk: chunk.begins_s(asked=asked)):
-            span = min(chunk.begins_s(asked=asked) // width_s, last_bin)
+        for chunk in sorted(self._pieces, key=lambda chunk: chunk.get_first_time_s(asked=asked)):
+            span = min(chunk.get_first_time_s(asked=asked) // width_s, last_bin)
             if buffered_rows + chunk.count > ROWS_PER_PASS and span > edges[-1]:
                 edges, buffered_rows = [*edges, span], 0
             buffered_rows += chunk.count
@@ -185,11 +185,12 @@ class MeasuredBlock:
             overlapping_chunks = [
                 chunk
                 for chunk in self._pieces
-                if chunk.last_done_s >= (first - 1) * width_s and chunk.begins_s(asked=asked) <= (end + 1) * width_s
+                if chunk.last_done_s >= (first - 1) * width_s
+                and chunk.get_first_time_s(asked=asked) <= (end + 1) * width_s
             ]
             parts = []
             for rows in map(self._read_chunk, overlapping_chunks):
-                times_s = rows.due_s if asked else rows.done_s
+                times_s = rows.scheduled_start_s if asked else rows.done_s
                 # Clip at 0: float32 rounding can give the very first request a slightly negative time.
                 number = np.clip(np.floor(times_s / np.float32(width_s)), 0, last_bin)
                 selected = (number >= first) & (number < end) & (rows.due if asked else rows.completed)
@@ -206,7 +207,7 @@ class MeasuredBlock:
     def _read_chunk(self, chunk: _RequestChunk) -> RequestArrays:
         if chunk.rows is not None:
             return chunk.rows
-        table = Tables(chunk.location.part.parents[1]).read_row_group_at(chunk.location, _TIME_COLUMNS)
+        table = RunTables(chunk.location.part.parents[1]).read_row_group_at(chunk.location, _TIME_COLUMNS)
         return _select_requests(OpsRowGroup(table), self.facts)[0]
 
     def _add_row_group(self, batch: OpsRowGroup, location: RowGroupLocation, *, keep: bool) -> None:
@@ -215,7 +216,7 @@ class MeasuredBlock:
         self._add_responses(batch)
         if not len(rows.ok):
             return
-        first_due_s = float(rows.due_s.min())
+        first_due_s = float(rows.scheduled_start_s.min())
         first_done_s = float(rows.done_s.min())
         last_done_s = float(rows.done_s.max())
         self._pieces.append(
@@ -224,15 +225,15 @@ class MeasuredBlock:
         rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
         self.requests += len(rows.ok)
         self.errors.update(batch.states[codes[~rows.ok]].tolist())
-        latency = rows.successful_ms("latency")
+        latency = rows.get_successful_latencies_ms("latency")
         self.latency_ms += float(rows.latency_ms.sum(dtype=np.float64))
         self.right_latency_ms += float(latency.sum(dtype=np.float64))
-        self.right_wait_ms += float(rows.successful_ms("wait").sum(dtype=np.float64))
+        self.right_wait_ms += float(rows.get_successful_latencies_ms("wait").sum(dtype=np.float64))
         if len(latency):
             self.fastest_ms = min(self.fastest_ms, float(latency.min()))
             self.slowest_ms = max(self.slowest_ms, float(latency.max()))
         for column in _LATENCY_KINDS if self.facts.records_queue_wait else _LATENCY_KINDS[:1]:
-            new_counts = BucketCounts.from_values(rows.successful_ms(column))
+            new_counts = BucketCounts.from_values(rows.get_successful_latencies_ms(column))
             self.counts[column] = (
                 BucketCounts.merge([self.counts[column], new_counts]) if column in self.counts else new_counts
             )
@@ -316,14 +317,14 @@ def list_result_blocks(run: Run) -> list[LoadBlock]:
     return [block for block in run.blocks_of(LoadBlock) if block.has_results]
 
 
-def list_intervention_blocks(run: Run) -> list[LoadBlock]:
+def list_bottleneck_test_blocks(run: Run) -> list[LoadBlock]:
     """Return the blocks of the short extra rounds that look for the bottleneck. Each changes one setting, or none."""
     return [block for block in run.blocks_of(LoadBlock) if block.intervention and block.measured_s > 0]
 
 
-def read_intervention_blocks(run: Run) -> list[MeasuredBlock]:
+def read_bottleneck_test_blocks(run: Run) -> list[MeasuredBlock]:
     """Read the requests of the short extra rounds that look for the bottleneck."""
-    load_blocks = list_intervention_blocks(run)
+    load_blocks = list_bottleneck_test_blocks(run)
     numbers = [block.block for block in load_blocks if block.reported is None]
     row_groups = (run.tables.iter_batches_with_location("ops", _COLUMNS, number) for number in numbers)
     return _read_blocks(load_blocks, itertools.chain.from_iterable(row_groups))
@@ -338,13 +339,13 @@ def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
     slices = np.full((2, SEGMENTS * SLICES_PER_SEGMENT), np.nan)
     width_s = block.measured_s / SEGMENTS / SLICES_PER_SEGMENT
     for number, rows in block.iter_time_bins(width_s, SEGMENTS * SLICES_PER_SEGMENT):
-        latency_ms = rows.successful_ms("latency")
+        latency_ms = rows.get_successful_latencies_ms("latency")
         slices[:, number] = len(latency_ms), np.log(latency_ms + 1e-3).mean() if len(latency_ms) else np.nan
     factor = min(20.0, max(compute_interval_widening_factor(series, SEGMENTS) for series in slices))
     load_block = block.facts
     edges = np.linspace(load_block.warm_until_ns, load_block.to_ns, SEGMENTS + 1).astype(np.int64).tolist()
     segments = [
-        load_block.changed(
+        load_block.with_changes(
             round=number,
             warm_until_ns=start,
             to_ns=end,
@@ -390,7 +391,7 @@ def group_blocks_by_workload_and_arm(run: Run) -> Iterator[tuple[str, str, list[
     return ((*key, blocks[key]) for key in itertools.product(workloads, arms) if key in blocks)
 
 
-def list_generator_summaries(blocks: Sequence[MeasuredBlock]) -> list[GeneratorSummary]:
+def list_load_generator_summaries(blocks: Sequence[MeasuredBlock]) -> list[GeneratorSummary]:
     """Return the aggregate results of the blocks whose load generator did not record individual requests."""
     return [block.facts.reported for block in blocks if block.facts.reported is not None]
 
@@ -401,15 +402,18 @@ def select_latencies_at_ranks(
     """Return the latencies at the given ranks (from 0, ascending) among the successful requests of some blocks."""
     if sum(block.requests for block in blocks) <= ROWS_PER_PASS:
         pooled = RequestArrays.concatenate(rows for block in blocks for rows in block.iter_request_chunks())
-        return {name: np.partition(pooled.successful_ms(name), ranks)[ranks] for name, ranks in ranks_by_kind.items()}
+        return {
+            name: np.partition(pooled.get_successful_latencies_ms(name), ranks)[ranks]
+            for name, ranks in ranks_by_kind.items()
+        }
     selectors = {
         name: RankSelector(BucketCounts.merge(block.counts[name] for block in blocks if block.requests), ranks)
         for name, ranks in ranks_by_kind.items()
     }
     for rows in (rows for block in blocks for rows in block.iter_request_chunks()):
         for name, selector in selectors.items():
-            selector.add(rows.successful_ms(name))
-    return {name: selector.values() for name, selector in selectors.items()}
+            selector.add(rows.get_successful_latencies_ms(name))
+    return {name: selector.get_selected_values() for name, selector in selectors.items()}
 
 
 def pooled_percentiles(
@@ -420,7 +424,7 @@ def pooled_percentiles(
     A value is NaN if no request succeeded, or if a load generator's summary does not provide it.
     """
     unknown = {name: [float("nan")] * len(percents) for name, percents in percents_by_kind.items()}
-    if summaries := list_generator_summaries(blocks):
+    if summaries := list_load_generator_summaries(blocks):
         if len(summaries) < len(blocks):  # a mix of summaries and raw latencies cannot be pooled
             return unknown
         return unknown | {"latency": percentiles_from_summaries(summaries, percents_by_kind["latency"])}

@@ -19,7 +19,7 @@ import numpy as np
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.results.schema import LoadBlock, RouteBlock
-from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered, Stall, UserOperation
+from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered, ServerStalled, UserOperation
 from labkit.results.store import Run
 
 _PROBE_TIMEOUT_NS = 2_000_000_000
@@ -106,7 +106,9 @@ def _find_unreachable_spans(run: Run) -> Iterator[_UnreachableSpan]:
         timed_out = bool(_TIMED_OUT.search(event.reason))
         earliest_ns = event.t_ns - interval_ns - (interval_ns + _PROBE_TIMEOUT_NS) * timed_out
         to_ns = next((later.t_ns for later in events[number + 1 :] if later.node == event.node), sys.maxsize)
-        if not any(s.node == event.node and s.from_ns < to_ns and earliest_ns < s.to_ns for s in run.events_of(Stall)):
+        if not any(
+            s.node == event.node and s.from_ns < to_ns and earliest_ns < s.to_ns for s in run.events_of(ServerStalled)
+        ):
             yield _UnreachableSpan(event.node, earliest_ns, event.t_ns, to_ns, timed_out)
 
 
@@ -133,7 +135,7 @@ def _measure_downtime_ns(run: Run, block: LoadBlock, span: _UnreachableSpan) -> 
     if block.pools or block.reported is not None:
         return max(0, to_ns - max(from_ns, (span.earliest_ns + span.noticed_ns) // 2))
     bins, has_failed, has_served = [np.array([from_ns, to_ns]) // _BIN_NS], False, span.node in block.connections
-    for rows in run.batches("ops", ["node", "start_ns", "latency_ns", "outcome"], block.block):
+    for rows in run.iter_table_batches("ops", ["node", "start_ns", "latency_ns", "outcome"], block.block):
         node_rows = rows[rows["node"] == span.node]
         done_ns = (node_rows["start_ns"] + node_rows["latency_ns"]).to_numpy()
         ok = (node_rows["outcome"] == "ok").to_numpy()

@@ -11,7 +11,7 @@ import pandas as pd
 
 from labkit.analysis.frames import block_timeline, request_table
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
-from labkit.analysis.frames.resource_samples import resources, resources_during
+from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.results.schema import LoadBlock, TrialBlock
 from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered
@@ -46,7 +46,9 @@ def by_node(run: Run) -> pd.DataFrame:
     blocks = block_timeline.tabulate_block_times(run)
     is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
     samples = (
-        resources(run) if is_load else resources_during(run, [_to_load_block(block) for block in iter_rows(blocks)])
+        resources(run)
+        if is_load
+        else tabulate_resources_in_blocks(run, [_to_load_block(block) for block in iter_rows(blocks)])
     )
     node_frames = []
     for (workload, arm), rows in request_table.tabulate_per_second(run).groupby(["workload", "arm"], sort=False):
@@ -61,7 +63,7 @@ def by_node(run: Run) -> pd.DataFrame:
 
 
 def _to_load_block(block: Any) -> LoadBlock:
-    """Convert a row of `tabulate_block_times` to a minimal LoadBlock, because `resources_during` takes LoadBlocks."""
+    """Convert a row of `tabulate_block_times` to the minimal LoadBlock that `tabulate_resources_in_blocks` needs."""
     times = {"from_ns": block.from_ns, "warm_until_ns": block.from_ns, "to_ns": block.to_ns}
     return LoadBlock.model_construct(workload=block.workload, arm=block.arm, round=block.round, **times)
 

@@ -66,7 +66,7 @@ class RankSelector:
     """The second pass of the two-pass selection: finds the values at given ranks, where rank 0 is the smallest value.
 
     `counts` is the histogram from the first pass. Pass every value to `add` once, in any order and in chunks of any
-    size. Then call `values`.
+    size. Then call `get_selected_values`.
     """
 
     def __init__(self, counts: BucketCounts, ranks: npt.NDArray[np.int64]) -> None:
@@ -85,7 +85,7 @@ class RankSelector:
         low = values.view(np.uint32)[inside] & _LOW_MASK
         np.add.at(self._low_bit_counts.reshape(-1), row[inside] * (_LOW_MASK + 1) + low, 1)
 
-    def values(self) -> Float32Array:
+    def get_selected_values(self) -> Float32Array:
         """Return the selected values, in the order of the ranks given."""
         bits = np.zeros(len(self._buckets), np.uint32)
         for i, (row, rank) in enumerate(zip(self._row_of_rank, self._bucket_ranks, strict=True)):

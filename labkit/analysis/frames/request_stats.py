@@ -191,7 +191,7 @@ def _compute_time_bin_stats(rows: RequestArrays, width_s: float) -> dict[str, fl
     stats = {"requests_per_s": 0.0, "errors_per_minute": (len(rows.ok) - successes) / width_s * 60}
     columns: dict[str, LatencyKind] = {"": "latency", "wait_": "wait", "service_": "service"}
     for prefix, column in columns.items():
-        values = percentiles(rows.successful_ms(column), 50, 90, 99).tolist()
+        values = percentiles(rows.get_successful_latencies_ms(column), 50, 90, 99).tolist()
         stats |= {f"{prefix}p{q}_ms": value for q, value in zip((50, 90, 99), values, strict=True)}
     return stats
 
@@ -255,7 +255,7 @@ def scripts(run: Run) -> pd.DataFrame:
     rows = []
     for key, count in requests.items():
         latencies = (
-            interpolate_percentiles(selectors[key].values(), ranks[key][1])
+            interpolate_percentiles(selectors[key].get_selected_values(), ranks[key][1])
             if key in selectors
             else np.full(len(names), np.nan)
         )
@@ -274,7 +274,7 @@ def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Floa
     - latencies: the latency in ms of each of those requests that succeeded.
     """
     blocks = {block.block: block for block in list_result_blocks(run)}
-    for batch in run.batches("scripts", _SCRIPT_COLUMNS) if run.has("scripts") else ():
+    for batch in run.iter_table_batches("scripts", _SCRIPT_COLUMNS) if run.has_table("scripts") else ():
         for (number, script), rows in batch.groupby(["block", "script"], observed=True):
             if script and number in blocks:
                 facts, ok = blocks[number], (rows["outcome"] == "ok").to_numpy()

@@ -100,9 +100,9 @@ def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | No
     """
     first = run.blocks[0]
     if isinstance(first, LoadBlock):
-        return _read_load_requests(run) if run.has("ops") else None
+        return _read_load_requests(run) if run.has_table("ops") else None
     if isinstance(first, ConsistencyBlock):
-        return _read_session_requests(run, blocks) if run.has("sessions") else None
+        return _read_session_requests(run, blocks) if run.has_table("sessions") else None
     if isinstance(first, StreamingReplicationBlock):
         return _read_commit_requests(run)
     return _read_ledger_requests(run, blocks) if client_write_log.has_writes(run) else None
@@ -157,7 +157,7 @@ def _read_ledger_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
 
 def tabulate_per_second(run: Run) -> pd.DataFrame:
     """Return one row per second of measured time. `Run.per_second` lists the columns. Raises RunDamaged."""
-    if run.has("ops") and any(isinstance(block, LoadBlock) and block.has_results for block in run.blocks):
+    if run.has_table("ops") and any(isinstance(block, LoadBlock) and block.has_results for block in run.blocks):
         return load_per_second(run)
     blocks = {block.block: block for block in iter_rows(block_timeline.tabulate_block_times(run).reset_index())}
     bins: list[dict[str, Any]] = []

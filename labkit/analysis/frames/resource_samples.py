@@ -64,12 +64,12 @@ def resources(run: Run) -> pd.DataFrame:
     gives no rate for that interval. An arm that ran for more than ten minutes is divided into 600 bins, and one sample
     per bin is kept.
     """
-    return resources_during(run, list_result_blocks(run))
+    return tabulate_resources_in_blocks(run, list_result_blocks(run))
 
 
-def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
+def tabulate_resources_in_blocks(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     """Return the sampled metrics, as in `resources`, for the measured parts of `blocks`, given in time order."""
-    if not run.has("samples") or not blocks:
+    if not run.has_table("samples") or not blocks:
         return _empty_frame()
     samples = _read_downsampled(run, blocks)
     from_ns, warm_ns, to_ns = (
@@ -82,7 +82,7 @@ def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     # On a busy machine, a block's last sample may be taken just after the block's end. Without that sample, a short
     # block would have only one, and so no rate.
     late = (block_index >= 0) & ~inside & (times < (to_ns + (to_ns - warm_ns) * _MAX_LATENESS)[block_index])
-    inside |= _select_late_samples(samples, inside & (times >= warm_ns[block_index]), late)
+    inside |= _select_samples_after_block_end(samples, inside & (times >= warm_ns[block_index]), late)
     metrics = _counters_to_rates(samples[inside]).sort_values("block_index", kind="stable")
     metrics = metrics[metrics["t_ns"] >= warm_ns[metrics["block_index"]]]
     block_index = metrics["block_index"].to_numpy()
@@ -94,7 +94,7 @@ def resources_during(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     return joined.assign(second=second)[_COLUMNS]
 
 
-def _select_late_samples(samples: pd.DataFrame, measured: BoolArray, late: BoolArray) -> BoolArray:
+def _select_samples_after_block_end(samples: pd.DataFrame, measured: BoolArray, late: BoolArray) -> BoolArray:
     """Select the samples just after a block's end that are needed to compute a rate.
 
     A rate needs two samples. If a counter was sampled only once in the block's measured part, select its first
@@ -118,7 +118,7 @@ def _read_downsampled(run: Run, blocks: Sequence[LoadBlock]) -> pd.DataFrame:
     spans_ns = np.minimum(widths_s, [block.measured_s / _MIN_SAMPLES_PER_BLOCK for block in blocks]) * 1e9
     codes: dict[str, dict[str, int]] = {"node": {}, "metric": {}}  # name -> integer code, to save memory
     batches: list[pd.DataFrame] = []
-    for batch in run.batches("samples", _SAMPLE_COLUMNS):
+    for batch in run.iter_table_batches("samples", _SAMPLE_COLUMNS):
         for column, numbers in codes.items():
             names = [numbers.setdefault(name, len(numbers)) for name in batch[column].cat.categories]
             batch[column] = np.array(names, np.int16)[batch[column].cat.codes]
@@ -172,9 +172,11 @@ def disk_space(run: Run) -> pd.DataFrame:
     (float), in bytes. The frame is empty if nothing was sampled.
     """
     columns = ["node", "metric", "first", "last"]
-    if not run.has("samples"):
+    if not run.has_table("samples"):
         return pd.DataFrame(columns=columns)
-    batches = (batch[batch["metric"].isin(_DISK_SPACE_METRICS)] for batch in run.batches("samples", _SAMPLE_COLUMNS))
+    batches = (
+        batch[batch["metric"].isin(_DISK_SPACE_METRICS)] for batch in run.iter_table_batches("samples", _SAMPLE_COLUMNS)
+    )
     samples = pd.concat([part.astype({"node": str, "metric": str}) for part in batches]).sort_values("t_ns")
     return samples.groupby(["node", "metric"])["value"].agg(["first", "last"]).reset_index()[columns]
 
@@ -232,7 +234,7 @@ def _list_rates_missing_from_slow_docker_stats(run: Run) -> list[dict[str, str]]
 
 def _select_sampled_blocks(run: Run, min_s: float, below_s: float) -> list[LoadBlock]:
     """Return the result blocks that lasted at least `min_s` and less than `below_s`; none if nothing was sampled."""
-    if not run.has("samples") or not any(isinstance(block, LoadBlock) for block in run.blocks):
+    if not run.has_table("samples") or not any(isinstance(block, LoadBlock) for block in run.blocks):
         return []
     return [block for block in list_result_blocks(run) if min_s <= block.measured_s < below_s]
 
@@ -241,7 +243,7 @@ def _find_missing_metrics(run: Run, blocks: Sequence[LoadBlock]) -> list[tuple[s
     """Return each sampled (node, metric) that `resources` lacks for at least one workload and arm of `blocks`."""
     sampled = dict.fromkeys(
         (node, _RATES.get(metric, (metric, 1.0))[0])
-        for batch in run.batches("samples", ["node", "metric"])
+        for batch in run.iter_table_batches("samples", ["node", "metric"])
         for node, metric in batch.drop_duplicates().itertuples(index=False)
         if metric not in _DISK_SPACE_METRICS
     )

@@ -35,7 +35,7 @@ def tabulate_routing_trials(run: Run) -> pd.DataFrame:
         impact |= {"misled": np.nan if impact["misled"] is None else impact["misled"]}
         even_s = np.inf if impact["even_s"] is None else impact["even_s"]
         impact |= {"even_s": even_s if observed_ns > _MIN_OBSERVATION_NS else np.nan}
-        names = {"trouble": block.kind, "route": block.arm, "trial": block.round, "block": block.block}
+        names = {"trouble": block.fault_label, "route": block.arm, "trial": block.round, "block": block.block}
         rows.append(names | {"disturbed": bool(block.disturbed)} | impact)
     columns = ["trouble", "route", "trial", "block", "disturbed", "requests", "errors", "hanging", "bad_s"]
     return pd.DataFrame(rows, columns=[*columns, "longest_s", "misled", "even_s"])

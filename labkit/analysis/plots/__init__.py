@@ -9,7 +9,7 @@ The other figures take DataFrames:
     differences(frame, original)        relative differences with confidence intervals
     ORIGINAL                            the panels of the reference report's charts, by title
 
-These return a Sheet, a Figure that a notebook displays as SVG; `sheet.savefig("x.png")` works as usual.
+These return a FigureWithAltText, which a notebook displays as SVG; its `savefig("x.png")` works as usual.
 Only `side_by_side` uses pyplot, and nothing here changes matplotlib's global settings.
 """
 
@@ -44,7 +44,7 @@ from labkit.analysis.plots.panels import (
     THROUGHPUT,
     WRITTEN,
 )
-from labkit.analysis.plots.style import Sheet
+from labkit.analysis.plots.style import FigureWithAltText
 from labkit.analysis.plots.summary import differences, headline
 
 __all__ = [
@@ -74,8 +74,8 @@ __all__ = [
     "THROTTLED",
     "THROUGHPUT",
     "WRITTEN",
+    "FigureWithAltText",
     "Panel",
-    "Sheet",
     "beside",
     "differences",
     "headline",

@@ -101,7 +101,7 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
         label = ": ".join(filter(None, [bar.label, bar.text or formatting.format_number(bar.value)]))
         label += f" ({bar.small})" if bar.small else ""
         ax.text(0, index - 0.22, textwrap.fill(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
-    ax.set(xlim=(0, chart.scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
+    ax.set(xlim=(0, chart.compute_scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
     ax.set_axis_off()
     return {part.name: Patch(color=COLOURS[part.tone]) for bar in chart.bars for part in bar.parts}
 
@@ -109,7 +109,7 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
 def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
     """Draw a ChangeChart: each change, its confidence interval and a dot per round. Return the legend's handles."""
     _set_title(ax, f"Change from {chart.sides[0]} to {chart.sides[1]}", "", line_chars)
-    scale = chart.scale()
+    scale = chart.compute_scale()
     handles: dict[str, Artist] = {}
     for index, row in enumerate(chart.rows):
         colour = COLOURS[choose_row_colour(row)]
@@ -138,15 +138,17 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
 def _draw_plot(chart: Plot, ax: Axes, line_chars: int) -> dict[str, Artist]:
     """Draw a Plot with the same axis limits as in its HTML form. Return the legend's handles by label."""
     _set_title(ax, chart.title, chart.hint, line_chars)
-    x, y = chart.scales()
+    x, y = chart.compute_scales()
     ax.set(xscale="log" if x.log else "linear", yscale="log" if y.log else "linear", xlabel=chart.x.label)
     handles = {series.name: _draw_series(series, ax, y.low) for series in chart.series}
     for divider in chart.dividers:
         ax.axvline(divider, color=COLOURS["grey"], linewidth=0.5, alpha=0.4)
     for mark in chart.marks:
-        _draw_annotation(mark, ax, extends_left=mark.x is not None and x.fraction(mark.x) > 0.7)
+        _draw_annotation(mark, ax, extends_left=mark.x is not None and x.to_axis_fraction(mark.x) > 0.7)
     points = [point for series in chart.series for point in zip(series.x, series.y, series.labels, strict=False)]
-    labels = [(x.fraction(px), y.fraction(py), label) for px, py, label in points if math.isfinite(px + py)]
+    labels = [
+        (x.to_axis_fraction(px), y.to_axis_fraction(py), label) for px, py, label in points if math.isfinite(px + py)
+    ]
     _draw_labels(ax, labels, line_chars)
     ax.set_xticks(x.ticks(6), map(format_tick, x.ticks(6)))
     ax.set_yticks(y.ticks(5), map(format_tick, y.ticks(5)))

@@ -20,7 +20,7 @@ from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
 from labkit.analysis.frames import request_table
 from labkit.analysis.frames.node_time_series import HOST_METRICS, NODE_METRICS
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
-from labkit.analysis.plots.style import BLACK, GREY, Sheet, node_style, style_context, wrap_text
+from labkit.analysis.plots.style import BLACK, GREY, FigureWithAltText, node_style, style_context, wrap_text
 from labkit.errors import BadInput
 from labkit.results.run_selection import RunReference, open_run
 from labkit.results.store import Run
@@ -98,7 +98,7 @@ def side_by_side(
         for cell in grid[-1]:
             cell.set_xlabel("seconds")
     figure: Figure = grid[0, 0].figure.figure
-    if isinstance(figure, Sheet):
+    if isinstance(figure, FigureWithAltText):
         figure.alt = f"{', '.join(names)} over time: {'; '.join(column.title for column in columns)}"
     return figure
 
@@ -160,8 +160,8 @@ def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axe
         raise BadInput(problems, subject="arguments")
 
 
-class _PyplotManagedFigure(Sheet):
-    """A Sheet managed by pyplot. As the last value of a notebook cell it is displayed once, not twice."""
+class _PyplotManagedFigure(FigureWithAltText):
+    """A figure managed by pyplot. As the last value of a notebook cell it is displayed once, not twice."""
 
     def _repr_mimebundle_(self, **options: Any) -> tuple[dict[str, str], dict[str, dict[str, str]]]:
         if "inline" not in mpl.get_backend():

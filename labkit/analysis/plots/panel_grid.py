@@ -13,10 +13,11 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.transforms import Bbox, BboxBase
 
+from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label, wrap_arm_label
 from labkit.analysis.plots.style import (
     GREY,
-    Sheet,
+    FigureWithAltText,
     arm_colour,
     darken_for_text,
     draw_message,
@@ -33,6 +34,7 @@ _MAX_PER_LINE = 3  # the most panels side by side; more are spread evenly over s
 _TITLE_CHARS = 62  # the number of title characters that fit across the figure
 
 
+@deprecation.accept_legacy_members(rows="select_rows")
 @dataclass(frozen=True)
 class Panel:
     """The definition of one plot that `beside` repeats for each workload and arm, such as throughput or CPU usage.
@@ -47,7 +49,7 @@ class Panel:
     metrics: tuple[str, ...] = ()
     nodes: str = ""  # whose samples to draw: "servers", "host", or "" for both
 
-    def rows(self, frame: pd.DataFrame) -> pd.DataFrame:
+    def select_rows(self, frame: pd.DataFrame) -> pd.DataFrame:
         """Return the rows of `frame` that match this panel's `metrics` and `nodes`; all rows if it names no metrics."""
         if not self.metrics:
             return frame
@@ -58,22 +60,24 @@ class Panel:
 
     def explain_no_data(self, missing: pd.DataFrame | None) -> str:
         """Explain why the panel has no data."""
-        reasons = [] if missing is None or not self.metrics else list(dict.fromkeys(self.rows(missing)["reason"]))
+        reasons = (
+            [] if missing is None or not self.metrics else list(dict.fromkeys(self.select_rows(missing)["reason"]))
+        )
         return "not measured: " + ("; ".join(reasons) or "the metric was not sampled")
 
     def explain_missing_nodes(self, frame: pd.DataFrame, missing: pd.DataFrame | None) -> str:
         """Explain which nodes are missing from the panel, and why; empty if none is."""
         if missing is None or not self.metrics:
             return ""
-        absent = self.rows(missing)
-        absent = absent[~absent["node"].isin(self.rows(frame)["node"])]
+        absent = self.select_rows(missing)
+        absent = absent[~absent["node"].isin(self.select_rows(frame)["node"])]
         by_reason = absent.groupby("reason", sort=False)["node"].unique()
         return "; ".join(f"{', '.join(nodes)} not measured: {reason}" for reason, nodes in by_reason.items())
 
 
 def beside(
     frame: pd.DataFrame, panels: Panel | Sequence[Panel], missing: pd.DataFrame | None = None, *, columns: str = "arm"
-) -> Sheet:
+) -> FigureWithAltText:
     """Draw each of `panels` for each workload, with the arms side by side on a shared y axis.
 
     `frame` needs the columns workload and arm. With `columns="run"`, runs are placed side by side instead of arms, and
@@ -85,14 +89,16 @@ def beside(
     groups = list(dict.fromkeys(frame[keys].itertuples(index=False, name=None))) or [("",) * len(keys)]
     rows = [(group, panel) for group in groups for panel in panels]
     # A panel without any data becomes one line of text. Show that line once, not once per workload.
-    rows = [r for i, r in enumerate(rows) if len(r[1].rows(frame)) or r[1] not in [panel for _, panel in rows[:i]]]
+    rows = [
+        r for i, r in enumerate(rows) if len(r[1].select_rows(frame)) or r[1] not in [panel for _, panel in rows[:i]]
+    ]
     titles = [wrap_arm_label(name, _TITLE_CHARS // _count_grid_columns(names)) for name in names]
     row_in = _count_grid_rows(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
-    heights = [row_in if len(panel.rows(frame)) else _EMPTY_ROW_IN for _, panel in rows]
+    heights = [row_in if len(panel.select_rows(frame)) else _EMPTY_ROW_IN for _, panel in rows]
     with new_figure(sum(heights) + _TOP_IN) as sheet:
         bands = sheet.subfigures(len(rows), 1, squeeze=False, height_ratios=heights)[:, 0]
         for (group, panel), band in zip(rows, bands, strict=True):
-            drawn = panel.rows(frame)
+            drawn = panel.select_rows(frame)
             title = " · ".join([*(arm_label(word) for word in group), panel.title]) if len(drawn) else panel.title
             band.suptitle(title, x=0.01, ha="left", fontsize=11, fontweight="bold")
             if not len(drawn):
@@ -100,7 +106,7 @@ def beside(
                 continue
             part = drawn[(drawn[keys] == list(group)).all(axis="columns")]
             _draw_row(band, part, panel, dict(zip(names, titles, strict=True)), columns)
-        gaps = (panel.explain_missing_nodes(frame, missing) for panel in panels if len(panel.rows(frame)))
+        gaps = (panel.explain_missing_nodes(frame, missing) for panel in panels if len(panel.select_rows(frame)))
         notes = list(dict.fromkeys(filter(None, gaps)))
         if notes:
             sheet.supxlabel(wrap_text("; ".join(notes), 76), fontsize=SMALL_FONT_PT, color=GREY)
@@ -150,7 +156,7 @@ def _bbox_without_ticks(ax: Axes, renderer: Any = None, **_: Any) -> BboxBase:
     return Bbox.union([left_and_right, ax.title.get_window_extent(renderer)])
 
 
-def _add_legend(sheet: Sheet) -> None:
+def _add_legend(sheet: FigureWithAltText) -> None:
     """Add one legend for all panels, outside them, unless there is only one kind of line."""
     handles: dict[str, Any] = {}
     for ax in (ax for band in sheet.subfigs for ax in band.axes):

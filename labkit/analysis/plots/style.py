@@ -1,4 +1,4 @@
-"""The colours, line styles and helpers that all matplotlib figures share, and the Sheet figure class."""
+"""The colours, line styles and helpers that all matplotlib figures share, and their Figure subclass."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ _ARM_COLOURS = {
     names.ALL_NODES: BLACK,
     names.PRIMARY_ONLY_MORE_CONNECTIONS: GREEN,
     names.REPLICAS_MORE_CONNECTIONS: PURPLE,
-    names.direct_arm_name(names.PRIMARY_ONLY): SKY,
-    names.direct_arm_name(names.REPLICAS): ORANGE,
+    names.service_bypass_arm_name(names.PRIMARY_ONLY): SKY,
+    names.service_bypass_arm_name(names.REPLICAS): ORANGE,
 }
 _NON_SERVER_STYLES = {
     "host": (BLACK, "-"),
@@ -121,7 +121,7 @@ def style_context() -> Any:
     return mpl.rc_context(_RC_PARAMS)
 
 
-class Sheet(Figure):
+class FigureWithAltText(Figure):
     """A matplotlib Figure with alt text (`alt`), which a notebook displays as SVG without pyplot."""
 
     alt = ""
@@ -146,10 +146,10 @@ class Sheet(Figure):
 
 
 @contextlib.contextmanager
-def new_figure(height_in: float) -> Iterator[Sheet]:
-    """Yield an empty Sheet of the standard width, with labkit's matplotlib settings applied."""
+def new_figure(height_in: float) -> Iterator[FigureWithAltText]:
+    """Yield an empty figure of the standard width, with labkit's matplotlib settings applied."""
     with style_context():
-        yield Sheet(figsize=(WIDTH_IN, height_in), layout="constrained")
+        yield FigureWithAltText(figsize=(WIDTH_IN, height_in), layout="constrained")
 
 
 _TOOLTIP_PREFIX = "value: "
@@ -170,8 +170,8 @@ def draw_message(ax: Axes, text: str) -> None:
     ax.text(0.5, 0.5, wrap_text(text, 68), ha="center", va="center", color=GREY, transform=ax.transAxes)
 
 
-def make_message_figure(message: str) -> Sheet:
-    """Return a Sheet that contains only a message, such as why there is nothing to draw."""
+def make_message_figure(message: str) -> FigureWithAltText:
+    """Return a figure that contains only a message, such as why there is nothing to draw."""
     with new_figure(0.8) as sheet:
         draw_message(sheet.subplots(), message)
     sheet.alt = message

@@ -14,7 +14,7 @@ from labkit.analysis.formatting import arm_label, format_percent_interval, forma
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
-    Sheet,
+    FigureWithAltText,
     arm_colour,
     darken_for_text,
     draw_message,
@@ -39,7 +39,7 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
     top = 0.0
     for index, arm in enumerate(arms):
         rates = frame.loc[frame["arm"] == arm, "requests_per_s"]
-        mean, low, high = (float(limit) for limit in intervals.mean(rates))
+        mean, low, high = (float(limit) for limit in intervals.mean_with_interval(rates))
         (bar,) = ax.bar(index, mean, width=0.62, color=arm_colour(arm), label=arm_label(arm))
         interval = "" if np.isnan(low) else f" ({low:,.0f} … {high:,.0f})"
         set_tooltip(bar, f"{arm_label(arm)}: {mean:,.0f} requests/s{interval}")
@@ -56,7 +56,7 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> Sheet:
+def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> FigureWithAltText:
     """Plot each arm's throughput, with a row per workload. The results of `frames.reference` are shown beside it."""
     workloads = list(dict.fromkeys(rounds["workload"]))
     sources = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
@@ -118,7 +118,7 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
 _NO_INTERVAL = f"inconclusive: a confidence interval needs {intervals.MIN_ROUNDS} values each"
 
 
-def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sheet:
+def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> FigureWithAltText:
     """Plot each arm's difference from its baseline in percent, with one panel per comparison.
 
     Each workload and metric has one line. `frame` holds rows of `compare.arms` or `compare.runs`. `original` holds the
@@ -148,7 +148,7 @@ def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Sh
     return sheet
 
 
-def _add_legend(sheet: Sheet, panels: Iterable[Axes]) -> None:
+def _add_legend(sheet: FigureWithAltText, panels: Iterable[Axes]) -> None:
     """Add one legend for the points and diamonds of all panels."""
     handles: dict[str, Any] = {}
     for ax in panels:

@@ -33,7 +33,7 @@ def join_lines(value: str | list[str]) -> str:
     return value if isinstance(value, str) else "".join(value)
 
 
-def cell_tags(cell: Document) -> list[str]:
+def get_cell_tags(cell: Document) -> list[str]:
     return list(cell["metadata"].get("tags", []))
 
 

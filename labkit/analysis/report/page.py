@@ -17,7 +17,7 @@ from labkit.analysis.charts import Chart, read_style_sheet
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.panels import TABS_OPENING_TAG
 from labkit.analysis.failover_playback import Replay
-from labkit.analysis.report.csv_downloads import Download
+from labkit.analysis.report.csv_downloads import CsvDownload
 from labkit.analysis.report.notebook_json import Document
 from labkit.analysis.report.sections import INTRODUCTION_HEADING, REPLAY_HTML_PREFIX, Section, render_sections
 from labkit.analysis.summaries import html
@@ -32,7 +32,7 @@ _RESERVED_IDS = ("made", "replay", "over-time", "details", "method")  # HTML ids
 
 
 @dataclass(frozen=True)
-class FrontMatter:
+class ReportFrontMatter:
     """The content of a report that does not come from its notebook, such as the summary and the main charts.
 
     `facts` are short phrases for the report's first line, such as the date. `replay` and the chart `over_time` are
@@ -46,14 +46,14 @@ class FrontMatter:
     command: str = ""
     over_time: Chart | None = None
     build_all_metrics_chart: Callable[[], Chart] | None = None
-    downloads: Sequence[Download] = ()
+    downloads: Sequence[CsvDownload] = ()
     footer: str = ""
     home: str = ""
     replay: Replay | None = None
     thresholds: ThresholdReport | None = None
 
 
-def render_page(notebook: Document, front: FrontMatter) -> str:
+def render_page(notebook: Document, front: ReportFrontMatter) -> str:
     """Render a self-contained HTML page. Its Content-Security-Policy allows only our scripts, and no requests."""
     title, all_sections = render_sections(notebook, without=_CONCLUSION_HEADING if front.answer else "")
     results = [section for section in all_sections if section.heading not in _METHOD_HEADINGS]
@@ -76,7 +76,7 @@ def render_page(notebook: Document, front: FrontMatter) -> str:
         "main",
         _render_facts(front),
         _render_thresholds(front.thresholds),
-        html.render_answer(front.answer, front.picture, lambda section: anchors.get(section, ""))
+        html.render_summary_html(front.answer, front.picture, lambda section: anchors.get(section, ""))
         if front.answer
         else tag("h1", title),
         tag("div.onward", navigation, _render_command(front)),
@@ -122,12 +122,12 @@ def _render_thresholds(verdicts: ThresholdReport | None) -> Markup:
             "li",
             tag("b", row.verdict, data_tone=tones[row.verdict]),
             tag("code", row.threshold.text),
-            tag("strong", html.add_no_break_spaces(row.measured)),
+            tag("strong", html.add_no_break_spaces(row.formatted_value)),
             tag("span", " · ".join(filter(None, (row.subject, row.remark)))),
         )
-        for row in verdicts.worst_first
+        for row in verdicts.results_worst_first
     ]
-    tone = tones[verdicts.worst_first[0].verdict] if verdicts.passed else "red"
+    tone = tones[verdicts.results_worst_first[0].verdict] if verdicts.passed else "red"
     parts = tag("summary", f"Thresholds. {verdicts.heading}"), tag("ul", rows), tag("p", " ".join(verdicts.notes))
     return tag("div.lk", tag("details.thresholds", parts, data_tone=tone, open=None if tone == "green" else "open"))
 
@@ -168,13 +168,13 @@ def _render_collapsed_section(section: Section, name: str) -> Markup:
     return tag("details.section", tag("summary", heading), tag("div", section.parts, id=name))
 
 
-def _render_facts(front: FrontMatter) -> Markup:
+def _render_facts(front: ReportFrontMatter) -> Markup:
     facts = [*front.facts, *([front.answer.setup] if front.answer and front.answer.setup else [])]
     home = tag("a.home", "← all runs", href=front.home) if front.home else ""
     return tag("p.facts", home, tag("b", facts[:1]), [f" · {html.add_no_break_spaces(fact)}" for fact in facts[1:]])
 
 
-def _render_command(front: FrontMatter) -> Markup:
+def _render_command(front: ReportFrontMatter) -> Markup:
     return tag("p.command", tag("code", front.command, tabindex=0), id="made") if front.command else Markup()
 
 
@@ -184,7 +184,7 @@ def _build_notes_section(answer: Answer | None) -> Section:
     return Section(_NOTES, [tag("ul", [tag("li", html.render_inline_code(note)) for note in notes])] if notes else [])
 
 
-def _build_downloads_section(downloads: Sequence[Download]) -> Section:
+def _build_downloads_section(downloads: Sequence[CsvDownload]) -> Section:
     files = [
         tag("li", tag("a", download.name, href=download.data_url, download=download.name), f": {download.rows}")
         for download in downloads

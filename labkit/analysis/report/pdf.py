@@ -46,9 +46,9 @@ def print_to_pdf(page: Path) -> Path:
                 check=False,
             )
         except subprocess.TimeoutExpired as error:
-            raise LabkitError(f"{program} did not print {page} within {_DEADLINE_S} s") from error
+            raise LabkitError(f"{program} did not convert {page} to PDF within {_DEADLINE_S} s") from error
     if not target.exists():
-        raise LabkitError(f"{program} did not print {page}: {process.stderr.strip()[-400:]}")
+        raise LabkitError(f"{program} failed to convert {page} to PDF: {process.stderr.strip()[-400:]}")
     return target
 
 

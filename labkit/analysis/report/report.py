@@ -15,7 +15,7 @@ from labkit.analysis.failover_playback import Replay, replay
 from labkit.analysis.report import csv_downloads, page
 from labkit.analysis.report.notebook_json import ExecutedNotebook as ExecutedNotebook
 from labkit.analysis.report.notebook_json import read_notebook
-from labkit.analysis.report.page import FrontMatter
+from labkit.analysis.report.page import ReportFrontMatter
 from labkit.analysis.report.template import build_comparison_notebook
 from labkit.analysis.report.template import execute_notebook as execute_notebook
 from labkit.analysis.statistics.compare import get_shared_label
@@ -29,10 +29,10 @@ from labkit.results.store import Run
 _MAIN_METRICS = ("throughput", "latency")
 
 
-def export_notebook_as_html(executed: Path, html: Path, front: FrontMatter | None = None) -> Path:
+def export_notebook_as_html(executed: Path, html: Path, front: ReportFrontMatter | None = None) -> Path:
     """Write an executed notebook as one self-contained HTML file, with the content of `front` at the top."""
     html.parent.mkdir(parents=True, exist_ok=True)
-    files.write_atomically(html, page.render_page(read_notebook(executed), front or FrontMatter()), durable=False)
+    files.write_atomically(html, page.render_page(read_notebook(executed), front or ReportFrontMatter()), durable=False)
     return html
 
 
@@ -46,7 +46,7 @@ def save_summary_and_report(
 ) -> Path:
     """Store a run's summary and write its report. Return the report's path. `command` reproduces the run."""
     run.save_summary(summary)
-    return write_run_report(executed.path, run.page, run, summary, picture, command, judged=judged)
+    return write_run_report(executed.path, run.report_path, run, summary, picture, command, judged=judged)
 
 
 def write_run_report(
@@ -61,7 +61,7 @@ def write_run_report(
 ) -> Path:
     """Write a run's report from its executed notebook to `html`. `home` is the URL of an index page of reports."""
     has_requests = has_request_time_series(run)
-    front = FrontMatter(
+    front = ReportFrontMatter(
         answer=judged.waive_allowed_errors(summary.answer) if judged is not None and summary.answer else summary.answer,
         picture=picture,
         facts=[*filter(None, [run.label]), *_collect_header_facts([run]), *filter(None, [run.record.note])],
@@ -83,12 +83,14 @@ def _load_replay(run: Run) -> Replay | None:
     return None
 
 
-def write_comparison(a: Sequence[Run], b: Sequence[Run], answer: Answer, judged: ThresholdReport | None = None) -> Path:
+def write_comparison_report(
+    a: Sequence[Run], b: Sequence[Run], answer: Answer, judged: ThresholdReport | None = None
+) -> Path:
     """Write a report that compares the runs `b` with the runs `a`. Store it with `b`'s last run and return its path."""
-    notebook, html = b[-1].comparison(a)
+    notebook, html = b[-1].get_comparison_paths(a)
     ids = [",".join(run.id for run in runs) for runs in (a, b)]
     executed = execute_notebook(build_comparison_notebook(), {"runs_a": [*a], "runs_b": [*b]}, notebook)
-    front = FrontMatter(
+    front = ReportFrontMatter(
         answer=answer,
         picture=run_comparison.build_comparison_chart(answer),
         facts=[

@@ -15,7 +15,7 @@ from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
 
 
-class Findings(Protocol):
+class FindingsModule(Protocol):
     """The functions that an experiment's `findings` module provides. Each computes a result from the run alone."""
 
     def tabulate_main_metrics(self, run: Run, /) -> pd.DataFrame:
@@ -32,7 +32,7 @@ class Findings(Protocol):
 
 
 @runtime_checkable
-class FindingsWithDifferences(Protocol):
+class FindingsModuleWithDifferences(Protocol):
     """The protocol of a `findings` module that compares arms, and so also provides `tabulate_differences`."""
 
     def tabulate_differences(self, run: Run, /) -> pd.DataFrame:
@@ -52,25 +52,29 @@ class SummaryModule(Protocol):
         ...
 
 
-def collect_validity_problems(run: Run, findings: Findings) -> list[str]:
+def collect_validity_problems(run: Run, findings: FindingsModule) -> list[str]:
     """Return the distinct reasons why a run is not valid: outages first, then missing or damaged data."""
     outages = node_outages.describe_unplanned_outages(run)
-    return list(dict.fromkeys([*outages, *completeness.find_problems(run), *findings.find_validity_problems(run)]))
+    return list(
+        dict.fromkeys(
+            [*outages, *completeness.find_missing_or_damaged_data(run), *findings.find_validity_problems(run)]
+        )
+    )
 
 
-def was_disturbed(run: Run) -> bool | None:
+def had_cpu_interference(run: Run) -> bool | None:
     """Return whether other programs used CPU during the measurement, or None if that is unknown."""
     unknown = unaccounted(run) or not run.blocks or run.experiment == IMPORTED
     return True if disturbed_blocks(run) else None if unknown else False
 
 
-def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
+def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answer:
     """Return the run's summary (`answer`) with node outages, validity problems and CPU warnings added."""
     if down := node_outages.describe_down_nodes(run):
         # Put the outage into the headline. Give details only for injected faults, because unplanned outages are listed
         # in full among the validity problems.
         injected = " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected)
-        answer = answer.changed(says=injected or f"{down}.", adds=answer.heading, short=f"{down}; {answer.short}")
+        answer = answer.with_changes(says=injected or f"{down}.", adds=answer.heading, short=f"{down}; {answer.short}")
     # Warn about a noisy machine only if the summary shows times or rates (floats). Counts (ints) are unaffected.
     has_timings = any(isinstance(row.value, float) for row in answer.rows)
     updates = {
@@ -86,7 +90,7 @@ def add_run_warnings(run: Run, findings: Findings, answer: Answer) -> Answer:
     return Answer.model_validate(answer.model_dump() | updates)
 
 
-def build_summary(run: Run, findings: Findings, answer: Answer) -> Summary:
+def build_summary(run: Run, findings: FindingsModule, answer: Answer) -> Summary:
     """Build the machine-readable summary of a run."""
     return Summary(
         id=run.id,
@@ -94,11 +98,11 @@ def build_summary(run: Run, findings: Findings, answer: Answer) -> Summary:
         status=run.status,
         valid=not answer.problems,
         problems=list(answer.problems),
-        disturbed=was_disturbed(run),
+        disturbed=had_cpu_interference(run),
         answer=Answer.model_validate(answer.model_dump()),  # include defaults, so that the JSON has every key
         headline=to_json_records(findings.tabulate_main_metrics(run)),
         differences=to_json_records(findings.tabulate_differences(run))
-        if isinstance(findings, FindingsWithDifferences)
+        if isinstance(findings, FindingsModuleWithDifferences)
         else [],
         verdicts=list(plain_text.list_all_sentences(answer)),
     )
@@ -111,7 +115,7 @@ def build_damaged_run_summary(run: Run, reason: str) -> Summary:
         path=str(run.path),
         status=run.status,
         valid=False,
-        problems=list(dict.fromkeys([reason, *completeness.find_problems(run)])),
+        problems=list(dict.fromkeys([reason, *completeness.find_missing_or_damaged_data(run)])),
         answer=None,
         headline=[],
         differences=[],

@@ -15,7 +15,7 @@ from labkit.analysis import animation
 from labkit.analysis.charts.markup import strip_style_sheet, tag
 from labkit.analysis.formatting import OMITTED_CSS_CLASS
 from labkit.analysis.report import html_embedding
-from labkit.analysis.report.notebook_json import Document, cell_tags, join_lines
+from labkit.analysis.report.notebook_json import Document, get_cell_tags, join_lines
 from labkit.results.store import RUN_MIME
 
 INTRODUCTION_HEADING = "About this experiment"
@@ -49,7 +49,7 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
     The last section is a glossary of the terms used.
     """
     title, sections = "", [Section(INTRODUCTION_HEADING)]
-    cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(cell_tags(cell))]
+    cells = [cell for cell in document["cells"] if not _OMITTED_TAGS.intersection(get_cell_tags(cell))]
     cells = _without_empty_tables(cells)
     texts, glossary = _rewrite_links([join_lines(cell["source"]) for cell in cells if cell["cell_type"] == "markdown"])
     markdown_texts, embed_svg = iter(texts), html_embedding.make_svg_embedder()
@@ -66,7 +66,7 @@ def render_sections(document: Document, without: str) -> tuple[str, list[Section
                 sections[-1].parts.append(Markup(_markdown(part)))
 
     for cell in cells:
-        if "parameters" in cell_tags(cell):
+        if "parameters" in get_cell_tags(cell):
             source = join_lines(cell["source"]) if cell["cell_type"] == "code" else html.unescape(next(markdown_texts))
             sections.insert(-1, parameter_section := find_or_create_section("Parameters"))
             lines = re.findall(r"(?m)^\w+ = .+", source)

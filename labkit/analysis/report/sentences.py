@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from labkit._internal import deprecation
-from labkit.analysis.formatting import Sentences
+from labkit.analysis.formatting import SentenceList
 from labkit.analysis.statistics.compare import RunGroup
 from labkit.analysis.summaries import plain_text
 from labkit.analysis.summaries.run_comparison import summarize_comparison
@@ -13,6 +13,6 @@ from labkit.analysis.summaries.run_comparison import summarize_comparison
 deprecation.support_legacy_names(__name__)
 
 
-def two_runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) -> Sentences:
+def two_runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) -> SentenceList:
     """Describe whether the runs B differ from the runs A. `metrics` is a subset of `compare.METRICS`."""
     return plain_text.list_all_sentences(summarize_comparison(a, b, metrics))

@@ -15,9 +15,9 @@ from labkit._internal.number_formatting import MIB, format_gib, format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
     UNKNOWN,
-    OmittedTable,
-    Table,
+    NotebookOnlyPlaceholder,
     TextTable,
+    UntruncatedTable,
     arm_label,
     build_placeholder_table,
     format_cores,
@@ -25,9 +25,9 @@ from labkit.analysis.formatting import (
     format_percent_interval,
     format_percent_one_decimal,
 )
-from labkit.analysis.frames.diagnostics import MAX_DEVIATION_PERCENT
 from labkit.analysis.frames.interleaved_time_slices import get_paired_throughputs
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.analysis.frames.utilisation_and_validity import MAX_DEVIATION_PERCENT
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, interventions, tabulate_larger_pool_effects
 from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT
@@ -99,7 +99,7 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
         for figure, label in labels.items():
             row = {arm_label(arm): format_measurement(value) for arm, value in by_arm_name[figure].items()}
             for comparison in iter_rows(filter_rows(compared, workload=workload, metric=figure)):
-                typical = _format_typical_round(run, rounds, comparison)
+                typical = _format_geometric_means(run, rounds, comparison)
                 row |= _format_difference_cells(comparison, typical, alone=is_only_comparison)
             if figure in original:
                 for arm, value in original[figure].items():
@@ -110,7 +110,7 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
             rows[workload, label] = row
     table = pd.DataFrame.from_dict(rows, orient="index").fillna("")
     original_last = sorted(table.columns, key=lambda name: str(name).startswith("original"))
-    return Table(table[original_last].rename_axis(columns="arms: all requests"))
+    return UntruncatedTable(table[original_last].rename_axis(columns="arms: all requests"))
 
 
 def _filter_arms(frame: pd.DataFrame, arms: Collection[str]) -> pd.DataFrame:
@@ -138,7 +138,7 @@ def _relative_change(before: float, after: float) -> float:
     return after / before - 1 if before else float("nan")
 
 
-def _format_typical_round(run: Run, rounds: pd.DataFrame, comparison: Any) -> str:
+def _format_geometric_means(run: Run, rounds: pd.DataFrame, comparison: Any) -> str:
     """Format both arms' geometric means over their shared rounds, as in `61.9 → 75.4`. Return "" for error counts.
 
     If the arms alternated in short time slices, the rates come from those slices, as does the difference column.
@@ -187,8 +187,8 @@ def turns(run: Run) -> pd.DataFrame:
         for name, arm in result.arms.items()
     }
     if not rows:
-        return OmittedTable(build_placeholder_table("turns", "the arms were not interleaved"))
-    return Table(pd.DataFrame.from_dict(rows, orient="index"))
+        return NotebookOnlyPlaceholder(build_placeholder_table("turns", "the arms were not interleaved"))
+    return UntruncatedTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 def comparisons(run: Run) -> pd.DataFrame:
@@ -260,7 +260,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
     was_tried = (
         run.parameters.get("interventions_s") != 0 or len(larger_pools) or (limits["limit"] != UNKNOWN_LIMIT).any()
     )
-    return (TextTable if was_tried else OmittedTable)(pd.DataFrame.from_dict(rows, orient="index"))
+    return (TextTable if was_tried else NotebookOnlyPlaceholder)(pd.DataFrame.from_dict(rows, orient="index"))
 
 
 _MORE_CONNECTIONS_COLUMN = "more connections, in the measured rounds"
@@ -304,7 +304,9 @@ def littles_law(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     """Check Little's law (users = throughput × mean latency) by workload and arm, optionally only for `arms`."""
     results = _filter_arms(frames.littles_law(run), arms)
     if results.empty:
-        return OmittedTable(build_placeholder_table("users", "open-loop workload: there is no fixed number of users"))
+        return NotebookOnlyPlaceholder(
+            build_placeholder_table("users", "open-loop workload: there is no fixed number of users")
+        )
     columns = {
         "users": results["vus"].map(format_measurement),
         "answers/s": results["answers_per_s"].map(format_measurement),
@@ -320,7 +322,7 @@ def errors(run: Run) -> pd.DataFrame:
     """Tabulate failed requests by SQLSTATE, or return a placeholder if there were none."""
     failures = frames.errors(run)
     if failures.empty:
-        return OmittedTable(build_placeholder_table("errors", "none"))
+        return NotebookOnlyPlaceholder(build_placeholder_table("errors", "none"))
     return TextTable(by_arm(failures, {name: failures[name] for name in ("sqlstate", "requests", "message")}))
 
 

@@ -36,7 +36,7 @@ _KERNEL = {"name": "python3", "display_name": "Python 3", "language": "python"}
 _REPRESENTATIONS = {"text/html": "_repr_html_", "text/markdown": "_repr_markdown_", "image/svg+xml": "_repr_svg_"}
 
 
-def read_cells(template: Path) -> list[NotebookCell]:
+def read_template_cells(template: Path) -> list[NotebookCell]:
     """Split a template into notebook cells: one per code block, and a new text cell at each `##` heading."""
     parts: list[tuple[str, str]] = []
     for index, part in enumerate(_CODE_BLOCK.split(template.read_text(encoding="utf-8"))):
@@ -52,13 +52,13 @@ def build_run_notebook(template: Path, question: str, parameters: Sequence[Mappi
     lines = [f"{row['name']} = {row['default']!r}  # {row['meaning']}" for row in parameters]
     defaults = "\n".join(["The parameters with their defaults:", "", "```python", *lines, "```"])
     listing = [_build_cell("defaults", "markdown", defaults, "parameters")] if lines else []
-    return _build_notebook(question, "run = labkit.open_run(run_id)\nrun", [*listing, *read_cells(template)])
+    return _build_notebook(question, "run = labkit.open_run(run_id)\nrun", [*listing, *read_template_cells(template)])
 
 
 def build_comparison_notebook() -> dict[str, Any]:
     """Build the notebook that compares `runs_a` with `runs_b`."""
     setup = "a, b = labkit.compare.sides(runs_a, runs_b)"
-    return _build_notebook("What differs between two runs?", setup, read_cells(COMPARISON_TEMPLATE))
+    return _build_notebook("What differs between two runs?", setup, read_template_cells(COMPARISON_TEMPLATE))
 
 
 def execute_notebook(notebook: dict[str, Any], parameters: Mapping[str, Any], output: Path) -> ExecutedNotebook:
@@ -107,7 +107,7 @@ def _inject_parameters(cells: list[NotebookCell], parameters: Mapping[str, Any])
     plain = {name: ",".join(str(run.path) for run in to_run_list(value)) or value for name, value in parameters.items()}
     source = "".join(["# Parameters\n", *(f"{name} = {value!r}\n" for name, value in plain.items())])
     code = [index for index, cell in enumerate(cells) if cell["cell_type"] == "code"]
-    position = next((index + 1 for index in code if "parameters" in notebook_json.cell_tags(cells[index])), code[0])
+    position = next((index + 1 for index in code if "parameters" in notebook_json.get_cell_tags(cells[index])), code[0])
     cells.insert(position, _build_cell("injected-parameters", "code", source, "injected-parameters"))
 
 
@@ -138,7 +138,7 @@ class CellExecutor:
 
     def execute(self, cell: dict[str, Any]) -> None:
         """Execute a code cell and store its outputs, unless papermill would skip it. Re-raises its exception."""
-        if cell["cell_type"] != "code" or "skip-execution" in notebook_json.cell_tags(cell):
+        if cell["cell_type"] != "code" or "skip-execution" in notebook_json.get_cell_tags(cell):
             return
         self.number += 1
         printed = io.StringIO()
@@ -152,7 +152,7 @@ class CellExecutor:
                 source = notebook_json.join_lines(cell["source"]).lstrip("\n")
                 value = self._evaluate_source(source, f"<cell {self.number}>")
                 if self._as_images and isinstance(value, Chart):
-                    results = [{"output_type": "display_data", **asdict(output)} for output in value.outputs()]
+                    results = [{"output_type": "display_data", **asdict(output)} for output in value.to_cell_outputs()]
                 elif value is not None:
                     data = _build_display_data(value)
                     results = [{"output_type": "execute_result", "execution_count": self.number, **data}]

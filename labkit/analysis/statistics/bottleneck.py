@@ -47,16 +47,16 @@ from labkit.analysis.formatting import (
     format_quantity,
 )
 from labkit.analysis.frames import node_outages
-from labkit.analysis.frames.diagnostics import tabulate_utilisation_percent
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import (
     MeasuredBlock,
-    list_intervention_blocks,
+    list_bottleneck_test_blocks,
     list_result_blocks,
-    read_intervention_blocks,
+    read_bottleneck_test_blocks,
 )
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.row_helpers import filter_rows, group_by, iter_rows
+from labkit.analysis.frames.utilisation_and_validity import tabulate_utilisation_percent
 from labkit.analysis.statistics import compare, intervals
 from labkit.results.checkers import offered_load
 from labkit.results.checkers.arm_comparisons import CONNECTIONS
@@ -101,7 +101,7 @@ def interventions(run: Run) -> pd.DataFrame:
     - n (int): the number of rounds that measured both.
     """
     rows = []
-    blocks_by_arm = group_by(read_intervention_blocks(run), lambda block: _workload_and_arm(block.facts))
+    blocks_by_arm = group_by(read_bottleneck_test_blocks(run), lambda block: _workload_and_arm(block.facts))
     for (workload, arm), blocks in blocks_by_arm.items():
         by_change: dict[str, dict[int, MeasuredBlock]] = {}
         for block in blocks:
@@ -167,7 +167,7 @@ def bottleneck(run: Run) -> pd.DataFrame:
     - The other columns give the utilisation of CPUs and connections, which by itself does not identify a bottleneck.
     """
     short_round_effects, pool_effects = interventions(run), tabulate_larger_pool_effects(run)
-    short_blocks_by_arm = group_by(list_intervention_blocks(run), _workload_and_arm)
+    short_blocks_by_arm = group_by(list_bottleneck_test_blocks(run), _workload_and_arm)
     measured_blocks_by_arm = group_by(list_result_blocks(run), _workload_and_arm)
     rows = []
     for (workload, arm), blocks in measured_blocks_by_arm.items():
@@ -283,7 +283,7 @@ def _identify_bottleneck(
     usage = pooled_cpu_usage(run, measured)
     for period, blocks in blocks_by_period.items():
         period_usage = pooled_cpu_usage(run, blocks)
-        if period_usage is not None and period_usage.disturbed:
+        if period_usage is not None and period_usage.has_interference:
             cores = f"{format_cores(period_usage.external_cores)} of {format_quantity(period_usage.cores, 'core')}"
             return UNKNOWN, f"other programs used {cores} {period}"
     if gains := [change for change in changes if classify_gain(change.low, change.high) == "gain"]:
@@ -327,7 +327,7 @@ def _explain_missing_interventions(run: Run, changed: str) -> str:
         return f"{changed} was changed to find the bottleneck"
     if not run.parameter("interventions_s", float):
         return f"{changed} was changed to find the bottleneck, as `interventions_s` was 0"
-    if run.state != "complete" and not list_intervention_blocks(run):
+    if run.state != "complete" and not list_bottleneck_test_blocks(run):
         return "the run did not reach the short rounds that identify the bottleneck"
     return f"{changed} was changed here to find the bottleneck; raise `interventions_s`"
 

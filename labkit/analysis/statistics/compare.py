@@ -33,7 +33,7 @@ from labkit.errors import BadInput, RunUnreadable
 from labkit.results.checkers.arm_comparisons import list_comparisons as of_blocks
 from labkit.results.run_labels import PREVIOUS
 from labkit.results.run_selection import open_labelled_runs
-from labkit.results.schema import Comparison, LoadBlock, ServerConfiguration
+from labkit.results.schema import ArmComparison, LoadBlock, ServerConfiguration
 from labkit.results.schema.run_record import BLOCK_CLASSES
 from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
@@ -173,13 +173,13 @@ def compare_paired_blocks(
 ) -> list[dict[str, Any]]:
     """Compare `after[i]` with `before[i]` as paired rounds. Return a dict per metric, with the columns of `arms`."""
     units_before, units_after = ([[block] for block in blocks] for blocks in (before, after))
-    factor = max((block.facts.interval_widening_factor for block in (*before, *after)), default=1.0)
+    factor = max((block.facts.ci_widening_factor for block in (*before, *after)), default=1.0)
     return _compare_metrics(
         units_before, units_after, metrics, lambda a, b: intervals.widen_interval(intervals.paired_ratio(a, b), factor)
     )
 
 
-def comparisons(run: Run) -> list[Comparison]:
+def comparisons(run: Run) -> list[ArmComparison]:
     """Return the pairs of arms that the run compares, and how the arms of each pair differ.
 
     If run.json does not list the pairs, they are derived from the run's blocks.

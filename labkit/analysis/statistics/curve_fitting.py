@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 import scipy  # submodules load lazily, which matters because few reports fit a curve
 
+from labkit._internal import deprecation
 from labkit.analysis.statistics.intervals import CONFIDENCE, Vector
 
 MISFIT_TOLERANCE = 0.10
@@ -17,6 +18,7 @@ MAX_MISFIT = 0.25
 """The largest relative error that is accepted, however noisy the rounds are. A higher limit would pass wrong models."""
 
 
+@deprecation.accept_legacy_members(fits="is_good_fit")
 @dataclass(frozen=True, kw_only=True)
 class FitQuality:
     """The goodness of fit of a model.
@@ -43,7 +45,7 @@ class FitQuality:
         return max(MISFIT_TOLERANCE, min(self.noise_margin, MAX_MISFIT))
 
     @property
-    def fits(self) -> bool:
+    def is_good_fit(self) -> bool:
         """Whether the parameters are determined and the model is within tolerance at every measured point.
 
         The test uses the predicted throughput, because that is what readers take from the model. R² would not do: it is

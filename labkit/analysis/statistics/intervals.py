@@ -86,7 +86,7 @@ def clustered_proportion_interval(events: Sequence[int], trials: Sequence[int]) 
     return proportion_interval(proportion * effective_size, effective_size)
 
 
-def count_trials_needed(share: float) -> int:
+def count_trials_to_rule_out(share: float) -> int:
     """Return how many trials without an event are needed to show that the event's probability is below `share`.
 
     After that many trials, the upper limit of the probability's 95 % confidence interval is below `share`.
@@ -100,7 +100,7 @@ def binomial_upper_quantile(trials: int, share: float = 1 - CONFIDENCE, surprise
     return int(np.searchsorted(cdf, 1 - surprise))
 
 
-def mean(values: npt.ArrayLike) -> Interval:
+def mean_with_interval(values: npt.ArrayLike) -> Interval:
     """Return means along the last axis with their confidence intervals.
 
     The interval is mean · exp(± t · standard error / mean), that is Student's t for the logarithm of the mean, because
@@ -117,7 +117,7 @@ def mean(values: npt.ArrayLike) -> Interval:
     return estimate, positive / factor, positive * factor
 
 
-def median(values: npt.ArrayLike) -> Interval:
+def median_with_interval(values: npt.ArrayLike) -> Interval:
     """Return medians along the last axis with distribution-free confidence intervals.
 
     The limits are order statistics whose ranks follow from the binomial distribution: W. J. Conover, "Practical
@@ -139,7 +139,7 @@ def paired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
     affects the whole round cancels. The result is NaN if a value is not positive. The limits are also NaN for fewer
     than `MIN_ROUNDS` pairs, or for identical ratios.
     """
-    return geometric_mean(np.exp(_log_or_nan(after) - _log_or_nan(before)))
+    return geometric_mean_with_interval(np.exp(_log_or_nan(after) - _log_or_nan(before)))
 
 
 def ratios_to_baseline(values: npt.ArrayLike, *, at_once: bool = True) -> Interval:
@@ -181,7 +181,7 @@ def ratios_to_baseline(values: npt.ArrayLike, *, at_once: bool = True) -> Interv
     return np.exp(estimate), np.exp(estimate - half_width), np.exp(estimate + half_width)
 
 
-def geometric_mean(values: npt.ArrayLike) -> Interval:
+def geometric_mean_with_interval(values: npt.ArrayLike) -> Interval:
     """Return geometric means along the last axis, with Student's t intervals on the log scale.
 
     The result is NaN if a value is not positive. The limits are also NaN for fewer than `MIN_ROUNDS` values, or for

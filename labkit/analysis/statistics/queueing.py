@@ -96,7 +96,7 @@ def solve_open_model(arrivals_per_s: float, rates: Vector) -> SteadyState | None
     return SteadyState(arrivals_per_s, in_pool / arrivals_per_s, waiting / arrivals_per_s)
 
 
-def min_added_service_s(before_per_s: float, after_per_s: float) -> float:
+def bound_added_service_time_s(before_per_s: float, after_per_s: float) -> float:
     """Return a lower bound on the extra service time per request that explains a drop in closed-loop throughput.
 
     If each request needs D more seconds at one station, 1 / throughput grows by at most D, for any number of users. It
@@ -110,6 +110,7 @@ def min_added_service_s(before_per_s: float, after_per_s: float) -> float:
     return 1 / after_per_s - 1 / before_per_s
 
 
+@deprecation.accept_legacy_members(rates="throughput_by_connections")
 @dataclass(frozen=True)
 class PoolModel(FitQuality):
     """A model of throughput as a function of the number of connections, fitted to a sweep of pool sizes.
@@ -126,7 +127,7 @@ class PoolModel(FitQuality):
     crowding: float
     """The cost of contention: `busy_s` grows by this fraction for each additional request at the bottleneck."""
 
-    def rates(self, connections: int) -> Vector:
+    def throughput_by_connections(self, connections: int) -> Vector:
         """Return the requests per second with 1 … `connections` connections in use."""
         return _predict_pool_throughput(np.arange(1, connections + 1), self.busy_s, self.elsewhere_s, self.crowding)
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from labkit._internal import deprecation
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.curve_fitting import FitQuality, fit_curve
 from labkit.analysis.statistics.intervals import Vector
@@ -22,6 +23,7 @@ MIN_USER_LEVELS = 4  # distinct user counts needed to fit three parameters
 PARAMETERS = ("lam", "sigma", "kappa")
 
 
+@deprecation.accept_legacy_members(knee="users_at_peak_throughput")
 @dataclass(frozen=True)
 class UslFit(FitQuality):
     """The fitted USL parameters λ, σ and κ, with the goodness of fit."""
@@ -36,13 +38,13 @@ class UslFit(FitQuality):
         return usl_throughput(np.asarray(users, dtype=np.float64), self.lam, self.sigma, self.kappa)
 
     @property
-    def knee(self) -> float:
+    def users_at_peak_throughput(self) -> float:
         """The number of users beyond which throughput falls, √((1−σ)/κ); infinite if the data show no such point.
 
         It is infinite if the model does not fit, if the confidence interval of κ includes 0, or if measured throughput
         did not fall. The last check is needed because a mere plateau also bends the fitted curve downwards.
         """
-        if not self.fits or self.intervals["kappa"][0] <= 0 or not self.has_declined:
+        if not self.is_good_fit or self.intervals["kappa"][0] <= 0 or not self.has_declined:
             return math.inf
         return math.sqrt(max(1 - self.sigma, 0.0) / self.kappa)
 
@@ -131,5 +133,5 @@ def extrapolate_nodes(
         return f"throughput grew superlinearly from {few} to {many} nodes, which the USL cannot explain"
     if highest < 1:  # the serial fraction σ would exceed 1
         return f"throughput fell from {few} to {many} nodes, which contention alone cannot explain"
-    estimate, low, high = intervals.geometric_mean(node_counts / per_throughput)
+    estimate, low, high = intervals.geometric_mean_with_interval(node_counts / per_throughput)
     return NodeExtrapolation(node_counts[:, 0], estimate, low, high, float(slope.mean() / base.mean()), (few, many))

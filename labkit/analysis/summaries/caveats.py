@@ -8,7 +8,6 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames import block_stats
-from labkit.analysis.frames.diagnostics import describe_first_error
 from labkit.analysis.frames.host_cpu import (
     MIN_STEADY_SPEED,
     compute_slowest_relative_cpu_speed,
@@ -16,6 +15,7 @@ from labkit.analysis.frames.host_cpu import (
 )
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.utilisation_and_validity import describe_first_error
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.analysis.summaries.line_wrapping import truncate

@@ -15,10 +15,11 @@ from typing import Literal
 import numpy as np
 from markupsafe import Markup
 
+from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, html_output
+from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries.formatting import format_duration, format_number, format_two_significant_digits
 from labkit.results.schema.events import CONTROL_ROWS, MIN_EXPLAIN_EXECUTIONS, StatementExplained, StatementTimings
@@ -45,8 +46,9 @@ _VACUUM_HINT = (
 )
 
 
+@deprecation.accept_legacy_members(bars="build_bar_chart")
 @dataclass(frozen=True)
-class Explanation(Chart):
+class TimingDiagnosis(Chart):
     """A statement's timing on the primary and on a replica, with the cause of any difference.
 
     A notebook displays it as a chart; `str()` returns its sentences.
@@ -83,7 +85,7 @@ class Explanation(Chart):
         """Whether the confidence interval shows that the times differ, or that they are about equal."""
         return _are_times_different(self.low, self.high) or _are_times_similar(self.low, self.high)
 
-    def bars(self) -> BarChart:
+    def build_bar_chart(self) -> BarChart:
         """Return a bar chart of the time on each server, labelled with its scan types and page count."""
         servers: list[tuple[StatementTimings, str, Tone]] = [
             (self.measured.primary, "primary", "blue"),
@@ -98,13 +100,13 @@ class Explanation(Chart):
         return BarChart(f"Execution time of {self.measured.statement}", bars, f"the fastest of {executions}")
 
     def html(self) -> Markup:
-        return tag("div", self.bars().html(), tag("p", tag("b", self.says), " ", self.because))
+        return tag("div", self.build_bar_chart().html(), tag("p", tag("b", self.says), " ", self.because))
 
-    def outputs(self) -> list[CellOutput]:
-        return [*self.bars().outputs(), html_output(tag("b", self.says) + f" {self.because}")]
+    def to_cell_outputs(self) -> list[CellOutput]:
+        return [*self.build_bar_chart().to_cell_outputs(), build_html_output(tag("b", self.says) + f" {self.because}")]
 
 
-def diagnose_replica_slowdown(measured: StatementExplained) -> Explanation:
+def diagnose_replica_slowdown(measured: StatementExplained) -> TimingDiagnosis:
     """Compare a statement's executions on the primary and the replica, and find the cause of any difference."""
     primary, replica = measured.primary, measured.replica
     ratio, low, high = _estimate_time_ratio(primary.took_ms, replica.took_ms)
@@ -122,7 +124,7 @@ def diagnose_replica_slowdown(measured: StatementExplained) -> Explanation:
         turns = format_quantity(len(primary.took_ms), "turn")
         evidence["cannot tell"] = f"There was time for only {turns}; a confidence interval needs six."
     elif _are_times_different(low, high):
-        evidence |= _find_causes(primary, replica, low)
+        evidence |= _diagnose_timing_difference(primary, replica, low)
     elif _are_times_similar(low, high):
         conclusion = f"Both take about as long: the replica takes {ratio:.2f} times as long."
         evidence["no difference"] = ""
@@ -134,7 +136,7 @@ def diagnose_replica_slowdown(measured: StatementExplained) -> Explanation:
         conclusion, evidence["less CPU"] = f"At best: {conclusion[0].lower()}{conclusion[1:]}", throttling
     cause, *other_causes = [name for name in evidence if name not in NON_CAUSES] or list(evidence)
     explanation = " ".join(filter(None, [*evidence.values(), _describe_cold_start(primary, replica)]))
-    return Explanation(
+    return TimingDiagnosis(
         measured, ratio, low, high, cause, conclusion, explanation, tuple(other_causes), bool(throttling)
     )
 
@@ -182,7 +184,7 @@ def _are_times_similar(low: float, high: float) -> bool:
     return low > 1 / _SIMILAR_FACTOR and high < _SIMILAR_FACTOR
 
 
-def _find_causes(primary: StatementTimings, replica: StatementTimings, low: float) -> _Evidence:
+def _diagnose_timing_difference(primary: StatementTimings, replica: StatementTimings, low: float) -> _Evidence:
     slow, fast = (replica, primary) if low > 1 else (primary, replica)
     if primary.plan != replica.plan:
         return {"another plan": f"The plans differ: {_describe_plan_difference(primary, replica)}."}

@@ -9,14 +9,16 @@ from markupsafe import Markup
 
 from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, html_output
+from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.results.schema.answer import Answer, FollowUp
 
 _LONG_HEADING_CHARS = 160  # a longer heading gets a smaller font
 
 
-def render_answer(answer: Answer, picture: Chart | None, anchor: Callable[[str], str], heading: str = "h1") -> Markup:
+def render_summary_html(
+    answer: Answer, picture: Chart | None, anchor: Callable[[str], str], heading: str = "h1"
+) -> Markup:
     """Render a run's summary as HTML: its question, conclusion, main warning, chart and follow-up questions.
 
     `anchor` maps a section's heading to its id, or to an empty string if the page has no such section.
@@ -28,7 +30,7 @@ def render_answer(answer: Answer, picture: Chart | None, anchor: Callable[[str],
         tag(f"{heading}.question", answer.question),
         [tag("p.invalid", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)],
         tag(f"p.says.{size}", _render_conclusion(answer)),
-        tag("p.doubt", render_inline_code(f"{answer.doubt}.")) if answer.doubt else "",
+        tag("p.doubt", render_inline_code(f"{answer.main_warning}.")) if answer.main_warning else "",
         picture.html() if picture else "",
         tag("div.cards", cards) if cards else "",
     )
@@ -41,26 +43,26 @@ def _render_conclusion(answer: Answer) -> list[str]:
 def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") -> str:
     """Render a summary with its style sheet. Links use JupyterLab's anchors: the heading with hyphens for spaces."""
     return with_style_sheet(
-        render_answer(answer, picture, lambda section: section.replace(" ", "-"), "p") + tag("small", below)
+        render_summary_html(answer, picture, lambda section: section.replace(" ", "-"), "p") + tag("small", below)
     )
 
 
 def build_summary_output(answer: Answer) -> CellOutput:
     """Return a notebook cell output with the summary's conclusion and main warning, to be shown above its chart."""
-    return html_output(
+    return build_html_output(
         *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
         tag("span", _render_conclusion(answer), style="font-size:1.25em"),
-        render_inline_code(f"{answer.doubt}.") if answer.doubt else "",
+        render_inline_code(f"{answer.main_warning}.") if answer.main_warning else "",
     )
 
 
-def build_follow_ups_output(answer: Answer, below: str) -> CellOutput:
+def build_follow_up_questions_output(answer: Answer, below: str) -> CellOutput:
     """Return the cell output with a summary's follow-up questions and their answers, followed by the text `below`."""
     items = []
     for follow_up in answer.next:
         text = f"{follow_up.answer} `{follow_up.command}`".removesuffix(" ``")
         items.append(tag("li", tag("b", follow_up.question), " ", render_inline_code(text)))
-    return html_output(tag("ul", items) if items else "", tag("em", below))
+    return build_html_output(tag("ul", items) if items else "", tag("em", below))
 
 
 def render_inline_code(sentence: str) -> Markup:

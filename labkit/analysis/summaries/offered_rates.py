@@ -19,7 +19,7 @@ _LARGE_CHANGE = 0.1
 
 
 @dataclass(frozen=True)
-class ClientLimitedChanges:
+class ClientBoundThroughputRows:
     """The throughput rows of a comparison that reflect how fast the clients sent, not how fast the server was."""
 
     client_limited: tuple[KeyFigure, ...] = ()
@@ -28,7 +28,9 @@ class ClientLimitedChanges:
     """The subset in which the clients clearly sent at different rates in the baseline and the candidate."""
 
 
-def find_client_limited_changes(rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]) -> ClientLimitedChanges:
+def find_client_bound_throughput_rows(
+    rows: Sequence[KeyFigure], blocks: Sequence[ImportedBlock]
+) -> ClientBoundThroughputRows:
     """Find the throughput changes between two imported runs that are caused by the clients, not by the server.
 
     `rows` compare requests/s, mean latency and p99. By Little's law, the throughput of closed-loop clients can rise
@@ -51,7 +53,7 @@ def find_client_limited_changes(rows: Sequence[KeyFigure], blocks: Sequence[Impo
     small_changes = [
         row for row in rates if row.significant_direction != "nothing" and abs(row.change or 0) < edge_effect
     ]
-    return ClientLimitedChanges(
+    return ClientBoundThroughputRows(
         tuple(rates if all(block.paced for block in blocks) else unexplained + small_changes),
         tuple(row for row in unexplained if abs(row.change or 0) > _LARGE_CHANGE),
     )

@@ -68,7 +68,7 @@ def geometric_mean(values: npt.ArrayLike) -> float | None:
 
 def get_interval_widening_factor(run: Run) -> float:
     """Return the factor by which the run's confidence intervals are widened to allow for early stopping."""
-    return max((block.interval_widening_factor for block in list_result_blocks(run)), default=1.0)
+    return max((block.ci_widening_factor for block in list_result_blocks(run)), default=1.0)
 
 
 def build_arm_comparison_rows(run: Run, arm: str, against: str, metric: str) -> list[KeyFigure]:
@@ -88,7 +88,7 @@ def build_arm_comparison_rows(run: Run, arm: str, against: str, metric: str) -> 
             rates := interleaved_time_slices.get_paired_throughputs(run, str(workload), arm, against)
         ):
             row = build_paired_row(label, *METRIC_LABELS_AND_DIRECTIONS[metric], *rates)
-            rows.append(row.changed(before=geometric_mean(before), value=geometric_mean(after), interleaved=True))
+            rows.append(row.with_changes(before=geometric_mean(before), value=geometric_mean(after), interleaved=True))
         else:
             rows.append(build_paired_row(label, *METRIC_LABELS_AND_DIRECTIONS[metric], before, after, widened_by))
     return rows
@@ -164,11 +164,12 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
         rest = assess_gain(unchanged).short
         return GainVerdict("some loss", f"{summary}.", f"For {_format_workload_names(unchanged)}: {rest}.", summary)
     return GainVerdict(
-        "nothing" if max_gain >= INCONCLUSIVE_GAIN else "no gain", *describe_no_effect("gain", rows, max_gain, where)
+        "nothing" if max_gain >= INCONCLUSIVE_GAIN else "no gain",
+        *describe_no_significant_change("gain", rows, max_gain, where),
     )
 
 
-def describe_no_effect(
+def describe_no_significant_change(
     effect: str, rows: Sequence[KeyFigure], max_effect: float, where: str, of: str = ""
 ) -> tuple[str, str, str]:
     """Return the headline, second sentence and short form of a summary in which no change is significant.

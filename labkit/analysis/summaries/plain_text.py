@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable, Iterator, Sequence
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.formatting import Sentences, describe_validity_problems
+from labkit.analysis.formatting import SentenceList, describe_validity_problems
 from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH, truncate, wrap_lines
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
@@ -23,11 +23,11 @@ Column = tuple[list[str], str]
 """A table column as ([header, cell, cell, …], alignment), where the alignment is "<" or ">"."""
 
 
-def list_all_sentences(answer: Answer) -> Sentences:
+def list_all_sentences(answer: Answer) -> SentenceList:
     """Return all sentences of a summary: validity problems, heading, warnings, follow-up questions and notes."""
     warnings = [f"{warning.phrase}." for warning in answer.doubts]
     follow_ups = [f"{item.question} {item.answer}" for item in answer.next]
-    return Sentences(
+    return SentenceList(
         [*describe_validity_problems(answer.problems), answer.heading, *warnings, *follow_ups, *answer.notes]
     )
 
@@ -42,7 +42,7 @@ def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, 
     head = [question if answer.setup and len(question) <= width else truncate(answer.question, width)]
     head += _format_validity_problems(answer.problems, width)
     head += map(bold, _wrap_heading(answer, width))
-    warning = wrap_lines(f"! {answer.doubt}.", width, "  ") if answer.doubt else []
+    warning = wrap_lines(f"! {answer.main_warning}.", width, "  ") if answer.main_warning else []
     rows = render_table(answer.rows, answer.sides, width)
     follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
     notes = formatting.explain_throughput_drift(answer.rows)

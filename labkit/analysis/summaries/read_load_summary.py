@@ -20,7 +20,7 @@ from labkit.analysis.summaries import formatting, paired_changes
 from labkit.results.checkers import offered_load
 from labkit.results.schema import SQLSTATE_DROPPED
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
-from labkit.results.schema.events import RoundsEnded
+from labkit.results.schema.events import StoppingRuleReached
 from labkit.results.store import Run
 
 _BOTTLENECK_EVIDENCE = {
@@ -42,8 +42,8 @@ def mark_inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable
     @functools.wraps(summarize)
     def summarize_unless_failed(run: Run) -> Answer:
         result = summarize(run)
-        rows = tuple(row.changed(change=None, low=None, high=None) for row in result.rows)
-        no_verdict = result.changed(says="Inconclusive.", rows=rows, next=(), notes=())
+        rows = tuple(row.with_changes(change=None, low=None, high=None) for row in result.rows)
+        no_verdict = result.with_changes(says="Inconclusive.", rows=rows, next=(), notes=())
         for _, arm, blocks in group_blocks_by_workload_and_arm(run):
             sent = sum(block.requests - block.errors[SQLSTATE_DROPPED] for block in blocks)
             failed = sent - sum(block.successful_requests for block in blocks)
@@ -52,9 +52,9 @@ def mark_inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable
             ):
                 how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
                 detail = f"{how_many} to {format_arm_with_article(arm)} failed."
-                return no_verdict.changed(adds=detail, short="requests failed")
+                return no_verdict.with_changes(adds=detail, short="requests failed")
         if node_outages.find_outages(run):
-            return no_verdict.changed(says="The result is inconclusive.", adds="", short="inconclusive")
+            return no_verdict.with_changes(says="The result is inconclusive.", adds="", short="inconclusive")
         return result
 
     return summarize_unless_failed
@@ -88,7 +88,7 @@ def build_margin_of_error_question(rows: Sequence[KeyFigure], section: str) -> F
 def explain_early_stopping(run: Run) -> list[str]:
     """Explain why a run with early stopping ended, and how much its intervals were widened; empty for other runs."""
     notes = []
-    for event in run.events_of(RoundsEnded):
+    for event in run.events_of(StoppingRuleReached):
         within = run.parameter("within_percent", float)
         reasons = {
             "within_percent": f"the change was known to ± {within:g} %",

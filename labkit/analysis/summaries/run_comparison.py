@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySide
+from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySideCharts
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
@@ -79,7 +79,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
     offered = (
         _find_offered_load_rows(a, b)
         if "requests_per_s" in metrics and n >= MIN_SAMPLES_FOR_INTERVAL and not errors
-        else offered_rates.ClientLimitedChanges()
+        else offered_rates.ClientBoundThroughputRows()
     )
     if is_same_run:
         result = _Conclusion("A and B are the same run.", "Name two different runs.", "the same run")
@@ -135,9 +135,9 @@ def apply_threshold_verdict(summary: Answer, decisions: ThresholdReport, a: RunG
     verdict = f"{name} {'breaks' if broken else 'meets'} {thresholds}"
     short = paired_changes.truncate_short_summary(verdict)
     if min(len(a), len(b)) >= MIN_SAMPLES_FOR_INTERVAL or all(row.threshold.of != "change" for row in rows):
-        return summary.changed(says=f"{verdict}.", adds="", short=short)
+        return summary.with_changes(says=f"{verdict}.", adds="", short=short)
     assumption = f"That assumes {100 * MIN_RUN_NOISE:g} % noise between runs, or the noise between rounds if larger."
-    return summary.changed(says=f"{verdict}.", adds=assumption, short=short)
+    return summary.with_changes(says=f"{verdict}.", adds=assumption, short=short)
 
 
 def build_comparison_chart(summary: Answer) -> Chart | None:
@@ -150,19 +150,19 @@ def build_comparison_chart(summary: Answer) -> Chart | None:
         first, second = (f"{row.label}: {group_name}" for group_name in summary.sides)
         pair = [Bar(first, row.before, tone="grey"), Bar(second, row.value)]
         bars.setdefault(row.measure, []).extend(pair)
-    return SideBySide([BarChart(measure, pairs) for measure, pairs in bars.items()]) if bars else None
+    return SideBySideCharts([BarChart(measure, pairs) for measure, pairs in bars.items()]) if bars else None
 
 
 def _has_fixed_rate(run: Run) -> bool:
     return frames.is_open(run) or any(isinstance(block, ImportedBlock) and block.paced for block in run.blocks)
 
 
-def _find_offered_load_rows(a: RunGroup, b: RunGroup) -> offered_rates.ClientLimitedChanges:
+def _find_offered_load_rows(a: RunGroup, b: RunGroup) -> offered_rates.ClientBoundThroughputRows:
     """For imported runs, find the throughput changes that the clients caused; see `offered_rates`."""
     if not (blocks := [block for run in (*a, *b) for block in run.blocks if isinstance(block, ImportedBlock)]):
-        return offered_rates.ClientLimitedChanges()
+        return offered_rates.ClientBoundThroughputRows()
     rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _build_metric_rows(a, b, metric)]
-    return offered_rates.find_client_limited_changes(rows, blocks)
+    return offered_rates.find_client_bound_throughput_rows(rows, blocks)
 
 
 def _collect_user_notes(a: RunGroup, b: RunGroup) -> list[str]:
@@ -227,7 +227,7 @@ def _state_conclusion(
         return _Conclusion("Inconclusive.", reason, "cannot tell")
     where = f"in {measure.noun}"
     return _Conclusion(
-        *paired_changes.describe_no_effect("difference", rows, max(map(abs, limits)), where, f" {where}")
+        *paired_changes.describe_no_significant_change("difference", rows, max(map(abs, limits)), where, f" {where}")
     )
 
 

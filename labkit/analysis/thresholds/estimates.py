@@ -61,7 +61,7 @@ def estimate_mean(value: float, rounds: Values, unit: str = "rounds") -> Estimat
     known = [result for result in rounds if math.isfinite(result)]
     if len(known) < MIN_ROUNDS:
         return _make_unbounded_estimate(value, unit)
-    mean, low, high = map(float, intervals.mean(known))
+    mean, low, high = map(float, intervals.mean_with_interval(known))
     if math.isnan(low):
         return Estimate(value, 0.0, math.inf, f"the {unit} are identical, so their noise is unknown")
     return Estimate(value, low * min(1, value / mean), high * max(1, value / mean))
@@ -111,7 +111,7 @@ def estimate_percentile(
         low, high = min(low, below), max(high, above)
     # A high percentile needs enough requests for an upper limit. With too few, even the slowest request may be faster
     # than the true percentile.
-    if sum(counts) < (needed := intervals.count_trials_needed(1 - percent / 100)):
+    if sum(counts) < (needed := intervals.count_trials_to_rule_out(1 - percent / 100)):
         return Estimate(value, low, math.inf, f"an upper limit needs {needed:,} responses")
     return Estimate(value, low, high)
 

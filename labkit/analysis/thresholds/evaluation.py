@@ -9,7 +9,7 @@ from typing import TypeVar
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames.diagnostics import find_error_rate_problems
+from labkit.analysis.frames.utilisation_and_validity import find_error_rate_problems
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.summaries import formatting
@@ -38,7 +38,7 @@ def decide_verdict(threshold: Threshold, estimate: Estimate) -> ThresholdVerdict
 
     Otherwise return `cannot tell`.
     """
-    limits_allowed = threshold.allows(estimate.low), threshold.allows(estimate.high)
+    limits_allowed = threshold.is_met_by(estimate.low), threshold.is_met_by(estimate.high)
     if all(limits_allowed):
         return "held"
     return "cannot tell" if any(limits_allowed) or estimate.low < threshold.limit < estimate.high else "broken"
@@ -144,7 +144,7 @@ def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> I
     baselines = _collect_by_target(measurements.group_blocks_by_target, against)
     baseline_of = _match_targets(list(candidates), list(baselines)) if against else _match_arms(runs, list(candidates))
     for target in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
-        title, blocks = target.title(list(candidates)), candidates[target]
+        title, blocks = target.format_short_title(list(candidates)), candidates[target]
         if threshold.of != "change":
             estimate = measurements.estimate_load_metric(threshold, _choose_observation_units(blocks))
             if threshold.metric != "errors" and estimate.is_too_wide and decide_verdict(threshold, estimate) != "held":
@@ -173,7 +173,7 @@ def _widen_if_data_missing(threshold: Threshold, estimate: Estimate, blocks_by_r
     if not why:
         return estimate
     if metric == "errors":
-        return estimate._replace(high=math.inf if threshold.is_exact else 1.0, why=why)
+        return estimate._replace(high=math.inf if threshold.is_count_or_maximum else 1.0, why=why)
     return estimate._replace(low=-1.0 if threshold.of == "change" else 0.0, high=math.inf, why=why)
 
 
@@ -192,10 +192,13 @@ def _measure_trials(threshold: Threshold, runs: RunGroup, against: RunGroup) -> 
     baselines = _collect_by_target(measurements.group_trials_by_target, against)
     baseline_of = _match_targets(list(candidates), list(baselines))
     for target in (candidate for candidate in candidates if candidate.is_selected_by(threshold)):
-        title, trials = target.title(list(candidates)), [trial for run in candidates[target] for trial in run]
+        title, trials = (
+            target.format_short_title(list(candidates)),
+            [trial for run in candidates[target] for trial in run],
+        )
         if threshold.of != "change":
             estimate = measurements.estimate_trial_metric(threshold, trials)
-            is_worst = threshold.is_exact and threshold.metric != "losing" and len(trials) > 1
+            is_worst = threshold.is_count_or_maximum and threshold.metric != "losing" and len(trials) > 1
             yield title, estimate, "the worst of " * is_worst + format_quantity(len(trials), "trial")
         elif target in baseline_of:
             baseline_trials = [trial for run in baselines[baseline_of[target]] for trial in run]
@@ -231,7 +234,7 @@ def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]
     for target, blocks in measurements.group_blocks_by_target(run).items():
         applicable = [limit for limit in limits if target.is_selected_by(limit)]
         if not applicable or not all(
-            limit.allows(measurements.estimate_load_metric(limit, [blocks]).value) for limit in applicable
+            limit.is_met_by(measurements.estimate_load_metric(limit, [blocks]).value) for limit in applicable
         ):
             not_waived.add(target.names[:2])
     return {problem for load, problem in find_error_rate_problems(run).items() if load not in not_waived}
@@ -247,7 +250,7 @@ def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: RunGroup) -
         trial_groups = _collect_by_target(measurements.group_trials_by_target, runs).values()
         sample_size = min(sum(map(len, item)) for item in trial_groups)
         template = "A threshold that held in {n} may still be violated in up to {share} of failovers."
-        n, is_relevant = format_quantity(sample_size, "trial"), any(item.is_exact for item in held)
+        n, is_relevant = format_quantity(sample_size, "trial"), any(item.is_count_or_maximum for item in held)
     else:
         loads = _collect_by_target(measurements.group_blocks_by_target, runs).values()
         sample_size = min(sum(len(measurements.group_blocks_by_round(blocks)) for blocks in item) for item in loads)
@@ -264,7 +267,7 @@ def _collect_warnings(thresholds: Sequence[Threshold], runs: RunGroup, against: 
         notes.append(f"Runs within A or B differ in {', '.join(mixed)}: they are not repetitions.")
     candidates, baselines = _list_measured_targets(runs), _list_measured_targets(against)
     matched = _match_targets(candidates, baselines).values()
-    if left_out := [target.title(baselines) for target in baselines if target not in matched]:
+    if left_out := [target.format_short_title(baselines) for target in baselines if target not in matched]:
         notes.append(f"Not evaluated, because only the baseline has measurements: {'; '.join(left_out)}.")
     if against and min(len(runs), len(against)) < MIN_ROUNDS and any(item.of == "change" for item in thresholds):
         assumed = f"at least {100 * estimates.MIN_RUN_NOISE:g} %"

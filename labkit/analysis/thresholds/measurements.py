@@ -32,7 +32,7 @@ def group_blocks_by_target(run: Run) -> dict[ThresholdTarget, list[MeasuredBlock
     if run.experiment == LOAD_TEST and len(all_blocks := measured_blocks.read_measured_blocks(run)) == 1:
         target = ThresholdTarget.for_load(all_blocks[0].facts.workload, all_blocks[0].facts.arm)
         return {target: measured_blocks.split_into_segments(run, all_blocks[0])}
-    is_sweep = block_timeline.is_sweep(run)
+    is_sweep = block_timeline.is_concurrency_sweep(run)
     return {
         ThresholdTarget.for_load(workload, arm, vus): step_blocks
         for workload, arm, blocks in measured_blocks.group_blocks_by_workload_and_arm(run)
@@ -71,15 +71,17 @@ def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estim
     """Estimate the threshold's metric. Each of `units` holds the blocks of one observation: a round or a run."""
     load_blocks = [block.facts for unit in units for block in unit]
     if threshold.metric == "errors" and not all(load_block.has_error_data for load_block in load_blocks):
-        return Estimate(math.nan, 0.0, math.inf if threshold.is_exact else 1.0, "failed requests were not recorded")
+        return Estimate(
+            math.nan, 0.0, math.inf if threshold.is_count_or_maximum else 1.0, "failed requests were not recorded"
+        )
     estimate = _estimate_from_units(threshold, units)
-    if threshold.is_exact and any(load_block.sample_weight > 1 for load_block in load_blocks):
+    if threshold.is_count_or_maximum and any(load_block.sample_weight > 1 for load_block in load_blocks):
         return estimate._replace(high=math.inf, why="the log holds only a sample of the requests")
     # A single long recording is split into time segments that serve as rounds. Segments are autocorrelated, so widen an
     # interval that is computed from them. An interval over whole runs needs no widening, because runs are independent.
-    factor = max((unit[0].facts.interval_widening_factor for unit in units if len(unit) == 1), default=1.0)
+    factor = max((unit[0].facts.ci_widening_factor for unit in units if len(unit) == 1), default=1.0)
     estimate = _widen_for_segments(estimate, factor)
-    is_error_rate = threshold.metric == "errors" and not threshold.is_exact
+    is_error_rate = threshold.metric == "errors" and not threshold.is_count_or_maximum
     return estimate._replace(high=min(estimate.high, 1.0)) if is_error_rate else estimate
 
 
@@ -99,11 +101,11 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
     all_blocks = [block for unit in units for block in unit]
     if threshold.metric == "errors":
         failed = [sum(block.requests - block.successful_requests for block in unit) for unit in units]
-        if threshold.is_exact:
+        if threshold.is_count_or_maximum:
             return estimates.exact_estimate(sum(failed))
         estimate = estimates.estimate_proportion(failed, [sum(block.requests for block in unit) for unit in units])
         if not estimate.value and threshold.limit < 1:
-            needed = intervals.count_trials_needed(threshold.limit)
+            needed = intervals.count_trials_to_rule_out(threshold.limit)
             return estimate._replace(why=f"this limit needs {needed:,} requests without an error")
         return estimate
     if threshold.metric == "requests/s":
@@ -113,7 +115,7 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
         has_successes = any(block.successful_requests for block in all_blocks)
         why = "the metric was not recorded" if has_successes else "no request succeeded"
         return Estimate(value, 0.0, math.inf, why)
-    if threshold.is_exact:
+    if threshold.is_count_or_maximum:
         return estimates.exact_estimate(value)
     unit_values = [compute_pooled_metric(threshold, unit) for unit in units]
     if threshold.metric == "mean":
@@ -121,12 +123,16 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
 
     def count_slower_requests(ms: float) -> list[int]:
         return [
-            sum(int((rows.successful_ms("latency") > ms).sum()) for b in unit for rows in b.iter_request_chunks())
+            sum(
+                int((rows.get_successful_latencies_ms("latency") > ms).sum())
+                for b in unit
+                for rows in b.iter_request_chunks()
+            )
             for unit in units
         ]
 
     counts = [sum(block.successful_requests for block in unit) for unit in units]
-    has_rows = not measured_blocks.list_generator_summaries(all_blocks)
+    has_rows = not measured_blocks.list_load_generator_summaries(all_blocks)
     return estimates.estimate_percentile(
         threshold.percent,
         unit_values,
@@ -154,7 +160,7 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
     arms = group_blocks_by_round(before), group_blocks_by_round(after)
     common_rounds = [number for number in arms[0] if number in arms[1]]
     a, b = ([compute_pooled_metric(threshold, by_round[number]) for number in common_rounds] for by_round in arms)
-    factor = max(block.facts.interval_widening_factor for block in (*before, *after))
+    factor = max(block.facts.ci_widening_factor for block in (*before, *after))
     return _widen_for_segments(estimates.estimate_paired_change(a, b), factor, zero=-1.0)
 
 
@@ -172,13 +178,13 @@ def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
     """Return the threshold's metric for each round.
 
     Segments of one recording are autocorrelated and so vary less than real rounds. To compensate, each value's
-    distance from the geometric mean (on the log scale) is multiplied by the block's `interval_widening_factor`.
+    distance from the geometric mean (on the log scale) is multiplied by the block's `ci_widening_factor`.
     """
     values = [compute_pooled_metric(threshold, item) for item in group_blocks_by_round(run).values()]
-    factor = run[0].facts.interval_widening_factor
+    factor = run[0].facts.ci_widening_factor
     if factor == 1 or not all(item > 0 for item in values):
         return values
-    mean = float(intervals.geometric_mean(values)[0])
+    mean = float(intervals.geometric_mean_with_interval(values)[0])
     return [mean * (item / mean) ** factor for item in values]
 
 
@@ -199,15 +205,15 @@ def estimate_trial_metric(threshold: Threshold, trials: Sequence[AuditedBlock]) 
     why = f"the value is unknown in {unknown} of {format_quantity(len(values), 'trial')}" if unknown else ""
     if threshold.metric == "losing":
         losing = sum(value > 0 for value in known)
-        if threshold.is_exact:
+        if threshold.is_count_or_maximum:
             return Estimate(losing, losing, losing + unknown, why)
         low = intervals.proportion_interval(losing, len(values))[0]
         high = intervals.proportion_interval(losing + unknown, len(values))[1]
         if not why and not losing and 0 < threshold.limit < high:
-            why = f"this limit needs {intervals.count_trials_needed(threshold.limit):,} trials without a loss"
+            why = f"this limit needs {intervals.count_trials_to_rule_out(threshold.limit):,} trials without a loss"
         return Estimate(losing / len(values), low, high, why)
     worst = max(known, default=math.nan)
-    if threshold.is_exact or worst == math.inf:
+    if threshold.is_count_or_maximum or worst == math.inf:
         return Estimate(worst, worst if known else 0.0, math.inf if unknown else worst, why)
     value = sum(known) / len(known) if known else math.nan
     return Estimate(value, 0.0, math.inf, why) if unknown else estimates.estimate_mean(value, known, "trials")

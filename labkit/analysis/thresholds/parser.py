@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from labkit._internal import deprecation
 from labkit.errors import BadInput
 
 Metric = Literal["requests/s", "mean", "percentile", "max", "errors", "lost", "losing", "outage", "mean outage"]
@@ -41,6 +42,7 @@ _THOUSANDS = re.compile(r"[1-9][0-9]{0,2}(,[0-9]{3})+(\.[0-9]+)?")
 _MAX_LENGTH = 300
 
 
+@deprecation.accept_legacy_members(allows="is_met_by")
 @dataclass(frozen=True)
 class Threshold:
     """A parsed threshold. `limit` is in ms, requests per second, rows or requests, or is a fraction from 0 to 1."""
@@ -55,11 +57,11 @@ class Threshold:
     limit: float
     of: Literal["value", "share", "change"]
 
-    def allows(self, value: float) -> bool:
+    def is_met_by(self, value: float) -> bool:
         return _COMPARISONS[self.comparison](value, self.limit)
 
     @property
-    def is_exact(self) -> bool:
+    def is_count_or_maximum(self) -> bool:
         """Whether the threshold is on a count or a maximum, which is checked without a confidence interval."""
         return self.of == "value" and self.metric in ("max", "errors", "lost", "losing", "outage")
 
@@ -155,11 +157,11 @@ def _parse_limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tu
 def _check_comparison(threshold: Threshold) -> Threshold:
     """Reject comparisons that make no sense for the metric, and normalize `==` to `=`."""
     if threshold.comparison.startswith("="):
-        if not threshold.is_exact or threshold.metric in ("max", "outage"):
+        if not threshold.is_count_or_maximum or threshold.metric in ("max", "outage"):
             raise BadInput("= applies only to counts; use < or >")
         return Threshold(**vars(threshold) | {"comparison": "="})
     if threshold.comparison == "<" and threshold.of != "change" and not threshold.limit:
-        raise BadInput("no metric can be below 0" + "; to require none, write = 0" * threshold.is_exact)
+        raise BadInput("no metric can be below 0" + "; to require none, write = 0" * threshold.is_count_or_maximum)
     if threshold.comparison.startswith(">") and threshold.metric in ("lost", "outage") and threshold.of == "value":
-        raise BadInput(f"{threshold.metric} refers to the worst trial, so it needs an upper limit")
+        raise BadInput(f"{threshold.metric} is the maximum over all trials, so only an upper limit applies; use <")
     return threshold

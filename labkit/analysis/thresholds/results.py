@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 import pandas as pd
 
 from labkit._internal import deprecation, files
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import UNKNOWN
 from labkit.analysis.summaries import formatting
 from labkit.analysis.thresholds.parser import Threshold
@@ -24,6 +24,7 @@ _VERDICT_ORDER: tuple[ThresholdVerdict, ...] = ("broken", "cannot tell", "held")
 _INVALID_IN_XML = re.compile("[\ufffe\uffff]")
 
 
+@deprecation.accept_legacy_members(measured="formatted_value")
 @dataclass(frozen=True)
 class ThresholdResult:
     """The verdict of one threshold on one workload and arm, or one kind of trial. Values are in the limit's unit."""
@@ -37,14 +38,14 @@ class ThresholdResult:
     remark: str
 
     @property
-    def measured(self) -> str:
+    def formatted_value(self) -> str:
         """The value and its confidence interval as text, `3.1 ms (2.5 … 4.2 ms)`. Limits are rounded outwards."""
         if math.isnan(self.value):
             return UNKNOWN
         if self.value == math.inf:
             return "never ended"
         value, unit = self._format_with_unit(self.value, round)
-        if self.threshold.is_exact or self.high == math.inf or (self.low, self.high) == (0, 1):
+        if self.threshold.is_count_or_maximum or self.high == math.inf or (self.low, self.high) == (0, 1):
             return value + unit
         low, _ = self._format_with_unit(self.low, math.floor)
         high, _ = self._format_with_unit(self.high, math.ceil)
@@ -63,9 +64,10 @@ class ThresholdResult:
 
     def __str__(self) -> str:
         remark = f", {self.remark}" if self.remark else ""
-        return f"{self.verdict}: {self.threshold.text}; {self.subject}: {self.measured}{remark}"
+        return f"{self.verdict}: {self.threshold.text}; {self.subject}: {self.formatted_value}{remark}"
 
 
+@deprecation.accept_legacy_members(worst_first="results_worst_first")
 @dataclass(frozen=True, repr=False)
 class ThresholdReport:
     """The verdicts of all thresholds on a run. It is truthy if they `passed`, and prints as on the command line."""
@@ -85,7 +87,7 @@ class ThresholdReport:
         """
         allowed = [Caveat(phrase=f"Allowed by your threshold: {why}", tag="errors") for why in self.allowed]
         problems = tuple(why for why in answer.problems if why not in self.allowed)
-        return answer.changed(problems=problems, doubts=(*allowed, *answer.doubts))
+        return answer.with_changes(problems=problems, doubts=(*allowed, *answer.doubts))
 
     @property
     def passed(self) -> bool:
@@ -108,7 +110,7 @@ class ThresholdReport:
         return f"{outcome}: {', '.join(parts)}."
 
     @property
-    def worst_first(self) -> list[ThresholdResult]:
+    def results_worst_first(self) -> list[ThresholdResult]:
         return sorted(self.rows, key=lambda row: _VERDICT_ORDER.index(row.verdict))
 
     def table(self) -> pd.DataFrame:
@@ -136,16 +138,16 @@ class ThresholdReport:
 
     def __repr__(self) -> str:
         subject_width = max(len(row.subject) for row in self.rows)
-        value_width = max(len(row.measured) for row in self.rows)
+        value_width = max(len(row.formatted_value) for row in self.rows)
         verdict_width = max(len(row.verdict) for row in self.rows)
         lines, previous_threshold = [f"Thresholds. {self.heading}"], None
         for row in self.rows:
             lines += [f"  {row.threshold.text}"] * (row.threshold is not previous_threshold)
-            cells = f"{row.verdict:{verdict_width}}  {row.subject:{subject_width}}  {row.measured:{value_width}}"
+            cells = f"{row.verdict:{verdict_width}}  {row.subject:{subject_width}}  {row.formatted_value:{value_width}}"
             lines.append(f"    {cells}  {row.remark}".rstrip())
             previous_threshold = row.threshold
         lines += [*(f"  Not valid: {why}." for why in self.problems), *(f"  {note}" for note in self.notes)]
-        return escape_controls("\n".join(lines))
+        return escape_control_characters("\n".join(lines))
 
     def junit(self, path: str | Path) -> Path:
         """Write a JUnit XML file with one test case per verdict, and one for the run's validity. Return its path.
@@ -178,7 +180,7 @@ class ThresholdReport:
 
 
 def _sanitize_for_xml(text: str) -> str:
-    return _INVALID_IN_XML.sub("\ufffd", escape_controls(text))
+    return _INVALID_IN_XML.sub("\ufffd", escape_control_characters(text))
 
 
 deprecation.support_legacy_names(__name__)

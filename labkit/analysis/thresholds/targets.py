@@ -38,7 +38,7 @@ class ThresholdTarget:
         aliases = [*self.names, *map(arm_label, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
         return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
 
-    def title(self, all_targets: Sequence[ThresholdTarget]) -> str:
+    def format_short_title(self, all_targets: Sequence[ThresholdTarget]) -> str:
         """Return a short title that tells this target apart from `all_targets`.
 
         For example, it is `replicas` if all targets have the same workload. A single target gets all its names.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
-    from labkit.clusters.providers.provider_metadata import ProviderDeclaration
+    from labkit.clusters.providers.provider_metadata import ProviderMetadata
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class ClusterSpec:
 class Provider(Protocol):
     """A source of clusters, which creates, finds and removes them."""
 
-    declaration: ProviderDeclaration
+    declaration: ProviderMetadata
 
     @property
     def name(self) -> str: ...
@@ -51,7 +51,7 @@ class Provider(Protocol):
         """Return the cluster called `name` in its current state, running or not; None if it does not exist."""
         ...
 
-    def names(self) -> list[str]:
+    def list_cluster_names(self) -> list[str]:
         """Return the names of all existing clusters, including stopped and partly created ones."""
         ...
 

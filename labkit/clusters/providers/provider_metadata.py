@@ -30,7 +30,7 @@ class SupportsServerControl:
 
 
 @dataclass(frozen=True)
-class ProviderDeclaration:
+class ProviderMetadata:
     """A provider's name, folder and capabilities.
 
     Attributes:
@@ -51,7 +51,7 @@ class ProviderDeclaration:
         return SupportsServerControl in self.capabilities
 
 
-EMBEDDED = ProviderDeclaration(
+EMBEDDED = ProviderMetadata(
     "embedded",
     root=paths.clusters_folder,
     capabilities=frozenset(
@@ -67,10 +67,10 @@ EMBEDDED = ProviderDeclaration(
     ),
     limitation="its servers have no network of their own",
 )
-DOCKER = ProviderDeclaration(
+DOCKER = ProviderMetadata(
     "docker", root=lambda: paths.data_folder() / "docker", capabilities=EMBEDDED.capabilities | {Isolatable}
 )
-ATTACH = ProviderDeclaration(
+ATTACH = ProviderMetadata(
     "attach",
     root=lambda: paths.data_folder() / "attach",
     capabilities=frozenset(),

@@ -111,7 +111,7 @@ def check_one_primary(cluster: Cluster, primaries: Sequence[str]) -> None:
     raise ClusterError(
         f"{' and '.join(primaries)} each have a primary's data: one was promoted while the other was down. "
         "Running both would split the cluster",
-        remedy=[cluster.remedy("rejoin", effect, node=name) for name in outdated],
+        remedy=[cluster.make_remedy("rejoin", effect, node=name) for name in outdated],
     )
 
 
@@ -141,25 +141,25 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
     if not problem.remedies:
         other_roles = cluster.without(name).roles().values()
         if "primary" in other_roles:
-            problem.remedies = (cluster.remedy("rejoin", "copies the primary's data to it", node=name),)
+            problem.remedies = (cluster.make_remedy("rejoin", "copies the primary's data to it", node=name),)
         elif "replica" in other_roles:
-            problem.remedies = (cluster.remedy("failover", "promotes a replica", old=name),)
+            problem.remedies = (cluster.make_remedy("failover", "promotes a replica", old=name),)
     raise problem
 
 
 def _repoint_to_sockets(cluster: Cluster) -> None:
-    """Change each primary_conninfo from TCP to the upstream's Unix socket, where `Node.upstream` is a socket.
+    """Change each primary_conninfo from TCP to the upstream's Unix socket, if `Node.replication_address` is one.
 
     This upgrades clusters of older labkit releases, which always replicated over TCP.
     """
     for node in cluster.nodes:
-        if node.upstream != node.peer:
+        if node.replication_address != node.peer:
             with node.session() as connection:
                 conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
                 source = find_upstream(conninfo, cluster.nodes)
                 # Change only a primary_conninfo that names labkit's passfile: any other was set by an HA manager.
-                if source and source.upstream[0] not in conninfo and str(node.passfile) in conninfo:
-                    sql.configure(connection, {"primary_conninfo": node.source(source)})
+                if source and source.replication_address[0] not in conninfo and str(node.passfile) in conninfo:
+                    sql.alter_system_and_reload(connection, {"primary_conninfo": node.source(source)})
 
 
 def check_settings_can_be_changed(cluster: Cluster, differing: Collection[str]) -> None:
@@ -167,7 +167,7 @@ def check_settings_can_be_changed(cluster: Cluster, differing: Collection[str]) 
     if fixed := sorted(set(differing) & set(SETTINGS_FIXED_AT_CREATION)):
         raise ClusterError(
             f"{', '.join(fixed)} cannot change in cluster {cluster.name}, because its replicas depend on the value",
-            remedy=cluster.remedy("recreate", "with the new value"),
+            remedy=cluster.make_remedy("recreate", "with the new value"),
         )
 
 
@@ -179,7 +179,7 @@ def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection
     pending = []
     for node in nodes:
         with node.session() as connection:
-            sql.reload(connection)
+            sql.reload_configuration(connection)
             pending += [node] if sql.needs_restart(connection, differing) else []
     return pending
 

@@ -109,7 +109,7 @@ class Relays:
 
     def delete_files(self) -> None:
         """Delete the files of stopped relays, so that `find_relays` no longer returns them."""
-        for name in (ROUTES_FILE, RULES_FILE, APPLIED_RULES_FILE, self.agent.record_file.name):
+        for name in (ROUTES_FILE, RULES_FILE, APPLIED_RULES_FILE, self.agent.launch_record_file.name):
             (self.folder / name).unlink(missing_ok=True)
 
     def _address(self, kind: RouteKind, owner: str, number: int = 0) -> tuple[str, int]:

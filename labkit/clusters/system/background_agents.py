@@ -44,11 +44,11 @@ class BackgroundAgent:
     folder: Path
 
     @property
-    def log(self) -> Path:
+    def log_file(self) -> Path:
         return self.folder / f"{self.name}.log"
 
     @property
-    def record_file(self) -> Path:
+    def launch_record_file(self) -> Path:
         return self.folder / f"{self.name}{_RECORD_SUFFIX}"
 
     def start(
@@ -65,20 +65,20 @@ class BackgroundAgent:
             "account": asdict(account),
             "environment": dict(environment or {}),  # may contain a password, hence the file mode 0600
         }
-        files.write_atomically(self.record_file, json.dumps(record), mode=0o600)
-        variables = {**(environment or {}), _OWNER_VARIABLE: str(self.record_file)}
+        files.write_atomically(self.launch_record_file, json.dumps(record), mode=0o600)
+        variables = {**(environment or {}), _OWNER_VARIABLE: str(self.launch_record_file)}
         try:
-            pid = processes.launch_detached(command, account, self.log, self.folder, variables)
+            pid = processes.launch_detached(command, account, self.log_file, self.folder, variables)
         except (OSError, subprocess.SubprocessError) as error:
             raise ClusterError(f"{command[0]} cannot be run: {error}", node=self.name) from error
         with contextlib.suppress(psutil.NoSuchProcess):  # the program has already exited; its log says why
             record |= {"pid": pid, "created": _read_start_time(psutil.Process(pid))}
-            files.write_atomically(self.record_file, json.dumps(record), mode=0o600)
+            files.write_atomically(self.launch_record_file, json.dumps(record), mode=0o600)
 
     def relaunch(self) -> None:
         """Start the program with its last command line, unless it is running. Raises ClusterError if it never ran."""
         try:
-            record = json.loads(self.record_file.read_text(encoding="utf-8"))
+            record = json.loads(self.launch_record_file.read_text(encoding="utf-8"))
         except FileNotFoundError:
             raise ClusterError("the agent was never started", node=self.name) from None
         self.start(record["command"], ServerAccount(**record["account"]), record["environment"])
@@ -87,7 +87,7 @@ class BackgroundAgent:
         """Return the agent's process, paused or not; None if it is not running."""
         processes.reap_children()
         with contextlib.suppress(OSError, ValueError, KeyError, psutil.Error):
-            record = json.loads(self.record_file.read_text(encoding="utf-8"))
+            record = json.loads(self.launch_record_file.read_text(encoding="utf-8"))
             process = psutil.Process(record["pid"])
             if _read_start_time(process) == record["created"] and process.status() != psutil.STATUS_ZOMBIE:
                 return process
@@ -140,7 +140,7 @@ class BackgroundAgent:
 
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the agent's log; empty if there are none."""
-        return files.read_tail(self.log, lines)
+        return files.read_tail(self.log_file, lines)
 
 
 def _read_start_time(process: psutil.Process) -> float:
@@ -173,7 +173,7 @@ def kill_all_agents(folder: Path) -> None:
 
 def _find_orphans(agents: Sequence[BackgroundAgent]) -> list[psutil.Process]:
     """Return the leftover processes of killed `agents`, found by LABKIT_AGENT. PostgreSQL servers are omitted."""
-    records, orphans = {str(agent.record_file) for agent in agents}, []
+    records, orphans = {str(agent.launch_record_file) for agent in agents}, []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
             if process.environ().get(_OWNER_VARIABLE) in records and process.name() != _SERVER_PROGRAM:

@@ -27,7 +27,7 @@ _SHUTDOWN_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True)
-class Button:
+class DemoButton:
     """A demo button. The demo shows `busy_text` as its status while `action` runs."""
 
     label: str
@@ -42,9 +42,9 @@ class DemoView:
     status: str
     hint: str = ""
     chart: Chart | None = None
-    buttons: Sequence[Button] = ()
+    buttons: Sequence[DemoButton] = ()
 
-    def press(self, label: str) -> None:
+    def press_button(self, label: str) -> None:
         """Run the action of the button with this label. Raises BadInput if there is no such button."""
         buttons = {button.label: button for button in self.buttons}
         if label not in buttons:
@@ -113,7 +113,7 @@ class DemoRunner:
         self._thread = threading.Thread(target=self._run_demo, name="labkit-scene")
         self._thread.start()
 
-    def press(self, label: str) -> None:
+    def queue_button_press(self, label: str) -> None:
         """Queue a button press. The press is ignored if the button has disappeared by the time it is handled."""
         self._pressed.put(label)
 
@@ -160,7 +160,7 @@ class DemoRunner:
             if time.monotonic() - started_at > MAX_DURATION_S:
                 self.stop(f"Stopped after {MAX_DURATION_S / 60:g} minutes.")
 
-    def _run_action(self, button: Button) -> str:
+    def _run_action(self, button: DemoButton) -> str:
         """Run a button's action. Return the error message, or an empty string on success."""
         self._listener.on_busy(button.busy_text)
         try:

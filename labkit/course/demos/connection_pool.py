@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment
 from labkit.analysis.summaries import formatting
-from labkit.course.demos.base import Button, Demo
-from labkit.course.demos.read_load import open_demo_readers
+from labkit.course.demos.base import Demo, DemoButton
+from labkit.course.demos.read_load import open_demo_read_loads
 from labkit.ha.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.routing import ServingNodes
@@ -63,7 +63,7 @@ class PoolDemo(Demo):
     def run_servers_and_load(self) -> Iterator[None]:
         self.measurements: dict[tuple[int, int], PoolMeasurement] = {}
         statement = f"SELECT pg_sleep({QUERY_MS / 1e3});"
-        with cluster(replicas=0) as servers, open_demo_readers(servers, statement, _TIMEOUT_S) as self._readers:
+        with cluster(replicas=0) as servers, open_demo_read_loads(servers, statement, _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
             self._set_load(self.initial_load, 4)
             yield
@@ -72,9 +72,9 @@ class PoolDemo(Demo):
         self.load, self.connections = load, connections
         self._readers.start_loads({"pool": (ServingNodes([self._server], connections), self.build_arrivals())})
 
-    def build_load_button(self, label: str, load: int = 0, connections: int = 0) -> Button:
+    def build_change_load_button(self, label: str, load: int = 0, connections: int = 0) -> DemoButton:
         """Return a button that changes the load or the pool size."""
-        return Button(label, lambda: self._set_load(load or self.load, connections or self.connections))
+        return DemoButton(label, lambda: self._set_load(load or self.load, connections or self.connections))
 
     def measure_current_load(self) -> PoolMeasurement | None:
         """Measure the current load and pool size, and store the result. Return None in the first second."""

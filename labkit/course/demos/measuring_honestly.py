@@ -6,10 +6,10 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from labkit.analysis.charts import Bar, BarChart, SideBySide
+from labkit.analysis.charts import Bar, BarChart, SideBySideCharts
 from labkit.analysis.summaries.formatting import format_duration
-from labkit.course.demos.base import Button, Demo, DemoView
-from labkit.course.demos.read_load import open_demo_readers
+from labkit.course.demos.base import Demo, DemoButton, DemoView
+from labkit.course.demos.read_load import open_demo_read_loads
 from labkit.ha.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.live_stats import PerSecondStats
@@ -29,7 +29,7 @@ class ServerStallDemo(Demo):
 
     @contextlib.contextmanager
     def run_servers_and_load(self) -> Iterator[None]:
-        with cluster(replicas=0) as servers, open_demo_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
+        with cluster(replicas=0) as servers, open_demo_read_loads(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             self._server = servers.primary()
             route = ServingNodes([self._server], _USERS)
             closed_loop, open_loop = ClosedLoop(_USERS, _USERS / _RATE), OpenLoop(_RATE, "constant")
@@ -54,8 +54,8 @@ class ServerStallDemo(Demo):
 
     def current_view(self) -> DemoView:
         buttons = [
-            Button("Freeze it for 1 s", lambda: self._freeze_server(1), "the server is frozen"),
-            Button("Freeze it for 3 s", lambda: self._freeze_server(3), "the server is frozen"),
+            DemoButton("Freeze it for 1 s", lambda: self._freeze_server(1), "the server is frozen"),
+            DemoButton("Freeze it for 3 s", lambda: self._freeze_server(3), "the server is frozen"),
         ]
         tests = self.sum_recent_responses()
         if not all(test.ok for test in tests.values()):
@@ -70,7 +70,7 @@ class ServerStallDemo(Demo):
         window = f"last {_WINDOW_S} s"
         slow_chart = BarChart(f"Requests slower than {_SLOW_MS} ms", slow_bars, window, max(_RATE, *slow.values()))
         p99_chart = BarChart("The p99 that the test reports", p99_bars, window, max(1e3, *p99.values()))
-        chart = SideBySide([slow_chart, p99_chart])
+        chart = SideBySideCharts([slow_chart, p99_chart])
         if not any(slow.values()):
             return DemoView("Both tests agree: the server is fast.", "Now freeze it.", chart, buttons)
         status = (

@@ -10,7 +10,7 @@ from markupsafe import Markup
 
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
-from labkit.course.demos.base import Button, Demo, DemoView
+from labkit.course.demos.base import Demo, DemoButton, DemoView
 from labkit.experiments.promotion_crash.runner import (
     PromotionResult,
     attempt_promotion,
@@ -50,22 +50,22 @@ class PromotionCrashDemo(Demo):
         status, hint, buttons = self._choose_status_hint_and_buttons()
         return DemoView(status, hint, TerminalTranscript(tuple(self._lines)) if self._lines else None, buttons)
 
-    def _choose_status_hint_and_buttons(self) -> tuple[str, str, list[Button]]:
+    def _choose_status_hint_and_buttons(self) -> tuple[str, str, list[DemoButton]]:
         name = self._replica.name
         if not self._replica.control.running():
             if not self._log_read:
-                read = Button("Read the server's log", self._read_log)
+                read = DemoButton("Read the server's log", self._read_log)
                 return f"{name} has crashed.", "Does the client's error message say why?", [read]
-            repair = Button("Put the file back, and start", self._restore_standby_signal, f"starting {name}")
+            repair = DemoButton("Put the file back, and start", self._restore_standby_signal, f"starting {name}")
             return "The log shows the reason.", "The data is unharmed: only an empty file is missing.", [repair]
         if self._replica.role() == "primary":
             return f"{name} is a primary.", "The promotion itself has deleted standby.signal.", []
-        promote = Button("SELECT pg_promote()", self._promote_replica, f"promoting {name}")
+        promote = DemoButton("SELECT pg_promote()", self._promote_replica, f"promoting {name}")
         if not self._has_standby_signal:
             return f"The file is gone, and {name} is still a replica.", "All looks well. Now promote it.", [promote]
         if self._promotion is not None:
             return f"{name} is a replica again.", "Promote the replica again.", [promote]
-        delete = Button("rm standby.signal", self._delete_standby_signal)
+        delete = DemoButton("rm standby.signal", self._delete_standby_signal)
         return f"{name} is a replica.", "Delete standby.signal. Will the server notice?", [delete]
 
     def _delete_standby_signal(self) -> None:

@@ -16,7 +16,7 @@ from labkit.loadgen.generator.block_runner import RoutingStrategy, TargetProvide
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.live_stats import LiveStatsReader, PerSecondStats
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.threaded_loads import ConcurrentLoads, run_concurrent_loads
+from labkit.loadgen.generator.threaded_loads import ConcurrentLoadsSpec, run_concurrent_loads
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.schema import LoadStats
@@ -24,7 +24,7 @@ from labkit.results.schema import LoadStats
 _START_TIMEOUT_S, _STOP_TIMEOUT_S = 30.0, 10.0
 
 
-class DemoReaders:
+class DemoReadLoads:
     """Runs a demo's read loads, which all send the same SQL statement.
 
     The loads write their statistics to `folder`, which is deleted with the cluster.
@@ -51,7 +51,7 @@ class DemoReaders:
             self._stats_readers[name] = LiveStatsReader([live_file])
         started_file.unlink(missing_ok=True)
         self._loads = BackgroundJob(
-            self._generators, run_concurrent_loads, ConcurrentLoads(specs, started_file, stop_file), _STOP_TIMEOUT_S
+            self._generators, run_concurrent_loads, ConcurrentLoadsSpec(specs, started_file, stop_file), _STOP_TIMEOUT_S
         )
         self._loads.wait_until(started_file.exists, _START_TIMEOUT_S, "the readers to begin")
 
@@ -69,12 +69,12 @@ class DemoReaders:
 
 
 @contextlib.contextmanager
-def open_demo_readers(cluster: Cluster, statement: str, timeout_s: float) -> Iterator[DemoReaders]:
+def open_demo_read_loads(cluster: Cluster, statement: str, timeout_s: float) -> Iterator[DemoReadLoads]:
     """Yield the readers for a temporary cluster. They are idle until `start_loads`, and stop on exit."""
     folder = paths.clusters_folder() / cluster.name / "readers"
     folder.mkdir()
     with GeneratorPool() as generators:
-        readers = DemoReaders(generators, folder, statement, timeout_s)
+        readers = DemoReadLoads(generators, folder, statement, timeout_s)
         try:
             yield readers
         finally:

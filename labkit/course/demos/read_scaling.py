@@ -8,10 +8,10 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit.analysis.charts import Chart, Stacked
+from labkit.analysis.charts import Chart, StackedCharts
 from labkit.analysis.charts.markup import render_titled_figure, tag
-from labkit.analysis.summaries.explain_diagnosis import Explanation, list_scan_types
-from labkit.course.demos.base import Button, Demo, DemoView
+from labkit.analysis.summaries.explain_diagnosis import TimingDiagnosis, list_scan_types
+from labkit.course.demos.base import Demo, DemoButton, DemoView
 from labkit.experiments import user_scripts
 from labkit.experiments.explain_statements import explain
 from labkit.ha.temporary.factory import cluster
@@ -47,7 +47,7 @@ class ExplainComparisonDemo(Demo):
 
     @contextlib.contextmanager
     def run_servers_and_load(self) -> Iterator[None]:
-        self.explanation: Explanation | None = None
+        self.explanation: TimingDiagnosis | None = None
         self._plans: _QueryPlansChart | None = None
         self._has_index = False
         with cluster(replicas=1, settings={"shared_buffers": "128MB"}) as self._servers:
@@ -76,15 +76,15 @@ class ExplainComparisonDemo(Demo):
     def current_view(self) -> DemoView:
         progress = "running the query up to 60 times on each server, interleaved (3 s)"
         buttons = [
-            Button("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain_on_both_servers, progress),
-            Button("Drop the index" if self._has_index else "Add an index on region", self._toggle_index, progress),
+            DemoButton("EXPLAIN (ANALYZE, BUFFERS) on both", self._explain_on_both_servers, progress),
+            DemoButton("Drop the index" if self._has_index else "Add an index on region", self._toggle_index, progress),
         ]
         if self.explanation is None or self._plans is None:
             return DemoView("Both servers have the same orders.", "Will they choose the same plan?", None, buttons)
-        chart = Stacked([self.explanation.bars(), self._plans])
+        chart = StackedCharts([self.explanation.build_bar_chart(), self._plans])
         return DemoView(self.explanation.says, self._choose_hint(self.explanation), chart, buttons)
 
-    def _choose_hint(self, explanation: Explanation) -> str:
+    def _choose_hint(self, explanation: TimingDiagnosis) -> str:
         if explanation.cause == "visibility check":
             test = "" if self._has_index else " If that is the cause, an index-only scan should show no difference."
             return f"Compare the plans, and the lines with Buffers. {explanation.because}{test}"

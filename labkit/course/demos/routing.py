@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from typing import Literal
 
 from labkit._internal import names
-from labkit.analysis.charts import Annotation, Axis, Plot, Series, SideBySide
-from labkit.course.demos.base import Button, Demo, DemoView
-from labkit.course.demos.read_load import open_demo_readers
+from labkit.analysis.charts import Annotation, Axis, Plot, Series, SideBySideCharts
+from labkit.course.demos.base import Demo, DemoButton, DemoView
+from labkit.course.demos.read_load import open_demo_read_loads
 from labkit.ha.temporary.factory import cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import TargetProvider
@@ -42,7 +42,7 @@ class ReplicaFailureDemo(Demo):
 
     @contextlib.contextmanager
     def run_servers_and_load(self) -> Iterator[None]:
-        with cluster(replicas=2) as servers, open_demo_readers(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
+        with cluster(replicas=2) as servers, open_demo_read_loads(servers, "SELECT 1;", _TIMEOUT_S) as self._readers:
             replicas, health_file = servers.replicas(), self._readers.folder / "fit"
             self._replica = replicas[-1]
             self._state: _ReplicaState = "up"
@@ -82,17 +82,17 @@ class ReplicaFailureDemo(Demo):
         }
 
     def current_view(self) -> DemoView:
-        state, chart = self._state, SideBySide([self._plot_route_reads(route) for route in _ROUTE_CAPTIONS])
+        state, chart = self._state, SideBySideCharts([self._plot_route_reads(route) for route in _ROUTE_CAPTIONS])
         if state in ("killed", "frozen"):
             failed = ", ".join(f"{route} {reads:,}" for route, reads in self.count_failed_reads().items())
             status = f"pg3 is {'dead' if state == 'killed' else 'frozen'}. Failed reads: {failed}."
             label = "Start pg3 again" if state == "killed" else "Resume pg3"
             libpq_note = " libpq has no connection to pg3 any more, so it is unaffected." * self._libpq_unaffected
-            restore = Button(label, lambda: self._set_replica_state("back"), "waiting for pg3")
+            restore = DemoButton(label, lambda: self._set_replica_state("back"), "waiting for pg3")
             return DemoView(status, _HINTS[state] + libpq_note, chart, [restore])
         buttons = [
-            Button("Kill pg3", lambda: self._set_replica_state("killed")),
-            Button("Freeze pg3", lambda: self._set_replica_state("frozen")),
+            DemoButton("Kill pg3", lambda: self._set_replica_state("killed")),
+            DemoButton("Freeze pg3", lambda: self._set_replica_state("frozen")),
         ]
         return DemoView("pg3 is back." if state == "back" else "Both replicas are up.", _HINTS[state], chart, buttons)
 

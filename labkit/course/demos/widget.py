@@ -70,7 +70,7 @@ class DemoWidget:
             if runner := self._runner:
                 if self._demo.editable_text is not None:
                     self._demo.editable_text = self._editor.value
-                runner.press(label)
+                runner.queue_button_press(label)
 
         if label not in self._buttons:
             self._buttons[label] = _make_button(label, forward_button_press, "primary")

@@ -9,7 +9,7 @@ Difficulty = Literal["easy", "medium", "hard"]
 
 
 @dataclass(frozen=True)
-class RubricPoint:
+class CriterionResult:
     """One graded requirement of an exercise, and whether the student's solution meets it.
 
     Word each feedback text as a statement that is true when it is shown. If a failure were reported as "Not yet: pg2 is
@@ -45,5 +45,5 @@ class TeachingNotes:
     solution: str
 
     @property
-    def effort_label(self) -> str:
+    def difficulty_and_duration(self) -> str:
         return f"{self.difficulty}, {self.minutes} min"

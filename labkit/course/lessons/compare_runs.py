@@ -18,7 +18,7 @@ from labkit.analysis.summaries.formatting import format_number, format_relative_
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.errors import BadInput
 from labkit.experiments import notebook_parameters, run_by_name
-from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.runs_to_compare import sides_of
 from labkit.results.store import Run
@@ -62,9 +62,9 @@ def _record_runs(a: ReadScaling, b: ReadScaling) -> tuple[list[Run], list[Run]]:
     total = 2 * MIN_SAMPLES_FOR_INTERVAL
     with Progress(f"recording {total} runs, alternating A and B", total, "runs", about_s=_RECORDING_S) as bar:
         for number in range(MIN_SAMPLES_FOR_INTERVAL):
-            for group in order_in_round(number, (0, 1)):
+            for group in reverse_in_odd_rounds(number, (0, 1)):
                 runs[group].append(run_by_name.run((a, b)[group]))
-                bar.update(bar.done + 1)
+                bar.update(bar.completed_units + 1)
     # Clear the progress lines that the runs have printed.
     if is_interactive_notebook():
         from IPython.display import clear_output

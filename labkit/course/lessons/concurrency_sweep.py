@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySide
+from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySideCharts
 from labkit.analysis.charts.markup import assign_arm_colours
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.summaries.formatting import format_duration, format_number, format_percent
@@ -83,7 +83,7 @@ def _build_chart(run: Run) -> Chart:
     marks = [Annotation(f"{format_percent(PLATEAU_SHARE)} of the best", x=plateau)]
     throughput = Plot("Requests per second", rates, users, Axis(unit="requests/s"), marks, "with 95 % CI")
     latency = Plot("Latency, ms", times, users, Axis(unit="ms", log=True), marks, "mean; logarithmic")
-    return SideBySide([throughput, latency])
+    return SideBySideCharts([throughput, latency])
 
 
 LESSON = Lesson(

@@ -38,7 +38,7 @@ def _answer_which_commits_lose_rows(run: Run) -> MeasuredAnswer:
 
 
 def _answer_sync_commit_cost(run: Run) -> MeasuredAnswer:
-    undisturbed = findings.select_undisturbed_trials(run).dropna(subset="commit_p50_ms")
+    undisturbed = findings.select_trials_without_cpu_interference(run).dropna(subset="commit_p50_ms")
     waits = is_synchronous(undisturbed)
     if waits.all() or not waits.any():
         return MeasuredAnswer(None, "The comparison needs undisturbed trials of synchronous and asynchronous commits.")

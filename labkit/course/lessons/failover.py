@@ -9,9 +9,9 @@ from labkit.experiments.failover import findings
 from labkit.results.store import Run
 
 
-def measure_outage(run: Run) -> MeasuredAnswer:
+def answer_outage_duration(run: Run) -> MeasuredAnswer:
     """Return the outage in milliseconds. For a manual failover, the time between the steps is excluded."""
-    rto_ms = findings.read_trial(run).rto_ms
+    rto_ms = findings.read_failover_result(run).rto_ms
     if rto_ms is None:
         return MeasuredAnswer(
             None, "The outage cannot be measured: it needs acknowledged rows before and after the fault."
@@ -30,13 +30,13 @@ def measure_outage(run: Run) -> MeasuredAnswer:
     )
 
 
-def count_lost_rows(run: Run) -> MeasuredAnswer:
+def answer_lost_row_count(run: Run) -> MeasuredAnswer:
     """Return the number of acknowledged rows that the new primary lacks."""
-    trial, audit = findings.read_trial(run), findings.audit_all_servers(run)["promoted"]
+    trial, audit = findings.read_failover_result(run), findings.audit_all_servers(run)["promoted"]
     if audit.verdict == "unknown":
         return MeasuredAnswer(None, f"The number of lost rows is unknown, because {audit.reason}.")
     waited, lost_rows = trial.replication.guaranteed_replicas, len(audit.lost)
-    rows_were = format_quantity(audit.acknowledged or 0, "acknowledged row was", "acknowledged rows were")
+    rows_were = format_quantity(audit.acknowledged_count or 0, "acknowledged row was", "acknowledged rows were")
     text = f"{rows_were} looked up on {trial.new}. "
     if lost_rows and (better_replica := findings.find_skipped_better_replica(trial)):
         text += f"{better_replica} had received more WAL, and {format_quantity(lost_rows, 'row')} "
@@ -62,9 +62,9 @@ def count_lost_rows(run: Run) -> MeasuredAnswer:
 
 def _count_rows_lost_on_best_replica(run: Run) -> MeasuredAnswer:
     """Return the number of acknowledged rows missing on the replica with the most WAL, promoted or not."""
-    trial, other = findings.read_trial(run), findings.audit_all_servers(run).get("other")
+    trial, other = findings.read_failover_result(run), findings.audit_all_servers(run).get("other")
     if not (better_replica := findings.find_skipped_better_replica(trial)):
-        return count_lost_rows(run)
+        return answer_lost_row_count(run)
     if other is None or other.verdict == "unknown":
         return MeasuredAnswer(None, f"You chose {trial.new}, and {better_replica} could not be read.")
     text = f"The better replica was {better_replica}, but you chose {trial.new}."
@@ -75,9 +75,9 @@ def _count_rows_lost_on_best_replica(run: Run) -> MeasuredAnswer:
 
 def _count_rows_lost_on_other_replica(run: Run) -> MeasuredAnswer:
     """Return the number of acknowledged rows missing on the replica with less WAL, promoted or not."""
-    trial, other = findings.read_trial(run), findings.audit_all_servers(run).get("other")
+    trial, other = findings.read_failover_result(run), findings.audit_all_servers(run).get("other")
     if findings.find_skipped_better_replica(trial):
-        return count_lost_rows(run)
+        return answer_lost_row_count(run)
     if other is None or other.verdict == "unknown":
         return MeasuredAnswer(None, "No other replica could be read.")
     rows_saved = len(other.lost) - len(findings.audit_all_servers(run)["promoted"].lost)
@@ -98,7 +98,7 @@ LESSON = Lesson(
     questions=(
         Question(
             "How many milliseconds does a failover take, not counting your own reading time?",
-            measure_outage,
+            answer_outage_duration,
             unit="ms",
             parameter="expect_outage_ms",
         ),

@@ -18,7 +18,10 @@ def _answer_reported_p99(run: Run, arm: str) -> MeasuredAnswer:
         findings.tabulate_main_metrics(run).set_index("arm").loc[arm].to_dict(),
         1e3 * (stall[1] - stall[0]),
     )
-    slow, total = findings.count_slower_than(run, arm, summary.SLOW_SHARE_OF_STALL * stall_ms), int(load["requests"])
+    slow, total = (
+        findings.count_responses_slower_than(run, arm, summary.SLOW_SHARE_OF_STALL * stall_ms),
+        int(load["requests"]),
+    )
     text = f"The server stalled for {format_duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
     text += f": {format_percent(slow / total)}."
     if slow < total / 100:

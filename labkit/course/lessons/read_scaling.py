@@ -7,7 +7,7 @@ import math
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.charts import Bar, BarChart, Chart, Stacked
+from labkit.analysis.charts import Bar, BarChart, Chart, StackedCharts
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.summaries import paired_changes
@@ -63,7 +63,7 @@ def _answer_idle_cpu_share(run: Run) -> MeasuredAnswer:
     idle, cores = cpu.idle / cpu.cores, format_quantity(cpu.cores, "core")
     used = f"Of {cores}, the servers used {format_two_significant_digits(sum(cpu.servers.values()))}"
     used += f" and the load generator {format_two_significant_digits(cpu.generator)}."
-    if cpu.disturbed:
+    if cpu.has_interference:
         used += f" Other programs used {format_two_significant_digits(cpu.external_cores)}."
     if cpu.is_saturated:
         return MeasuredAnswer(100 * idle, f"{used} A replica on this machine adds no cores: it has to share these.")
@@ -76,7 +76,7 @@ def build_speedup_chart(run: Run, *, show_linear: bool = True) -> Chart:
     """Chart the replicas' throughput against the primary's. If `show_linear` is true, add a linear-scaling bar."""
     rows, replicas = _read_throughput_changes(run), sum(node.role != "primary" for node in run.record.nodes)
     axis_max = max(replicas if show_linear else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
-    return Stacked([_build_bars(row, replicas, axis_max, show_linear) for row in rows])
+    return StackedCharts([_build_bars(row, replicas, axis_max, show_linear) for row in rows])
 
 
 def _build_bars(row: KeyFigure, replicas: int, axis_max: float, show_linear: bool) -> BarChart:

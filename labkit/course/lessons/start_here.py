@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.course.lessons.failover import count_lost_rows, measure_outage
+from labkit.course.lessons.failover import answer_lost_row_count, answer_outage_duration
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.failover import findings
 from labkit.results.store import Run
@@ -13,7 +13,7 @@ _BY_NAME, _MOST_WAL, _LEAST_BUSY = "the first by name", "the one that has receiv
 
 def _answer_which_replica_is_promoted(run: Run) -> MeasuredAnswer:
     """Explain which replica was promoted, by comparing the WAL that each had received."""
-    trial = findings.read_trial(run)
+    trial = findings.read_failover_result(run)
     behind = {row.node: row.behind_best_bytes for row in trial.decision if row.node != trial.new and row.answers}
     others = [
         f"{name} had {format_quantity(lag, 'byte')} less" if lag else f"{name} had as much"
@@ -34,11 +34,11 @@ LESSON = Lesson(
     questions=(
         Question(
             "The primary is killed. For how many milliseconds can nobody write?",
-            measure_outage,
+            answer_outage_duration,
             unit="ms",
             parameter="expect_outage_ms",
         ),
-        Question("How many acknowledged rows are lost?", count_lost_rows, unit="rows"),
+        Question("How many acknowledged rows are lost?", answer_lost_row_count, unit="rows"),
         Question(
             "Which replica should take over?",
             _answer_which_replica_is_promoted,

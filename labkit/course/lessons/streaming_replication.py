@@ -43,11 +43,11 @@ def _answer_which_level_guarantees_visibility(run: Run) -> MeasuredAnswer:
 
 
 def _answer_slot_limit_outcome(run: Run) -> MeasuredAnswer:
-    steps = findings.require_events(run, SlotSample)
+    steps = findings.read_required_events(run, SlotSample)
     kept = f"The slot kept {format_number(max(step.retained_bytes or 0 for step in steps) / MIB)} MiB"
     if steps[-1].wal_status != "lost":
         return MeasuredAnswer(None, f"{kept}, and the run ended before the slot was invalidated.")
-    rebuilt = findings.require_events(run, ReplicaRebuilt)[0]
+    rebuilt = findings.read_required_events(run, ReplicaRebuilt)[0]
     return MeasuredAnswer(
         _LOST,
         f"{kept}, then the primary deleted that WAL. {rebuilt.node} needed a new base backup, which took "

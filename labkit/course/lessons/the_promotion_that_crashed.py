@@ -15,11 +15,11 @@ _NEITHER, _YES, _NO = "neither", "yes", "no"
 
 
 def _list_crashed_promotions(run: Run) -> list[PromotionAttemptBlock]:
-    return [block for block in findings.list_tried_setups(run) if block.crashed]
+    return [block for block in findings.list_promotion_attempts(run) if block.crashed]
 
 
 def _answer_promotion_outcome(run: Run) -> MeasuredAnswer:
-    tried = _list_crashed_promotions(run) or findings.list_tried_setups(run)
+    tried = _list_crashed_promotions(run) or findings.list_promotion_attempts(run)
     if not tried:
         return MeasuredAnswer(None, "None of the requested `causes` can be set up on this machine by this user.")
     block = tried[0]

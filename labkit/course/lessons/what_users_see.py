@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from labkit._internal.names import Anomaly
-from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide
+from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import formatting
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.read_consistency.policy_stats import (
     compute_anomaly_rates,
     compute_policy_costs,
-    filter_first_scenario,
+    select_first_scenario_rows,
 )
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
@@ -23,12 +23,12 @@ _YES, _NO = "yes", "no"
 
 
 def _index_anomaly_by_policy(run: Run, anomaly: Anomaly) -> dict[str, Any]:
-    rates = filter_first_scenario(compute_anomaly_rates(run))
+    rates = select_first_scenario_rows(compute_anomaly_rates(run))
     return {row.policy: row for row in iter_rows(rates) if row.anomaly == anomaly}
 
 
 def _primary_share_by_policy(run: Run) -> dict[str, float]:
-    return {row.policy: row.on_primary for row in iter_rows(filter_first_scenario(compute_policy_costs(run)))}
+    return {row.policy: row.on_primary for row in iter_rows(select_first_scenario_rows(compute_policy_costs(run)))}
 
 
 def _explain_no_reads_counted(policy: str) -> MeasuredAnswer:
@@ -84,7 +84,7 @@ def _build_chart(run: Run) -> Chart:
         Bar(policy, share, formatting.format_percent(share)) for policy, share in _primary_share_by_policy(run).items()
     ]
     missed_chart = BarChart("Reads that missed the user's own write", missed)
-    return SideBySide([missed_chart, BarChart("Reads that the primary served", primary_shares, most=1)])
+    return SideBySideCharts([missed_chart, BarChart("Reads that the primary served", primary_shares, most=1)])
 
 
 LESSON = Lesson(

@@ -6,7 +6,7 @@ import math
 from typing import Any
 
 from labkit._internal import names
-from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide
+from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import formatting, paired_changes
@@ -81,7 +81,7 @@ def _build_chart(run: Run) -> Chart:
         ]
         title = capitalize_first(describe_failure(str(kind)))
         charts.append(BarChart(title, bars, "seconds in which reads failed or hung", axis_max))
-    return SideBySide(charts)
+    return SideBySideCharts(charts)
 
 
 LESSON = Lesson(

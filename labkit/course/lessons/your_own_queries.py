@@ -7,7 +7,7 @@ import functools
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.summaries import formatting, paired_changes
-from labkit.analysis.summaries.explain_diagnosis import Explanation, list_scan_types
+from labkit.analysis.summaries.explain_diagnosis import TimingDiagnosis, list_scan_types
 from labkit.course.lessons.read_scaling import build_speedup_chart
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.read_scaling.findings import diagnose_explained_statements
@@ -30,7 +30,7 @@ def _answer_relative_throughput(run: Run) -> MeasuredAnswer:
     return MeasuredAnswer(100 * (1 + row.change), f"{rates}: {change}.")
 
 
-def _find_slowest_statement(run: Run) -> Explanation | None:
+def _find_slowest_statement(run: Run) -> TimingDiagnosis | None:
     explanations = diagnose_explained_statements(run)
     return max(explanations, key=lambda explanation: min(explanation.measured.primary.took_ms), default=None)
 

@@ -205,7 +205,7 @@ ACTIONS = {
 
 def explain_action_refusal(state: ClusterState, verb: str, server: str) -> str:
     """Return the reason why the action is unavailable for the server, or an empty string."""
-    return ACTIONS[verb].explain_refusal(state, state.server(server)).format(server)
+    return ACTIONS[verb].explain_refusal(state, state.get_server(server)).format(server)
 
 
 def explain_setting_change_refusal(state: ClusterState, switch: str) -> str:

@@ -12,7 +12,7 @@ from typing import Literal
 import psutil
 
 from labkit._internal.progress import log
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.animation import LeaderLease
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -114,7 +114,7 @@ class ClusterControl:
     def rejoin(self, node: Node) -> None:
         raise ClusterError(f"{self.manager} rejoins it as a replica", node=node.name)
 
-    def set_sync_replication(self, replication: Replication, primaries: Sequence[Node]) -> None:
+    def set_sync_replication(self, replication: SyncReplicationSetting, primaries: Sequence[Node]) -> None:
         """Apply the synchronous replication setting, without waiting for a replica to connect.
 
         `primaries` is unused here. `PatroniClusterControl` waits until those servers have applied the setting.

@@ -102,7 +102,7 @@ class ClusterState:
     rejoining: str = ""
     leaderless_s: float = 0.0
 
-    def server(self, name: str) -> ServerState:
+    def get_server(self, name: str) -> ServerState:
         return next(server for server in self.servers if server.name == name)
 
     @property

@@ -26,7 +26,7 @@ from labkit.course.playground import actions, frame_builder
 from labkit.course.playground.cluster_control import ControlFactory, create_unmanaged_cluster
 from labkit.course.playground.cluster_state import ClusterState
 from labkit.course.playground.monitor import ClusterMonitor, RunningAction
-from labkit.course.playground.quests import QuestBoard
+from labkit.course.playground.quests import QuestTracker
 from labkit.course.playground.settings import DELAY_MS, SWITCHES, PlaygroundSettings, derive_sync_replication_setting
 from labkit.course.playground.shop_workload import OrderWriters
 from labkit.errors import ClusterError, LabkitError
@@ -97,7 +97,7 @@ class PlaygroundEngine:
             cleanup.callback(self._writers.close)
             self._apply_delay_and_sync_settings(self._switches, self._writers.targets[0])
             self._monitor = cleanup.enter_context(contextlib.closing(ClusterMonitor(control, self._writers)))
-            self._quests = QuestBoard(self._settings.quests, managed=bool(control.manager))
+            self._quests = QuestTracker(self._settings.quests, managed=bool(control.manager))
             self._monitor_thread = threading.Thread(target=self._monitor_loop, name="labkit-stage", daemon=True)
             self._monitor_thread.start()
             cleanup.callback(self._stop_threads_and_servers)
@@ -276,7 +276,9 @@ class PlaygroundEngine:
             timed_out = time_s - self._action_done_s > _POLL_AFTER_ACTION_TIMEOUT_S
             is_done = self._monitor.has_polled_all_since(self._action_done_s) or timed_out
         self._quests.update(state)
-        frame = frame_builder.build_frame(state, self._quests.next_step(state), is_safe=self._quests.is_safe)
+        frame = frame_builder.build_frame(
+            state, self._quests.suggest_next_step(state), is_safe=self._quests.are_all_orders_replicated
+        )
         with self._changed:
             if is_done:
                 self._action, self._action_is_done, self._action_done_s = None, False, None

@@ -62,7 +62,7 @@ def build_frame(state: ClusterState, step: SuggestedStep, *, is_safe: bool = Fal
 
 def _build_server_view(state: ClusterState, server: ServerState, step: SuggestedStep) -> ServerView:
     is_primary = server in state.primaries and (server.has_primary_role or server.state != "up")
-    source = state.server(server.follows) if server.follows and not is_primary else None
+    source = state.get_server(server.follows) if server.follows and not is_primary else None
     return ServerView(
         server.name,
         "primary" if is_primary else "replica",
@@ -131,7 +131,7 @@ def _build_button(
 def _build_switches(values: tuple[tuple[str, str], ...], click: tuple[str, str] | None) -> tuple[OptionSelector, ...]:
     """Build the UI's option selectors, followed by a caption with the PostgreSQL settings that they select."""
     sync = derive_sync_replication_setting(dict(values))
-    caption = f"synchronous_standby_names = '{sync.standby_names(['…'])}', synchronous_commit = {sync.level}"
+    caption = f"synchronous_standby_names = '{sync.format_standby_names(['…'])}', synchronous_commit = {sync.level}"
     switches = tuple(
         OptionSelector(
             switch.name,

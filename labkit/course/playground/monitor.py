@@ -294,7 +294,7 @@ class ClusterMonitor:
         full = self._prune_orders(primaries)
         if reroute:
             open_for_orders = [] if full else [p.name for p in primaries if p.state == "up"] or [self._latest_primary]
-            self._writers.send_to([name for name in open_for_orders if name not in excluded])
+            self._writers.route_to_servers([name for name in open_for_orders if name not in excluded])
         writers = self._writers
         return ClusterState(
             time_s,
@@ -413,8 +413,8 @@ class ClusterMonitor:
             server,
             streams=streams,
             needs_rejoin=needs_rejoin and is_replica and not _will_be_repointed(server, action),
-            has=tracker.count_present(server.name),
-            lacks=tracker.count_missing(server.name, among),
+            has=tracker.count_acknowledged_on_server(server.name),
+            lacks=tracker.count_missing_on_server(server.name, among),
             alone=tracker.find_orders_only_on(server.name, other_primaries).bit_count() if other_primaries else 0,
         )
 
@@ -468,14 +468,16 @@ class ClusterMonitor:
                 self._record_audit(server.name, done.result())
         # The writers may log the old primary's last acknowledgements after the first audit has begun, so that audit can
         # miss lost orders. Audit again if the primary lacks an order that is not yet counted as lost.
-        is_due = self._audit_due or tracker.count_missing(server.name, polled.polled_orders) > 0
+        is_due = self._audit_due or tracker.count_missing_on_server(server.name, polled.polled_orders) > 0
         if self._audit is None and self._audit_result and is_due:
-            keys = (tracker.to_keys(bits) for bits in (tracker.surviving, tracker.failed, tracker.indeterminate))
+            keys = (
+                tracker.to_keys(bits) for bits in (tracker.acknowledged_not_lost, tracker.failed, tracker.indeterminate)
+            )
             self._audit = self._pool.submit(_audit_orders, polled.node, *keys)
 
     def _record_audit(self, primary: str, audited: _AuditedKeys) -> None:
         assert self._audit_result is not None
-        self._tracker.apply_audit(primary, audited.lost, audited.present)
+        self._tracker.record_audit_result(primary, audited.lost, audited.present)
         self._lost += audited.lost.tolist()
         self._recovered += audited.recovered.tolist()
         listings = (

@@ -108,14 +108,14 @@ def suggest_repair_step(state: ClusterState) -> SuggestedStep:
             return SuggestedStep(hint, ("rejoin", replica.name))
         if replica.unreachable_reason:
             if not state.all_commits_blocked:
-                return suggest_recovery(replica, f"{replica.name} misses every new order. ")
+                return suggest_making_server_reachable(replica, f"{replica.name} misses every new order. ")
             if state.streaming_replicas:
-                return suggest_recovery(replica, "The other replica has not become synchronous yet. ")
-            return suggest_recovery(replica, "One replica is enough. ")
+                return suggest_making_server_reachable(replica, "The other replica has not become synchronous yet. ")
+            return suggest_making_server_reachable(replica, "One replica is enough. ")
     return SuggestedStep(("Watch the replicas catch up.",))
 
 
-def suggest_recovery(server: ServerState, reason: str) -> SuggestedStep:
+def suggest_making_server_reachable(server: ServerState, reason: str) -> SuggestedStep:
     """Suggest the action that makes an unreachable server reachable: start, thaw or reconnect."""
     if server.state == "starting":
         return SuggestedStep((f"{server.name} is starting and replaying its WAL.",))
@@ -144,16 +144,18 @@ def _suggest_step_to_restore_primary(state: ClusterState) -> SuggestedStep:
             )
         return SuggestedStep(hint, ("promote", best.name))
     if old.has_primary_role:
-        return suggest_recovery(old, "No replica is eligible to take over. ")
+        return suggest_making_server_reachable(old, "No replica is eligible to take over. ")
     unreachable = next(server for server in state.replicas if server.unreachable_reason)
-    return suggest_recovery(unreachable, "No replica responds. ")
+    return suggest_making_server_reachable(unreachable, "No replica responds. ")
 
 
 def _suggest_step_under_ha_manager(state: ClusterState) -> SuggestedStep:
     old, watch = state.primary, bold_span("Watch who takes over.")
     unreachable = [server for server in (old, *state.replicas) if server.unreachable_reason]
     if state.leaderless_s > _ELECTION_TIMEOUT_S and unreachable:
-        return suggest_recovery(unreachable[0], f"{state.manager} finds no replica that is eligible to take over. ")
+        return suggest_making_server_reachable(
+            unreachable[0], f"{state.manager} finds no replica that is eligible to take over. "
+        )
     if state.leaderless_s:
         return SuggestedStep(("Nobody holds the leader lease. ", watch))
     if old.is_partitioned or old.state == "frozen":
@@ -169,4 +171,4 @@ def _suggest_step_to_end_split_brain(state: ClusterState) -> SuggestedStep:
         if not actions.explain_action_refusal(state, "rejoin", server.name):
             hint = "One primary must discard its orders. ", bold_span(f"Make {server.name} a replica.")
             return SuggestedStep(hint, ("rejoin", server.name))
-    return suggest_recovery(new, "One of the primaries must be reachable. ")
+    return suggest_making_server_reachable(new, "One of the primaries must be reachable. ")

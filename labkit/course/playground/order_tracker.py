@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from labkit.results.client_write_log import FAIL, OK, Keys, LedgerEntry
+from labkit.results.client_write_log import FAIL, OK, Keys, WriteLogEntry
 
 
 class OrderTracker:
@@ -31,7 +31,7 @@ class OrderTracker:
         """The key of the most recently acknowledged order."""
 
     @property
-    def surviving(self) -> int:
+    def acknowledged_not_lost(self) -> int:
         """The bitset of acknowledged orders that are not known to be lost."""
         return self.acknowledged & ~self.lost
 
@@ -40,7 +40,7 @@ class OrderTracker:
         """The number of keys from `floor` to the highest acknowledged one: an upper bound on the table's row count."""
         return self.acknowledged.bit_length()
 
-    def record_outcome(self, entry: LedgerEntry) -> None:
+    def record_outcome(self, entry: WriteLogEntry) -> None:
         """Record the outcome of one order: acknowledged, failed or unknown."""
         if entry.key < self.floor:
             self._count_below_floor += entry.kind == OK
@@ -55,19 +55,19 @@ class OrderTracker:
         else:
             self.indeterminate |= bit
 
-    def count_present(self, server: str) -> int:
+    def count_acknowledged_on_server(self, server: str) -> int:
         """Count the acknowledged orders on the server, including old ones that were deleted to keep the table small.
 
         Orders that were lost in a failover are not counted, even if this server still has them.
         """
-        return self._count_below_floor + (self.surviving & self.orders_on[server]).bit_count()
+        return self._count_below_floor + (self.acknowledged_not_lost & self.orders_on[server]).bit_count()
 
-    def count_missing(self, server: str, among: int = -1) -> int:
+    def count_missing_on_server(self, server: str, among: int = -1) -> int:
         """Count the acknowledged orders that the server lacks, not counting orders that are already known to be lost.
 
         If the bitset `among` is given, only the orders in it are considered.
         """
-        return (self.surviving & among & ~self.orders_on[server]).bit_count()
+        return (self.acknowledged_not_lost & among & ~self.orders_on[server]).bit_count()
 
     def find_orders_only_on(self, server: str, others: Iterable[str]) -> int:
         """Return the bitset of acknowledged orders that `server` has and some server in `others` lacks.
@@ -77,7 +77,7 @@ class OrderTracker:
         everywhere = -1
         for other in others:
             everywhere &= self.orders_on[other]
-        return self.surviving & self.orders_on[server] & ~everywhere
+        return self.acknowledged_not_lost & self.orders_on[server] & ~everywhere
 
     def keys_to_poll(self, server: str, limit: int) -> tuple[int, list[int]]:
         """Return (first, earlier): the next poll should fetch all keys from `first` on, and the keys in `earlier`.
@@ -86,9 +86,11 @@ class OrderTracker:
         still missing there. They may yet arrive, because orders can commit out of key order.
         """
         top = self.orders_on[server].bit_length()
-        return self.floor + top, self.highest_keys(self.surviving & ~self.orders_on[server] & (1 << top) - 1, limit)
+        return self.floor + top, self.highest_keys(
+            self.acknowledged_not_lost & ~self.orders_on[server] & (1 << top) - 1, limit
+        )
 
-    def apply_audit(self, primary: str, lost: Keys, present: Keys) -> None:
+    def record_audit_result(self, primary: str, lost: Keys, present: Keys) -> None:
         """Record an audit of the primary.
 
         `present` holds the keys that are in its table, and `lost` the keys of acknowledged orders that are not.
@@ -98,7 +100,7 @@ class OrderTracker:
         self.lost = (self.lost | self.to_bitset(lost)) & ~present_bits
         self.indeterminate &= -1 << present_bits.bit_length()
         if self.newest is not None and self.newest >= self.floor and self.lost >> self.newest - self.floor & 1:
-            self.newest = next(iter(self.highest_keys(self.surviving, 1)), None)
+            self.newest = next(iter(self.highest_keys(self.acknowledged_not_lost, 1)), None)
 
     def forget_oldest_keys(self, keys: int) -> bool:
         """Raise `floor` by `keys`, so that the oldest orders are no longer tracked individually, and return True.
@@ -106,9 +108,9 @@ class OrderTracker:
         If a server still lacks one of these orders, change nothing and return False.
         """
         early = (1 << keys) - 1
-        if any(self.count_missing(server, early) for server in self.orders_on):
+        if any(self.count_missing_on_server(server, early) for server in self.orders_on):
             return False
-        self._count_below_floor += (self.surviving & early).bit_count()
+        self._count_below_floor += (self.acknowledged_not_lost & early).bit_count()
         self.floor += keys
         self.acknowledged, self.failed, self.indeterminate, self.lost = (
             bitset >> keys for bitset in (self.acknowledged, self.failed, self.indeterminate, self.lost)

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.animation import LeaderLease
 from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
@@ -37,7 +37,7 @@ class PatroniClusterControl(ClusterControl):
         assert deployment.cluster.links is not None
         super().__init__(deployment.cluster, deployment.cluster.links)
         self._deployment, self._agents = deployment, deployment.cluster.agents
-        self._configured: Replication | None = None
+        self._configured: SyncReplicationSetting | None = None
         self._lease: tuple[str | None, float] | None = None
         """The holder of the leader lease, and the earliest monotonic time at which the lease can expire."""
 
@@ -90,11 +90,11 @@ class PatroniClusterControl(ClusterControl):
         self.reconnect(node)
         node.control.start()
 
-    def set_sync_replication(self, replication: Replication, primaries: Sequence[Node]) -> None:
+    def set_sync_replication(self, replication: SyncReplicationSetting, primaries: Sequence[Node]) -> None:
         """Store the synchronous replication setting in etcd, where it also applies to future primaries."""
         if replication == self._configured:
             return
-        self._deployment.configure(configuration.build_sync_config(replication))
+        self._deployment.update_config_in_etcd(configuration.build_sync_config(replication))
         self._configured = replication
 
         def has_applied_sync_setting(node: Node) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from labkit.analysis.animation import Quest, bold_span
+from labkit.analysis.animation import PlaygroundQuest, bold_span
 from labkit.course.playground import narration
 from labkit.course.playground.cluster_state import ClusterState
 from labkit.course.playground.narration import SuggestedStep
@@ -132,7 +132,9 @@ def _suggest_step_to_split_brain(state: ClusterState, _: QuestHistory) -> Sugges
     if state.is_split_brain:
         stopped = [server for server in state.primaries if server.state != "up"]
         if stopped:
-            return async_step or narration.suggest_recovery(stopped[0], "What happens when the server comes back? ")
+            return async_step or narration.suggest_making_server_reachable(
+                stopped[0], "What happens when the server comes back? "
+            )
         return async_step or SuggestedStep(("Watch the two primaries diverge.",))
     if state.promotion_candidates and state.primary.has_primary_role and state.primary.state == "up":
         hint_start = f"The replicas think that {state.primary.name} is dead. What if it is not fenced? "
@@ -164,7 +166,7 @@ def _suggest_step_to_stale_read(state: ClusterState, _: QuestHistory) -> Suggest
 
 
 def _saw_stale_read(state: ClusterState, _: QuestHistory) -> bool:
-    read_servers = [state.server(name) for name in state.readers.ask]
+    read_servers = [state.get_server(name) for name in state.readers.ask]
     behind = [server for server in read_servers if server.lacks >= _FAR_BEHIND_ORDERS]
     return bool(state.readers.stale_share) and any(
         server.is_partitioned or state.primary.is_partitioned for server in behind
@@ -252,7 +254,7 @@ QUEST_SPECS = {
 }
 
 
-class QuestBoard:
+class QuestTracker:
     """Tracks which of the selected quests (guided tasks) are complete.
 
     If an HA manager runs the cluster (`managed`), the quest to cause a split brain is left out.
@@ -271,7 +273,7 @@ class QuestBoard:
             self._done |= done
             self.quests = self._build_quests()
 
-    def next_step(self, state: ClusterState) -> SuggestedStep:
+    def suggest_next_step(self, state: ClusterState) -> SuggestedStep:
         """Return the next step towards the first open quest, or towards repairing the cluster."""
         if state.reachable_primaries and not state.is_split_brain and state.audit and state.audit.lost is None:
             return SuggestedStep(("The audit is looking up every acknowledged order on the primary.",))
@@ -284,16 +286,18 @@ class QuestBoard:
         return SuggestedStep(("Every quest is done. " * bool(self._names) + "Try any button, or drag the time bar.",))
 
     @property
-    def is_safe(self) -> bool:
+    def are_all_orders_replicated(self) -> bool:
         return self._history.is_safe
 
     @property
     def _open_quests(self) -> list[str]:
         return [name for name in self._names if name not in self._done]
 
-    def _build_quests(self) -> tuple[Quest, ...]:
+    def _build_quests(self) -> tuple[PlaygroundQuest, ...]:
         goals = {name: QUEST_SPECS[name] for name in self._names}
         return tuple(
-            Quest(name, goal.title, name in self._done, goal.explanation, f"Lesson {goal.notebook[:2]}", goal.notebook)
+            PlaygroundQuest(
+                name, goal.title, name in self._done, goal.explanation, f"Lesson {goal.notebook[:2]}", goal.notebook
+            )
             for name, goal in goals.items()
         )

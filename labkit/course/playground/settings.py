@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from labkit._internal.sync_replication_setting import Replication, StandbySelectionMode, SyncCommitLevel
+from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.errors import BadInput
 
 MANAGERS = ("patroni",)
 
 
 @dataclass(frozen=True)
-class SwitchSpec:
+class MultipleChoiceSetting:
     """A multiple-choice setting in the playground's UI.
 
     `values` maps each option to its text. The UI shows `label` and that text as one sentence: the label "Readers query"
@@ -29,20 +29,22 @@ class SwitchSpec:
 
 
 SWITCHES = (
-    SwitchSpec(
+    MultipleChoiceSetting(
         "confirm",
         "An order is acknowledged by",
         {"primary": "the primary", "any": "primary + any replica", "first": "primary + first replica"},
         "primary",
     ),
-    SwitchSpec("stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"),
-    SwitchSpec(
+    MultipleChoiceSetting(
+        "stored", "once it is", {"memory": "in memory", "disk": "on disk", "visible": "visible"}, "disk"
+    ),
+    MultipleChoiceSetting(
         "distance",
         "The replicas are in",
         {"room": "the same room", "country": "the same country", "continent": "another continent"},
         "continent",
     ),
-    SwitchSpec("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
+    MultipleChoiceSetting("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
 )
 DELAY_MS = {"room": 0.0, "country": 8.0, "continent": 100.0}
 """The network delay in each direction, for each value of the distance switch."""
@@ -84,7 +86,7 @@ class PlaygroundSettings:
         return cls(chosen, tuple(dict.fromkeys(names)))
 
 
-def derive_sync_replication_setting(switches: Mapping[str, str]) -> Replication:
+def derive_sync_replication_setting(switches: Mapping[str, str]) -> SyncReplicationSetting:
     """Return the synchronous replication setting that the user's choices in the UI (`switches`) select.
 
     With asynchronous replication, the choices "on disk" and "visible" both give synchronous_commit = on, because a
@@ -92,12 +94,12 @@ def derive_sync_replication_setting(switches: Mapping[str, str]) -> Replication:
     """
     mode, stored = _MODES[switches["confirm"]], switches["stored"]
     if mode == "off":
-        return Replication(mode, 1, "off" if stored == "memory" else "on")
-    return Replication(mode, 1, _SYNC_COMMIT_LEVELS[stored])
+        return SyncReplicationSetting(mode, 1, "off" if stored == "memory" else "on")
+    return SyncReplicationSetting(mode, 1, _SYNC_COMMIT_LEVELS[stored])
 
 
 @dataclass(frozen=True)
-class PlaygroundOptions:
+class PlaygroundStartupOptions:
     """The user's options, validated before any server starts. Raises BadInput listing all problems."""
 
     switches: Mapping[str, str]
@@ -108,7 +110,7 @@ class PlaygroundOptions:
     def __post_init__(self) -> None:
         problems = []
         try:
-            self.settings()
+            self.to_settings()
         except BadInput as error:
             problems += error.problems
         if self.manager is not None and self.manager not in MANAGERS:
@@ -119,5 +121,5 @@ class PlaygroundOptions:
         if problems:
             raise BadInput(problems, subject="playground")
 
-    def settings(self) -> PlaygroundSettings:
+    def to_settings(self) -> PlaygroundSettings:
         return PlaygroundSettings.from_options(quests=self.quests, **self.switches)

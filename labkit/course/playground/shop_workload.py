@@ -19,9 +19,9 @@ from labkit.loadgen.generator import target_selection, write_load
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.generator.threaded_loads import ENDLESS_DURATION_S, EndlessLoad
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.base import Parameters, Rng
-from labkit.results.client_write_log import INTENT, OK, LedgerEntry, LedgerTail
+from labkit.results.client_write_log import INTENT, OK, WriteLogEntry, WriteLogTail
 
 TABLE = "orders"
 _NAMES = "Ada Bo Chen Dara Emil Fatma Goran Hana Ivo Jamila Kofi Lena Mateo Nia Omar Priya Rui Sami Tove Yuki".split()  # noqa: SIM905
@@ -58,16 +58,16 @@ def describe_order(key: int) -> str:
 
 
 @dataclass(frozen=True)
-class OrderWorkload(AppendRows):
+class OrderWorkload(AppendRowsWorkload):
     """A workload that inserts one order per transaction."""
 
     table: str = TABLE
 
     @property
-    def schema(self) -> list[str]:
-        return [*super().schema, f"CREATE INDEX ON {self.table} (key)"]
+    def create_table_statements(self) -> list[str]:
+        return [*super().create_table_statements, f"CREATE INDEX ON {self.table} (key)"]
 
-    def requests(self, rng: Rng) -> Iterator[Parameters]:
+    def generate_requests(self, rng: Rng) -> Iterator[Parameters]:
         del rng
         for key in itertools.count(self.first_key):
             yield [key.to_bytes(8, "big"), describe_order(key).encode()]
@@ -87,7 +87,7 @@ class OrderWriters:
         self._sent_ns: dict[int, int] = {}
         self._recent: deque[tuple[int, int]] = deque()
         """The acknowledgement time and the latency of each order of the last second, in nanoseconds."""
-        self.send_to([cluster.primary().name])
+        self.route_to_servers([cluster.primary().name])
         options = {"options": write_load.SHOW_WARNINGS_OPTION, "client_encoding": "UTF8"}
         targets = [Target(node.name, node.own_conninfo("app", **options), WRITERS) for node in cluster.nodes]
         spec = LoadSpec(
@@ -106,15 +106,15 @@ class OrderWriters:
             policy="least-in-flight",
             route=self._route,
         )
-        self._tail, self._load = LedgerTail(ledger), EndlessLoad(spec)
+        self._tail, self._load = WriteLogTail(ledger), EndlessLoad(spec)
 
-    def send_to(self, servers: Sequence[str]) -> None:
+    def route_to_servers(self, servers: Sequence[str]) -> None:
         """Route the writers to `servers`, abandoning orders in flight elsewhere. An empty list pauses them."""
         if tuple(servers) != self.targets:
             target_selection.write_route_file(self._route, *(servers or [_PAUSE_TARGET]))
             self.targets = tuple(servers)
 
-    def take_finished_orders(self) -> list[LedgerEntry]:
+    def take_finished_orders(self) -> list[WriteLogEntry]:
         """Return the orders that have finished since the last call, with any outcome. Raises LoadError."""
         self._load.raise_if_failed()
         finished = []

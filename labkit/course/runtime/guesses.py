@@ -15,7 +15,7 @@ from labkit.analysis.charts.notebook_output import CellOutput
 from labkit.analysis.summaries.formatting import format_duration, format_number
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.course.runtime.lesson_spec import MeasuredAnswer, Question
-from labkit.course.runtime.widget_card import build_widget_card
+from labkit.course.runtime.widget_card import build_widget_container
 
 _CLOSE_GUESS_TOLERANCE = 0.25
 _MIN_CLEAR_DIFFERENCE = 0.1
@@ -53,7 +53,7 @@ def build_guess_widget(questions: Sequence[Question], guesses: dict[int, str], o
         return [text, ipywidgets.HBox(line, layout={"margin": "0 0 0 1em"})]
 
     rows = [part for number, question in enumerate(questions, start=1) for part in build_question_row(number, question)]
-    return build_widget_card(rows, QuestionList(questions)._repr_mimebundle_()["text/plain"])
+    return build_widget_container(rows, QuestionList(questions)._repr_mimebundle_()["text/plain"])
 
 
 @dataclass(frozen=True)
@@ -147,12 +147,12 @@ class GuessResults(Chart):
     def html(self) -> Markup:
         return tag("ol.replies", [result.html() for result in self.results])
 
-    def output(self) -> CellOutput:
+    def to_cell_output(self) -> CellOutput:
         html = tag("ol", [result.render_unstyled_html() for result in self.results])
         return CellOutput({"text/html": str(html), "text/plain": self.title})
 
-    def outputs(self) -> list[CellOutput]:
-        return [self.output()]
+    def to_cell_outputs(self) -> list[CellOutput]:
+        return [self.to_cell_output()]
 
 
 def _parse_number(typed: str) -> float | None:

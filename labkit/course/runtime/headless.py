@@ -22,6 +22,6 @@ The site does not show them, and their imports fail on Windows and with the post
 def execute_lesson(lesson: Path, parameters: Mapping[str, Any], output: Path) -> notebook_json.ExecutedNotebook:
     """Execute a lesson followed by the cells of `lesson.more()`, and write it to `output`. Raises LabkitError."""
     notebook = notebook_json.read_notebook(lesson)
-    kept = [cell for cell in notebook["cells"] if _INTERACTIVE_TAGS.isdisjoint(notebook_json.cell_tags(cell))]
-    notebook["cells"] = [*kept, *template.read_cells(outline.find_extra_sections_template(lesson.name))]
+    kept = [cell for cell in notebook["cells"] if _INTERACTIVE_TAGS.isdisjoint(notebook_json.get_cell_tags(cell))]
+    notebook["cells"] = [*kept, *template.read_template_cells(outline.find_extra_sections_template(lesson.name))]
     return template.execute_notebook(notebook, parameters, output)

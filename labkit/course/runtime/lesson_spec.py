@@ -6,6 +6,7 @@ import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from labkit._internal import deprecation
 from labkit.analysis.charts import Chart
 from labkit.course import outline
 from labkit.errors import BadInput
@@ -43,6 +44,7 @@ class Question:
     """
 
 
+@deprecation.accept_legacy_members(parameters="parameter_class")
 @dataclass(frozen=True)
 class Lesson:
     """A lesson's experiment, parameters and three questions. Its chart answers the first question."""
@@ -66,7 +68,7 @@ class Lesson:
     """Part of the ID of the sample run to show if the student's own run is inconclusive. Empty selects the newest."""
 
     @property
-    def parameters(self) -> type[ServerParameters]:
+    def parameter_class(self) -> type[ServerParameters]:
         return catalogue.get_experiment(self.experiment).parameters
 
     def short_run_parameters(self) -> dict[str, Scalar]:
@@ -74,8 +76,8 @@ class Lesson:
         if self.quick is not None:
             return dict(self.quick)
         # The preset's values are strings, so parse them.
-        preset = quick_preset.load_preset(self.parameters)
-        parsed = self.parameters.build(preset).as_dict()
+        preset = quick_preset.load_preset(self.parameter_class)
+        parsed = self.parameter_class.build(preset).as_dict()
         return {name: parsed[name] for name in preset}
 
     def full_run_parameters(self) -> dict[str, Scalar]:
@@ -96,7 +98,7 @@ class Lesson:
         values = {name: value if interactive[name] == value else None for name, value in full.items()}
         return {"quick": None} | {name: values[name] for name in self.main_parameters} | values
 
-    def legacy_cell_values(self) -> dict[str, Scalar]:
+    def legacy_parameter_cell_values(self) -> dict[str, Scalar]:
         """Return the values of the parameter cell in notebooks that were saved from labkit 0.3."""
         values = self.interactive_parameters()
         return {"quick": True} | {name: values[name] for name in self.main_parameters}

@@ -15,15 +15,15 @@ from typing import Any
 from labkit._internal import paths, progress
 from labkit.analysis.charts import Chart, with_style_sheet
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
+from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.formatting import describe_validity_problems
-from labkit.analysis.report.run_summary import was_disturbed
-from labkit.analysis.report.template import CellExecutor, NotebookCell, read_cells
+from labkit.analysis.report.run_summary import had_cpu_interference
+from labkit.analysis.report.template import CellExecutor, NotebookCell, read_template_cells
 from labkit.analysis.summaries.html import add_no_break_spaces, build_summary_output, render_inline_code
 from labkit.course import outline
 from labkit.course.runtime import guesses
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, load_lesson
-from labkit.course.runtime.widget_card import build_widget_card
+from labkit.course.runtime.widget_card import build_widget_container
 from labkit.errors import LabkitError, ProviderUnavailable
 from labkit.experiments import catalogue, notebook_parameters, quick_preset, run_by_name, sensitive_parameters
 from labkit.experiments.server_parameters import ServerParameters
@@ -82,7 +82,7 @@ def build_sections_widget(cells: Sequence[NotebookCell], variables: Mapping[str,
     buttons = ipywidgets.HBox([button for button, _ in widgets], layout={"flex_flow": "row wrap"})
     offer = ipywidgets.HTML(f"<b>More</b> tables and figures, if you want them. {render_inline_code(note)}")
     fallback = "More tables and figures open here in JupyterLab. `run.report()` writes a page with all of them."
-    return build_widget_card([offer, buttons, *(area for _, area in widgets)], fallback)
+    return build_widget_container([offer, buttons, *(area for _, area in widgets)], fallback)
 
 
 def _execute_section(
@@ -211,7 +211,7 @@ class LessonSession:
             return self._build_guess_results(answers)
         from IPython.display import display
 
-        handle = display(self._build_guess_results(answers).output().data, raw=True, display_id=True)
+        handle = display(self._build_guess_results(answers).to_cell_output().data, raw=True, display_id=True)
         self._displayed_answers = handle, answers
         return None
 
@@ -230,7 +230,10 @@ class LessonSession:
     def _show_extra_sections(self) -> None:
         from IPython.display import display
 
-        cells, variables = read_cells(outline.find_extra_sections_template(self._notebook)), dict(self._namespace)
+        cells, variables = (
+            read_template_cells(outline.find_extra_sections_template(self._notebook)),
+            dict(self._namespace),
+        )
         if progress.is_interactive_notebook():
             self.show(build_sections_widget(cells, variables, self._note))
             return
@@ -284,7 +287,7 @@ class LessonSession:
         """
         if self._displayed_answers is not None:
             handle, answers = self._displayed_answers
-            handle.update(self._build_guess_results(answers).output().data, raw=True)
+            handle.update(self._build_guess_results(answers).to_cell_output().data, raw=True)
 
 
 def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParameters:
@@ -294,7 +297,7 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     exclude each other, yet a user may set `rate` without deleting the line for `vus`. Raises BadInput with all
     problems.
     """
-    parameter_class = lesson.parameters
+    parameter_class = lesson.parameter_class
     if (checked := parameter_class.get_notebook_override()) is not None:
         return checked
     given = notebook_parameters.read_parameters(namespace, ["quick", *(row["name"] for row in parameter_class.table())])
@@ -304,7 +307,7 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     interactive = progress.is_interactive_notebook() and not given.injected and not recorded
     cell: Mapping[str, Any] = lesson.parameter_cell_values()
     if given.is_from_old_lesson:
-        cell = {} if interactive else lesson.legacy_cell_values()
+        cell = {} if interactive else lesson.legacy_parameter_cell_values()
     unchanged = {name for name, value in cell.items() if values.get(name) == value} - given.injected
     values = {name: value for name, value in values.items() if name not in unchanged}
     if values.get("quick") is None:
@@ -324,7 +327,7 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
 
 
 def _describe_short_or_full_version(
-    parameters: ServerParameters, is_short: object, given: notebook_parameters.CellParameters
+    parameters: ServerParameters, is_short: object, given: notebook_parameters.NotebookParameterValues
 ) -> str:
     """Describe whether the short or full lesson will run, with each value that differs from the parameter cell."""
     values = parameters.as_dict()
@@ -359,9 +362,12 @@ class RunDisplay:
     mime_bundle: Mapping[str, Any]
     sample: _SampleRunChart | None = None
 
-    def outputs(self) -> list[CellOutput]:
+    def to_cell_outputs(self) -> list[CellOutput]:
         """Return the text and images that a notebook shows."""
-        outputs = [*(self.chart.outputs() if self.chart else ()), html_output(tag("em", f"run {self.run.id}"))]
+        outputs = [
+            *(self.chart.to_cell_outputs() if self.chart else ()),
+            build_html_output(tag("em", f"run {self.run.id}")),
+        ]
         if self.sample is None:
             first, rest = build_summary_output(self.run.answer), outputs
         else:
@@ -369,7 +375,7 @@ class RunDisplay:
         return [CellOutput({**self.mime_bundle, **first.data}), *rest]
 
     def _ipython_display_(self) -> None:
-        display_outputs(self.outputs())
+        display_outputs(self.to_cell_outputs())
 
     def _repr_mimebundle_(self, **_: Any) -> dict[str, Any]:
         """Return the summary and chart as styled HTML, for the static website."""
@@ -378,7 +384,7 @@ class RunDisplay:
             "div.lk.lk-answer",
             [tag("p.invalid", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)],
             tag("p.says", tag("strong", add_no_break_spaces(answer.says)), " ", add_no_break_spaces(answer.adds)),
-            tag("p.doubt", render_inline_code(f"{answer.doubt}.")) if answer.doubt else "",
+            tag("p.doubt", render_inline_code(f"{answer.main_warning}.")) if answer.main_warning else "",
             self.chart.html() if self.chart else "",
             tag("small", f"run {self.run.id}"),
         )
@@ -388,14 +394,14 @@ class RunDisplay:
         """Explain why the run is inconclusive, and how to get a clearer result."""
         answer = self.run.answer
         sentences = [sample.reason, *(f"{doubt.phrase}." for doubt in answer.doubts if doubt.tag in _NOISE_TAGS)]
-        sentences += ["Close other programs and run it again."] * bool(was_disturbed(self.run))
+        sentences += ["Close other programs and run it again."] * bool(had_cpu_interference(self.run))
         sentences += ["Set `quick = False` for a longer run."] * (sample.is_short and not answer.problems)
         heading = tag("strong", "Your run is inconclusive.") + " A recorded run is shown after it."
-        return html_output(heading, render_inline_code(" ".join(sentences)))
+        return build_html_output(heading, render_inline_code(" ".join(sentences)))
 
 
 def _build_sample_run_outputs(sample: _SampleRunChart) -> list[CellOutput]:
     answer = sample.run.answer
     setup = f" ({answer.setup})" if answer.setup else ""
-    heading = html_output(tag("strong", f"Recorded{setup}: ") + add_no_break_spaces(answer.heading))
-    return [heading, *(sample.chart.outputs() if sample.chart else ())]
+    heading = build_html_output(tag("strong", f"Recorded{setup}: ") + add_no_break_spaces(answer.heading))
+    return [heading, *(sample.chart.to_cell_outputs() if sample.chart else ())]

@@ -14,7 +14,7 @@ _STYLE = """<style>
 </style>"""
 
 
-def build_widget_card(parts: Sequence[Any], fallback: str) -> Any:
+def build_widget_container(parts: Sequence[Any], fallback: str) -> Any:
     """Stack widgets. Where widgets cannot be shown, as in an export, the reader sees the text `fallback`."""
     import ipywidgets
 

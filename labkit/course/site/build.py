@@ -20,7 +20,7 @@ from labkit.course.outline import list_lab_notebooks, list_lesson_notebooks
 from labkit.course.site import api_reference, doc_pages, gallery, lessons, notebook_cache
 from labkit.course.site.gallery import RunCard
 from labkit.course.site.notebook_cache import NotebookJob
-from labkit.course.site.run_collection import LOCAL_MACHINE, SAMPLES_MACHINE, CollectedRun, UnreadableRun
+from labkit.course.site.run_collection import LOCAL_MACHINE, SAMPLES_MACHINE, RunWithMachineName, UnreadableRun
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.store import Run
@@ -54,7 +54,7 @@ _SPHINX_SETTINGS: dict[str, Any] = {
 
 
 def build_site(
-    collected: Sequence[CollectedRun | UnreadableRun], output: Path, own: str = LOCAL_MACHINE
+    collected: Sequence[RunWithMachineName | UnreadableRun], output: Path, own: str = LOCAL_MACHINE
 ) -> tuple[Path, list[str]]:
     """Build the static site in the folder `output`, with a report for each collected run. Replace any site there.
 
@@ -71,7 +71,7 @@ def build_site(
     output = output.resolve()
     if output.exists() and (not output.is_dir() or (any(output.iterdir()) and not (output / _SPHINX_MARKER).exists())):
         raise BadInput(f"{output} contains something other than a site: specify a new folder", subject="command")
-    runs = [entry for entry in collected if isinstance(entry, CollectedRun)]
+    runs = [entry for entry in collected if isinstance(entry, RunWithMachineName)]
     samples = [entry.run for entry in runs if entry.machine == SAMPLES_MACHINE]
     course = {lesson: lessons.choose_sample_runs(lesson, samples) for lesson in list_lesson_notebooks()}
     course |= {lab: {} for lab in list_lab_notebooks()}
@@ -87,7 +87,7 @@ def build_site(
         problems = [f"{card.machine}, {card.id}: {card.heading}" for card in cards if not card.page]
         pages = doc_pages.copy_pages(source)
         sample_reports = {card.id: card.page for card in cards if card.machine == SAMPLES_MACHINE and card.page}
-        doc_pages.link_reports(source, sample_reports)
+        doc_pages.link_run_ids_to_reports(source, sample_reports)
         problems += _write_lessons(source, course, outputs)
         _write_index(source, pages)
         gallery.write_gallery_page(source / "runs.md", cards, own)
@@ -133,17 +133,17 @@ def _replace_site(new_site: Path, output: Path, old: Path) -> None:
                 old.rename(output)
 
 
-def _make_report_job(entry: CollectedRun) -> NotebookJob:
+def _make_report_job(entry: RunWithMachineName) -> NotebookJob:
     return notebook_cache.make_notebook_job(catalogue.get_run_kind(entry.run).report_template, {"run_id": entry.run})
 
 
 def _write_reports(
-    runs: Sequence[CollectedRun], outputs: Mapping[NotebookJob, Path | str], folder: Path
+    runs: Sequence[RunWithMachineName], outputs: Mapping[NotebookJob, Path | str], folder: Path
 ) -> list[RunCard]:
     cards: list[RunCard] = []
     with progress.Progress("writing reports", len(runs), "reports") as bar:
         for entry in runs:
-            cards.append(gallery.build_card(entry, outputs[_make_report_job(entry)], folder))
+            cards.append(gallery.write_report_and_build_card(entry, outputs[_make_report_job(entry)], folder))
             bar.update(len(cards))
     return cards
 
@@ -160,7 +160,7 @@ def _write_lessons(
         page = source / notebook.relative_to(paths.project_folder())
         executed = outputs.get(notebook_cache.make_notebook_job(notebook, runs))
         if isinstance(executed, Path):
-            reports = ((run.id, gallery.report_path(CollectedRun(run, SAMPLES_MACHINE))) for run in runs.values())
+            reports = ((run.id, gallery.report_path(RunWithMachineName(run, SAMPLES_MACHINE))) for run in runs.values())
             shown = [lessons.LessonRunLink(run, quote(f"../runs/{report}", safe="/.")) for run, report in reports]
             lessons.write_lesson_page(executed, page, shown)
         else:

@@ -46,7 +46,7 @@ def copy_pages(source: Path) -> list[str]:
     return pages[1:]
 
 
-def link_reports(source: Path, reports: Mapping[str, str]) -> None:
+def link_run_ids_to_reports(source: Path, reports: Mapping[str, str]) -> None:
     """Link each mention of a sample run to its report. `reports` maps run IDs to URLs relative to the index."""
     for page in source.rglob("*.md"):
         up = "../" * (len(page.relative_to(source).parts) - 1)

@@ -11,11 +11,11 @@ from urllib.parse import quote
 import jinja2
 from pydantic_core import to_json
 
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.summaries.html import render_inline_code
 from labkit.course.site import doc_pages
-from labkit.course.site.run_collection import CollectedRun, UnreadableRun, describe_run_error
+from labkit.course.site.run_collection import RunWithMachineName, UnreadableRun, describe_run_error
 from labkit.errors import LabkitError
 from labkit.experiments import catalogue
 
@@ -55,12 +55,12 @@ class RunCard:
     picture: str = ""
 
 
-def report_path(entry: CollectedRun) -> str:
+def report_path(entry: RunWithMachineName) -> str:
     """Return the path of a run's report, relative to the reports folder."""
     return f"{entry.machine}/{entry.run.experiment}-{entry.run.path.name}.html"
 
 
-def build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunCard:
+def write_report_and_build_card(entry: RunWithMachineName, notebook: Path | str, folder: Path) -> RunCard:
     """Write a run's report below `folder` and return its gallery card.
 
     `notebook` is the path of the executed report notebook, or the error message if execution failed.
@@ -71,7 +71,7 @@ def build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunCa
         return build_unreadable_run_card(UnreadableRun(entry.path, entry.machine, describe_run_error(error)))
 
 
-def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunCard:
+def _build_card(entry: RunWithMachineName, notebook: Path | str, folder: Path) -> RunCard:
     run = entry.run
     host = run.record.host
     facts: dict[str, Any] = {
@@ -89,10 +89,10 @@ def _build_card(entry: CollectedRun, notebook: Path | str, folder: Path) -> RunC
             return RunCard(**facts, **_write_report(entry, notebook, folder, facts["command"]))
         except LabkitError as error:  # a table was damaged after the notebook was executed
             reason = error.reason
-    return RunCard(state=run.state, heading=escape_controls(f"No report: {reason}."), **facts)
+    return RunCard(state=run.state, heading=escape_control_characters(f"No report: {reason}."), **facts)
 
 
-def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
+def _write_report(entry: RunWithMachineName, notebook: Path, folder: Path, command: str) -> dict[str, Any]:
     """Write a run's report. Return the `RunCard` fields that come from it, such as the heading and the chart."""
     from labkit.analysis.report import report
 
@@ -105,7 +105,7 @@ def _write_report(entry: CollectedRun, notebook: Path, folder: Path, command: st
         "question": answer.question,
         "heading": answer.heading,
         "short": answer.short,
-        "tag": answer.tag,
+        "tag": answer.short_warning,
         "headline": _extract_headline_metrics(summary.headline),
         "page": quote(f"runs/{name}"),
         "picture": picture.html() if picture else "",
@@ -116,13 +116,13 @@ def build_unreadable_run_card(entry: UnreadableRun) -> RunCard:
     """Return the card for an unreadable run or folder, with its name and the reason."""
     path = entry.path
     return RunCard(
-        id=escape_controls(f"{path.parent.name}/{path.name}", keep=""),
+        id=escape_control_characters(f"{path.parent.name}/{path.name}", keep=""),
         experiment=path.parent.name if path.parent.name in catalogue.EXPERIMENTS else _UNKNOWN_EXPERIMENT,
         machine=entry.machine,
         host=_UNKNOWN_HOST,
         when="",
         state="unreadable",
-        heading=escape_controls(f"cannot be read: {entry.reason.replace(f'{path}/', '')}"),
+        heading=escape_control_characters(f"cannot be read: {entry.reason.replace(f'{path}/', '')}"),
     )
 
 

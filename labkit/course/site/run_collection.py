@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from labkit._internal import paths
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue
 from labkit.results.layout import RECORD
@@ -21,7 +21,7 @@ _STANDARD_FOLDERS = {"data", "runs", *catalogue.EXPERIMENTS}
 
 
 @dataclass(frozen=True)
-class CollectedRun:
+class RunWithMachineName:
     """A run and the machine name under which the site lists it. A student's folder name serves as the machine name."""
 
     run: Run
@@ -41,7 +41,7 @@ class UnreadableRun:
     reason: str
 
 
-def collect_runs(names: Sequence[str]) -> list[CollectedRun | UnreadableRun]:
+def collect_runs(names: Sequence[str]) -> list[RunWithMachineName | UnreadableRun]:
     """Return labkit's sample runs, followed by the runs that `names` refers to.
 
     Each name is a run name that `open_run` accepts, or a folder of runs. Each subfolder of such a folder counts as one
@@ -61,7 +61,7 @@ def collect_runs(names: Sequence[str]) -> list[CollectedRun | UnreadableRun]:
             else:
                 run = _require_known_experiment(open_run(name))
                 runs_folder = run.path.resolve().parent
-                entries.append(CollectedRun(run, _infer_machine_name(runs_folder, runs_folder)))
+                entries.append(RunWithMachineName(run, _infer_machine_name(runs_folder, runs_folder)))
         except LabkitError as error:
             problems.append(error.reason)
         except OSError as error:
@@ -71,9 +71,9 @@ def collect_runs(names: Sequence[str]) -> list[CollectedRun | UnreadableRun]:
     return _deduplicate_runs(entries)
 
 
-def _try_read_run(path: Path, machine: str) -> CollectedRun | UnreadableRun:
+def _try_read_run(path: Path, machine: str) -> RunWithMachineName | UnreadableRun:
     try:
-        return CollectedRun(_require_known_experiment(read_run(path)), machine)
+        return RunWithMachineName(_require_known_experiment(read_run(path)), machine)
     except Exception as error:
         return UnreadableRun(path, machine, describe_run_error(error))
 
@@ -91,24 +91,26 @@ def _require_known_experiment(run: Run) -> Run:
     return run
 
 
-def _deduplicate_runs(entries: Sequence[CollectedRun | UnreadableRun]) -> list[CollectedRun | UnreadableRun]:
+def _deduplicate_runs(
+    entries: Sequence[RunWithMachineName | UnreadableRun],
+) -> list[RunWithMachineName | UnreadableRun]:
     """Remove duplicate runs. A run may be named twice, and `scp -r` turns the `latest` symlink into a second copy."""
     directories = {entry.path: entry for entry in entries}
-    runs: dict[object, CollectedRun | UnreadableRun] = {}
+    runs: dict[object, RunWithMachineName | UnreadableRun] = {}
     for path, entry in directories.items():
-        identity = (entry.machine, entry.run.record.epoch) if isinstance(entry, CollectedRun) else path
+        identity = (entry.machine, entry.run.record.epoch) if isinstance(entry, RunWithMachineName) else path
         runs.setdefault(identity, entry)
     return list(runs.values())
 
 
-def _find_runs(folder: Path) -> list[CollectedRun | UnreadableRun]:
+def _find_runs(folder: Path) -> list[RunWithMachineName | UnreadableRun]:
     """Return every run below a folder, oldest first, and every subfolder that cannot be read.
 
     Symlinks are not followed, because one in a student's folder may point to someone else's runs. They are reported as
     unreadable, unless they point inside the folder, as `latest` does.
     """
     folder = folder.resolve()
-    entries: list[CollectedRun | UnreadableRun] = []
+    entries: list[RunWithMachineName | UnreadableRun] = []
 
     def add_unreadable(path: Path, reason: str | None) -> None:
         runs_folder = path.parent if path.parent.name in catalogue.EXPERIMENTS else path
@@ -138,4 +140,4 @@ def _infer_machine_name(root: Path, runs_folder: Path) -> str:
             return machine
     candidates = [*runs_folder.relative_to(root).parts, *(above.name for above in (root, *root.parents))]
     folder_name = next((name for name in candidates if name and name not in _STANDARD_FOLDERS), root.name)
-    return escape_controls(folder_name, keep="")
+    return escape_control_characters(folder_name, keep="")

@@ -14,7 +14,7 @@ from labkit.analysis.plots.style import (
     BLUE,
     GREY,
     PLAIN_FORMATTER,
-    Sheet,
+    FigureWithAltText,
     arm_colour,
     make_count_tick_formatter,
     new_figure,
@@ -23,7 +23,9 @@ from labkit.analysis.plots.style import (
 from labkit.analysis.statistics import scalability_law
 
 
-def plot_concurrency_sweep(levels: pd.DataFrame, laws: dict[str, scalability_law.UslFit] | None = None) -> Sheet:
+def plot_concurrency_sweep(
+    levels: pd.DataFrame, laws: dict[str, scalability_law.UslFit] | None = None
+) -> FigureWithAltText:
     """Plot throughput and p99 latency of all arms against the number of users.
 
     `laws` holds each arm's fitted Universal Scalability Law. It is drawn as a line, dotted if the fit is poor, with a
@@ -59,15 +61,15 @@ def _draw_usl_fit(ax: Axes, law: scalability_law.UslFit, max_users: float, colou
     Return the text to append to the arm's legend entry. It gives the knee as a number, because stars may overlap.
     """
     users = np.geomspace(1, max_users, 200)
-    ax.plot(users, law.throughput(users), color=colour, linewidth=1.2, linestyle="-" if law.fits else ":")
-    if 1 <= law.knee <= max_users:
-        peak = float(law.throughput([law.knee])[0])
-        ax.plot(law.knee, peak, "*", color=colour, markersize=13, markeredgecolor=BLACK, zorder=4)
-        return f"; star: its knee, {format_quantity(round(law.knee), 'user')}"
+    ax.plot(users, law.throughput(users), color=colour, linewidth=1.2, linestyle="-" if law.is_good_fit else ":")
+    if 1 <= law.users_at_peak_throughput <= max_users:
+        peak = float(law.throughput([law.users_at_peak_throughput])[0])
+        ax.plot(law.users_at_peak_throughput, peak, "*", color=colour, markersize=13, markeredgecolor=BLACK, zorder=4)
+        return f"; star: its knee, {format_quantity(round(law.users_at_peak_throughput), 'user')}"
     return ""
 
 
-def plot_throughput_by_node_count(found: scalability_law.NodeExtrapolation) -> Sheet:
+def plot_throughput_by_node_count(found: scalability_law.NodeExtrapolation) -> FigureWithAltText:
     """Plot peak throughput against the number of nodes: measurements as points, the extrapolation as a dashed line."""
     few, many = found.measured
     with new_figure(3.2) as sheet:

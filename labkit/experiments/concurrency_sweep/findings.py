@@ -97,7 +97,7 @@ def compute_stats_with_intervals(run: Run) -> pd.DataFrame:
     """
     rows = []
     for _, group in blocks(run).groupby(["arm", "vus"]):
-        _, low, high = intervals.mean(group["requests_per_s"])
+        _, low, high = intervals.mean_with_interval(group["requests_per_s"])
         rows.append((group["arm"].iloc[0], round(group["vus"].iloc[0]), len(group), float(low), float(high)))
     limits = pd.DataFrame(rows, columns=["arm", "vus", "rounds", "low", "high"])
     return compute_stats_by_user_count(run).merge(limits, how="left")
@@ -121,7 +121,7 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
     Columns:
         arm: str.
         most_users: the largest number of users that was measured.
-        determined, fits: bool, the values of `UslFit.has_finite_intervals` and `UslFit.fits`.
+        determined, fits: bool, the values of `UslFit.has_finite_intervals` and `UslFit.is_good_fit`.
         highest_per_s, highest_at: the highest measured throughput (all rounds pooled), and its number of users.
         missed, missed_at: the fit's largest relative error, and the number of users at which it occurs.
         allowed: the largest relative error that still counts as a fit.
@@ -143,7 +143,7 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
         row |= {
             "most_users": int(users.max()),
             "determined": law.has_finite_intervals,
-            "fits": law.fits,
+            "fits": law.is_good_fit,
             "allowed": law.tolerance,
         }
         row |= {"missed": law.relative_errors[law.worst_point], "missed_at": round(law.worst_point)}
@@ -151,7 +151,9 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
             low, high = law.intervals[name]
             row |= {name: getattr(law, name), f"{name}_low": low, f"{name}_high": high}
         peak = float(law.throughput(np.arange(1, users.max() + 1)).max())
-        rows.append(row | {"knee": law.knee, "half": law.users_at_half_efficiency, "peak_per_s": peak})
+        rows.append(
+            row | {"knee": law.users_at_peak_throughput, "half": law.users_at_half_efficiency, "peak_per_s": peak}
+        )
     return pd.DataFrame(rows)
 
 
@@ -176,7 +178,7 @@ def extrapolate_to_more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtra
                 f"fewer than {scalability_law.MIN_USER_LEVELS} numbers of users "
                 f"were measured on {format_arm_with_article(arm)}"
             )
-        if not laws[arm].fits:
+        if not laws[arm].is_good_fit:
             return f"the scalability law does not fit {format_arm_with_article(arm)}"
         nodes, rates = _collect_peak_rates_by_round(run, arm)
         peak_rates[nodes] = rates

@@ -9,7 +9,7 @@ from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import (
-    InterventionParameters,
+    BottleneckDiagnosisParameters,
     MultiProcessParameters,
     ReadArm,
     SingleWorkloadParameters,
@@ -21,7 +21,7 @@ from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 
 
 class ConcurrencySweep(
-    deprecation.LegacyAttributeSupport, SingleWorkloadParameters, MultiProcessParameters, InterventionParameters
+    deprecation.LegacyAttributeSupport, SingleWorkloadParameters, MultiProcessParameters, BottleneckDiagnosisParameters
 ):
     """Throughput and latency from one user to a thousand, on each arm."""
 

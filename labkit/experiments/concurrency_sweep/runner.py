@@ -7,7 +7,7 @@ import functools
 from concurrent.futures import Executor
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.experiments.bottleneck_interventions import run_interventions
+from labkit.experiments.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.read_load import prepare_read_load
@@ -33,5 +33,5 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
         levels = [functools.partial(dataclasses.replace, arrivals=ClosedLoop(users)) for users in p.levels]
         plan = plan_rounds(reads, p.rounds, ClosedLoop(1), p.step_s, levels)
         measure_rounds(reads, plan, p.repeat_disturbed)
-        run_interventions(reads, plan, p)
+        rerun_with_one_factor_changed(reads, plan, p)
     return run

@@ -139,8 +139,8 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
             "Throughput" if len(falling) == len(curves) else f"On {format_arm_with_article(falling[0].arm)}, throughput"
         )
         falling = falling if len(falling) == len(curves) else falling[:1]
-        if all(curve.arm in laws and laws[curve.arm].knee <= curve.max_users for curve in falling):
-            knees = [max(1, round(laws[curve.arm].knee)) for curve in falling]
+        if all(curve.arm in laws and laws[curve.arm].users_at_peak_throughput <= curve.max_users for curve in falling):
+            knees = [max(1, round(laws[curve.arm].users_at_peak_throughput)) for curve in falling]
             return f"{subject} falls beyond about {_format_users(knees)}."
         return f"{subject} was lower with {_format_users([curve.max_users for curve in falling])}."
     if rising := [curve for curve in curves if curve.plateau_users == curve.max_users]:

@@ -10,7 +10,7 @@ from labkit._internal import deprecation, names
 from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement, wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
-from labkit.analysis.plots.style import BLACK, BLUE, GREY, Sheet, new_figure, wrap_text
+from labkit.analysis.plots.style import BLACK, BLUE, GREY, FigureWithAltText, new_figure, wrap_text
 from labkit.experiments.cpu_budget.findings import compute_speedups
 from labkit.results.store import Run
 
@@ -41,7 +41,7 @@ def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def plot_speedup_by_budget(run: Run) -> Sheet:
+def plot_speedup_by_budget(run: Run) -> FigureWithAltText:
     """Draw the throughput ratios in one panel per CPU budget, on a common scale."""
     frame = with_workload_labels(run, compute_speedups(run))
     workloads = list(dict.fromkeys(frame["workload"]))

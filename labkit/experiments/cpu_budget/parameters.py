@@ -12,14 +12,15 @@ from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import ReadWorkload
-from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
+from labkit.experiments.parameter_types import OneOrMore, build_choice_conversion, join_list
 from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, make_first_replicas_arm
 
 MAX_REPLICAS = 8
 BudgetArm = Annotated[
-    Arm, one_of(PRIMARY_ONLY, *map(make_first_replicas_arm, range(1, MAX_REPLICAS)), REPLICAS, ALL_NODES)
+    Arm,
+    build_choice_conversion(PRIMARY_ONLY, *map(make_first_replicas_arm, range(1, MAX_REPLICAS)), REPLICAS, ALL_NODES),
 ]
 Budget = Literal["shared", "limited"]
 

@@ -8,13 +8,13 @@ from collections.abc import Callable
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments import cpu_quota
-from labkit.experiments.bottleneck_interventions import run_interventions
+from labkit.experiments.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.cpu_quota import format_workload_label as format_workload_label
 from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.offered_load import build_arrival_process
-from labkit.experiments.read_load import ReadLoad, prepare_read_load
+from labkit.experiments.read_load import PreparedReadLoad, prepare_read_load
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing import ServingNodes
@@ -41,12 +41,12 @@ def cpu_budget(parameters: CpuBudget) -> Run:
             plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s, budgets)
             measure_rounds(reads, plan, p.repeat_disturbed)
             compare_arms_per_workload(reads, plan, p)
-            run_interventions(reads, plan, p)
+            rerun_with_one_factor_changed(reads, plan, p)
     return run
 
 
 def _add_cpu_budget_to_block(
-    reads: ReadLoad,
+    reads: PreparedReadLoad,
     cpus: float | None,
     set_cpu_limit: Callable[[float | None], None],
     planned: ScheduledBlock[ServingNodes],
@@ -56,7 +56,7 @@ def _add_cpu_budget_to_block(
     budget = {"budget": "limited" if cpus else "shared", "node_cpus": cpus, "node_connections": per_node}
     return dataclasses.replace(
         planned,
-        cell=planned.cell.changed(workload=format_workload_label(planned.cell.workload, cpus), **budget),
-        target_provider=cpu_quota.with_connections_per_node(planned.target_provider, per_node),
+        cell=planned.cell.with_changes(workload=format_workload_label(planned.cell.workload, cpus), **budget),
+        target_provider=cpu_quota.copy_with_connections_per_node(planned.target_provider, per_node),
         prepare_servers=functools.partial(set_cpu_limit, cpus),
     )

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide, Stacked, Tone
+from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
@@ -100,7 +100,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     loads = group_by(cases, lambda case: case.workload)
     rows = (group_by(group, lambda case: case.budget).values() for group in loads.values())
     panels = [[_build_budget_bar_chart(group, axis_max, show_workload=len(loads) > 1) for group in row] for row in rows]
-    return Stacked([SideBySide(row) for row in panels])
+    return StackedCharts([SideBySideCharts(row) for row in panels])
 
 
 def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:

@@ -13,12 +13,19 @@ from matplotlib.lines import Line2D
 from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, format_percent_one_decimal
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import BLACK, GREY, Sheet, commit_level_marker, replication_mode_colour, style_context
+from labkit.analysis.plots.style import (
+    BLACK,
+    GREY,
+    FigureWithAltText,
+    commit_level_marker,
+    replication_mode_colour,
+    style_context,
+)
 
 _WIDTH_IN = 7.3  # Wider than the standard figure, to fit three panels side by side.
 
 
-def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
+def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> FigureWithAltText:
     """Plot lost rows, commit latency and outage by replication mode, with one row of panels per fault.
 
     `cells` and `trials` come from `findings`. On the left is a heat map of the largest loss of acknowledged rows, with
@@ -30,7 +37,7 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> Sheet:
     max_lost = max(2.0, float(cells["lost_max"].max()))
     with style_context():
         size = (_WIDTH_IN, (0.62 * len(modes) + 0.8) * len(faults) + 0.3)
-        sheet = Sheet(figsize=size, layout="constrained")
+        sheet = FigureWithAltText(figsize=size, layout="constrained")
         widths = [1.0 * max(2, len(levels)), 1.5, 1.5]
         panel_rows = sheet.subplots(len(faults), 3, sharex="col", sharey=True, squeeze=False, width_ratios=widths)
         for (left, middle, right), fault in zip(panel_rows, faults, strict=True):

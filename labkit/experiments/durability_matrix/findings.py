@@ -13,7 +13,7 @@ from labkit._internal.percentiles import percentile
 from labkit.analysis import frames
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement, format_percent_one_decimal
 from labkit.analysis.frames.failover_trials import (
-    add_headline_columns,
+    add_main_result_columns,
     is_synchronous,
     list_trial_validity_problems,
     summarize_trials_by_settings,
@@ -70,7 +70,10 @@ def tabulate_results(run: Run) -> pd.DataFrame:
 
 def tabulate_outages(run: Run) -> pd.DataFrame:
     """Tabulate outages by fault and by sync or async commit, skipping trials in which other programs used the CPU."""
-    all_trials, undisturbed_blocks = tabulate_durability_trials(run), set(select_undisturbed_trials(run)["block"])
+    all_trials, undisturbed_blocks = (
+        tabulate_durability_trials(run),
+        set(select_trials_without_cpu_interference(run)["block"]),
+    )
     rows = {}
     all_trials = all_trials.assign(waited=is_synchronous(all_trials))
     for (fault, waited), group in all_trials.groupby(["fault", "waited"], sort=False):
@@ -90,10 +93,10 @@ def tabulate_outages(run: Run) -> pd.DataFrame:
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return one row per mode, level and fault, with the standard columns workload, arm, requests_per_s and p99_ms."""
     frame = summarize_by_mode_level_and_fault(run)
-    return add_headline_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
+    return add_main_result_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
 
 
-def select_undisturbed_trials(run: Run) -> pd.DataFrame:
+def select_trials_without_cpu_interference(run: Run) -> pd.DataFrame:
     """Return the trials with usable timings, leaving out those during which other programs used the CPU."""
     all_trials = tabulate_durability_trials(run)
     return all_trials[~all_trials["block"].isin(frames.disturbed_blocks(run))]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from labkit._internal import deprecation
-from labkit._internal.sync_replication_setting import LEVELS, Replication, SyncCommitLevel
+from labkit._internal.sync_replication_setting import LEVELS, SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
 from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
@@ -46,7 +46,7 @@ class DurabilityMatrix(PrimaryLossParameters):
         return list_required_capabilities("faults", self.faults)
 
     @property
-    def combinations(self) -> list[tuple[Replication, PrimaryFault]]:
+    def combinations(self) -> list[tuple[SyncReplicationSetting, PrimaryFault]]:
         """All combinations of replication mode, synchronous_commit level and fault."""
         return [
             (mode.with_level(level), fault) for mode in self.modes for level in self.levels for fault in self.faults

@@ -8,7 +8,7 @@ from collections import Counter
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.trial import FailoverTrialSettings, run_trial
 from labkit.experiments.metrics_sampling import sample_host_cpu
@@ -41,7 +41,7 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
         GeneratorPool() as generators,
         Progress(activity, len(schedule), "trials", about_s=about_s) as bar,
     ):
-        run.drop_unfinished()
+        run.delete_unfinished_block_files()
         run.update(planned=Counter(f"{replication}/{replication.level} {fault}" for _, replication, fault in schedule))
         finished_blocks = {block.block for block in run.blocks}
         for number, replication, fault in schedule:
@@ -51,13 +51,13 @@ def durability_matrix(parameters: DurabilityMatrix) -> Run:
                 cluster = recreate_cluster(p.replicas)
                 with sample_host_cpu(run, cluster, generators.pids) as sampler:
                     block = run_trial(trial, cluster, run, generators, sampler)
-                    run.record_blocks(block.changed(took_s=time.monotonic() - began))
+                    run.record_blocks(block.with_changes(took_s=time.monotonic() - began))
             bar.update(number + 1)
     return run
 
 
 def _build_trial_settings(
-    p: DurabilityMatrix, number: int, replication: Replication, fault: PrimaryFault
+    p: DurabilityMatrix, number: int, replication: SyncReplicationSetting, fault: PrimaryFault
 ) -> FailoverTrialSettings:
     rng = random.Random(f"{p.seed}:{number}")
     # Promote even if rows will be lost. Otherwise the failover could be refused, leaving no loss to measure.

@@ -7,7 +7,7 @@ import math
 import pandas as pd
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.charts import Chart, GridCell, GridChart, SideBySide, Stacked, Tone
+from labkit.analysis.charts import Chart, GridCell, GridChart, SideBySideCharts, StackedCharts, Tone
 from labkit.analysis.charts.grid_chart import Legend
 from labkit.analysis.frames.failover_trials import is_synchronous, tabulate_durability_trials
 from labkit.analysis.statistics.intervals import proportion_upper_bound
@@ -153,7 +153,7 @@ def _build_confidence_follow_up(results: pd.DataFrame) -> FollowUp:
 
 
 def _build_latency_follow_up(run: Run) -> FollowUp:
-    undisturbed = findings.select_undisturbed_trials(run).dropna(subset="commit_p50_ms")
+    undisturbed = findings.select_trials_without_cpu_interference(run).dropna(subset="commit_p50_ms")
     spans = []
     for waited, group in _split_sync_from_async(undisturbed.assign(waited=is_synchronous(undisturbed))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
@@ -213,8 +213,8 @@ def build_summary_chart(run: Run) -> Chart | None:
         labelled = results.assign(kind=results["waited"].map(WAITING_LABELS))
         grids = [_build_loss_grid("Commits that …", hint, labelled, "kind", "fault")]
     tones = {cell.tone for grid in grids for subset in grid.rows.values() for cell in subset}
-    return Stacked(
-        [SideBySide(grids), Legend({label: tone for tone, label in _LEGEND_BY_TONE.items() if tone in tones})]
+    return StackedCharts(
+        [SideBySideCharts(grids), Legend({label: tone for tone, label in _LEGEND_BY_TONE.items() if tone in tones})]
     )
 
 

@@ -189,7 +189,7 @@ class FailoverDrill:
         abort_error = RunError(f"the drill was left {stopped_at}, unfinished" + (f"; {cause}" if cause else ""))
         if failover_steps.LOSE_PRIMARY in self._completed and failover_steps.REJOIN not in self._completed:
             assert self.cluster is not None
-            remedy = self.cluster.remedy("down", "removes it", purge=True)
+            remedy = self.cluster.make_remedy("down", "removes it", purge=True)
             abort_error = RunError(f"{abort_error.reason}. The cluster is not healthy", remedy=remedy)
         # Mark the run first: the process may be killed before the servers have stopped.
         self.run.set_status("failed", str(abort_error))

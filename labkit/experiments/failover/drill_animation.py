@@ -70,7 +70,7 @@ def _build_server_view(
         return ServerView(
             node.name,
             "replica" if is_replica else "primary",
-            wal_lsn=position.furthest,
+            wal_lsn=position.highest_lsn,
             replayed_lsn=position.replayed if is_replica else None,
             follows=primary.name if is_replica else None,
             wire="whole" if is_streaming or not is_replica else "cut",

@@ -8,11 +8,18 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import BLACK, GREY, Sheet, make_count_tick_formatter, new_figure, node_style
+from labkit.analysis.plots.style import (
+    BLACK,
+    GREY,
+    FigureWithAltText,
+    make_count_tick_formatter,
+    new_figure,
+    node_style,
+)
 from labkit.results.failover_steps import list_event_classes
 
 
-def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> Sheet:
+def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> FigureWithAltText:
     """Plot acknowledged rows per second around the fault, one line per node, and mark the main steps.
 
     `rows` comes from `findings.compute_acknowledged_write_rate`, and `steps` from `findings.load_step_times`.

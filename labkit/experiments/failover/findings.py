@@ -10,7 +10,7 @@ import pandas as pd
 from labkit._internal import deprecation
 from labkit._internal.lsn import format_lsn
 from labkit._internal.names import APPEND_ROWS
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, format_measurement
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.errors import RunUnreadable
@@ -54,7 +54,7 @@ Its write test ran 10 users for 5 minutes, during which the primary was killed.
 """
 
 
-def read_trial(run: Run) -> TrialBlock:
+def read_failover_result(run: Run) -> TrialBlock:
     """Return the result of the run's failover. Raises RunUnreadable if the step `read_back` has not run yet."""
     trials = run.blocks_of(TrialBlock)
     if not trials:
@@ -83,7 +83,7 @@ def load_step_times(run: Run) -> pd.DataFrame:
     failover in progress, return the steps so far. Raises RunUnreadable if the primary has not been lost yet.
     """
     events = run.events_of(Event)
-    trial = read_trial(run) if run.blocks else None
+    trial = read_failover_result(run) if run.blocks else None
     fault_ns = trial.fault_ns if trial is not None else _read_fault_time_ns(run)
     rows = []
     for event_class in list_event_classes():
@@ -135,7 +135,7 @@ def tabulate_promotion_candidates(run: Run) -> pd.DataFrame:
     Available once the step `decide` has run.
     """
     rows = []
-    for row in read_trial(run).decision if run.blocks else _read_latest_decision_table(run):
+    for row in read_failover_result(run).decision if run.blocks else _read_latest_decision_table(run):
         rows.append(
             {
                 "replica": row.node,
@@ -173,7 +173,7 @@ def tabulate_writes_by_outcome(run: Run) -> pd.DataFrame:
 
     For comparison, the last rows show the counts from the 2023 homework report that labkit reproduces.
     """
-    block, writes = read_trial(run), client_write_log.read_writes(run)
+    block, writes = read_failover_result(run), client_write_log.read_writes(run)
     outcome_labels = {
         "ok": "acknowledged",
         "ok-with-warning": "acknowledged with a warning: local only",
@@ -197,20 +197,20 @@ def tabulate_writes_by_outcome(run: Run) -> pd.DataFrame:
 
 
 @cache_per_run
-def _audit_new_primary(run: Run) -> audit.Audit:
+def _audit_new_primary(run: Run) -> audit.DataLossAudit:
     """Repeat the audit of the new primary's rows, using the tables stored with the run."""
-    return audit.audit_run(run, read_trial(run).block)
+    return audit.audit_run(run, read_failover_result(run).block)
 
 
 @cache_per_run
-def audit_all_servers(run: Run) -> dict[View, audit.Audit]:
+def audit_all_servers(run: Run) -> dict[View, audit.DataLossAudit]:
     """Return the row audit of each server whose rows were read after the failover.
 
     The keys are "promoted" (the new primary), "other" (a replica that was not promoted) and "old" (the old primary).
     The last two are checked only against the writes sent to the old primary, because they never received later ones.
     """
-    block = read_trial(run)
-    by_view: dict[View, audit.Audit] = {"promoted": _audit_new_primary(run)}
+    block = read_failover_result(run)
+    by_view: dict[View, audit.DataLossAudit] = {"promoted": _audit_new_primary(run)}
     writes = client_write_log.read_writes(run)
     other_views: tuple[View, ...] = ("other", "old")
     for view in other_views:
@@ -234,7 +234,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
 
 def list_lost_rows(run: Run, most: int = 20) -> pd.DataFrame:
     """Return up to `most` lost rows, each with its key and commit. Times are relative to the primary's failure."""
-    block, fault_ms = read_trial(run).block, read_trial(run).fault_ns / 1e6
+    block, fault_ms = read_failover_result(run).block, read_failover_result(run).fault_ns / 1e6
     rows = audit.tabulate_lost_rows(run, _audit_new_primary(run), block).head(most)
     if "commit_lsn" in rows:
         rows = rows.assign(commit_lsn=rows["commit_lsn"].map(_format_commit_lsn))
@@ -249,7 +249,7 @@ def tabulate_unreplicated_transactions(run: Run) -> pd.DataFrame:
 
     Raises RunUnreadable if the old primary has not been read yet.
     """
-    if not run.has("ghosts"):
+    if not run.has_table("ghosts"):
         if run.state == "running" and run.parameters.get(REJOIN.name):
             raise _build_step_not_reached_error(run, REJOIN)
         return pd.DataFrame(columns=["commit LSN", "committed", "rows", "first key", "last key"])
@@ -271,7 +271,7 @@ def compute_acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFr
 
     Columns: at_ms (the time from the fault to the middle of the bin), node and rows_per_s.
     """
-    block, writes = read_trial(run), client_write_log.read_writes(run)
+    block, writes = read_failover_result(run), client_write_log.read_writes(run)
     acknowledged = writes[writes["outcome"] == "ok"]
     since_fault_ms = (acknowledged["done_ns"] - block.fault_ns) / 1e6
     resumed_ms = ((block.first_after_ns or block.fault_ns) - block.fault_ns) / 1e6
@@ -289,15 +289,15 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     Columns: workload, arm, requests_per_s and p99_ms (before the fault), rto_ms, acknowledged, lost, recovered and gone
     (rows with an unknown outcome that are present and absent), verdict. Row counts are None if nothing was read back.
     """
-    block = read_trial(run)
+    block = read_failover_result(run)
     audited = _audit_new_primary(run)
     row = {
         "workload": APPEND_ROWS,
-        "arm": block.conditions_key,
+        "arm": block.comparison_group_key,
         "requests_per_s": block.rate_per_s,
         "p99_ms": block.commit_p99_ms,
         "rto_ms": block.rto_ms,
-        "acknowledged": audited.acknowledged,
+        "acknowledged": audited.acknowledged_count,
         **{name: audited.counts[name] for name in ("lost", "recovered", "gone")},
         "verdict": audited.verdict,
     }
@@ -306,14 +306,14 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
 
 def find_validity_problems(run: Run) -> list[str]:
     """Return why the run is invalid: an inconclusive row audit, or errors that the replication mode does not allow."""
-    block = read_trial(run)
+    block = read_failover_result(run)
     audited = _audit_new_primary(run)
     skipped_replica_audit = audit_all_servers(run).get("other") if find_skipped_better_replica(block) else None
     # If a replica that was not promoted has every row, then replication kept its guarantee, and the rows were lost by
     # promoting the wrong replica. Such a loss must not invalidate the run, so check it against asynchronous
     # replication, which allows lost rows.
     is_wrong_choice = skipped_replica_audit is not None and skipped_replica_audit.verdict == "true"
-    guarantee = Replication() if is_wrong_choice else block.replication
+    guarantee = SyncReplicationSetting() if is_wrong_choice else block.replication
     is_valid = audited.verdict == "true" or audit.is_loss_allowed(audited, guarantee)
     return [] if is_valid else [f"the audit {VERDICT_DESCRIPTIONS[audited.verdict]}: {audited.reason}"]
 

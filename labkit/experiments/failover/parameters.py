@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Annotated
 
 from labkit._internal import deprecation
-from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
+from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameter_types import Parsed, TextConversion
 from labkit.experiments.parameters import param, param_with_new_default
@@ -20,7 +20,7 @@ from labkit.experiments.server_parameters import (
 from labkit.ha.failover.policy import Policy
 from labkit.results.schema import TrialBlock
 
-AnyMode = Annotated[Replication, TextConversion(Replication.parse)]
+AnyMode = Annotated[SyncReplicationSetting, TextConversion(SyncReplicationSetting.parse)]
 
 
 class PrimaryLossParameters(ServerParameters):
@@ -72,7 +72,7 @@ class Failover(PrimaryLossParameters, ClusterParameters):
         return list_required_capabilities("fault", [self.fault])
 
     @property
-    def replication(self) -> Replication:
+    def replication(self) -> SyncReplicationSetting:
         """The replication setting that combines `mode` and `level`."""
         return self.mode.with_level(self.level)
 

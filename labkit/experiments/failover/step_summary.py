@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import deprecation
-from labkit.analysis.animation import Clip, Frame, build_replay_cell_output, render_replay_html, to_plain_text
+from labkit.analysis.animation import Frame, ReplayClip, build_replay_cell_output, render_replay_html, to_plain_text
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import CellOutput, display_outputs, html_output
+from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.formatting import format_measurement
 from labkit.results import failover_steps
 from labkit.results.failover_steps import StepDefinition
@@ -84,16 +84,16 @@ class DrillStatus:
         if self.frame is None:
             return table
         details = f"<details><summary>What exactly was done</summary>{table}</details>" if table else ""
-        return render_replay_html([Clip("", [self.frame])]) + details
+        return render_replay_html([ReplayClip("", [self.frame])]) + details
 
     def _ipython_display_(self) -> None:
         """Show the servers, and below them the events as text, which remains visible without JavaScript."""
-        diagrams = [CellOutput(build_replay_cell_output([Clip("", [self.frame])]))] if self.frame else []
+        diagrams = [CellOutput(build_replay_cell_output([ReplayClip("", [self.frame])]))] if self.frame else []
         event_items = [
             tag("li", f"{line.at_s:,.3f} s: {line.description}") for summary in self.summaries for line in summary
         ]
         caption = to_plain_text(self.frame.story) if self.frame else ""
-        display_outputs([*diagrams, html_output(tag("ul", event_items) if event_items else "", caption)])
+        display_outputs([*diagrams, build_html_output(tag("ul", event_items) if event_items else "", caption)])
 
     def _repr_pretty_(self, printer: Any, _: bool) -> None:
         printer.text(str(self))

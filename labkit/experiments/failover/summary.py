@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.charts import Annotation, Axis, Chart, PhaseChart, Plot, Segment, Series, Stacked
+from labkit.analysis.charts import Annotation, Axis, Chart, PhaseChart, Plot, Segment, Series, StackedCharts
 from labkit.analysis.summaries import caveats, formatting
 from labkit.experiments.failover import findings
 from labkit.results import client_write_log
@@ -31,7 +31,7 @@ _CHART_BINS = 70
 
 def summarize_run(run: Run) -> Answer:
     """Summarize the audit and the outage. CPU load from other programs does not affect the row counts."""
-    trial, audited = findings.read_trial(run), findings.audit_all_servers(run)["promoted"]
+    trial, audited = findings.read_failover_result(run), findings.audit_all_servers(run)["promoted"]
     loss_sentence, loss_phrase = _describe_loss(audited)
     outage = formatting.format_duration(trial.rto_ms)
     has_outage = trial.rto_ms is not None
@@ -42,7 +42,7 @@ def summarize_run(run: Run) -> Answer:
     )
     outage_ms = formatting.finite_or_none(trial.rto_ms)
     rows = (
-        KeyFigure(label="confirmed", measure="rows", value=audited.acknowledged),
+        KeyFigure(label="confirmed", measure="rows", value=audited.acknowledged_count),
         KeyFigure(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost)),
         KeyFigure(label="writes stopped", measure="ms", value=outage_ms, remark=phase_times),
     )
@@ -63,7 +63,7 @@ def summarize_run(run: Run) -> Answer:
     )
 
 
-def _describe_loss(audited: audit.Audit) -> tuple[str, str]:
+def _describe_loss(audited: audit.DataLossAudit) -> tuple[str, str]:
     """Return a sentence about the lost rows and its short form: "3 acknowledged rows are lost.", "3 rows lost"."""
     if audited.verdict == "unknown":
         return "Whether rows are lost is unknown.", "loss unknown"
@@ -87,12 +87,12 @@ def _build_summary_warnings(run: Run) -> list[Caveat]:
     return warnings
 
 
-def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp:
+def _explain_loss(run: Run, trial: TrialBlock, audited: audit.DataLossAudit) -> FollowUp:
     required_acks = trial.replication.guaranteed_replicas
     if audited.verdict == "unknown":
         return FollowUp(question="Why is the loss unknown?", answer=f"Because {audited.reason}.", section=_LOSS_SECTION)
     if not len(audited.lost):
-        acknowledged = format_quantity(audited.acknowledged or 0, "acknowledged row")
+        acknowledged = format_quantity(audited.acknowledged_count or 0, "acknowledged row")
         audit_scope = f"All {acknowledged} were looked up by key on {trial.new}."
         caveat = "" if required_acks else " No commit waited for a replica, so another kill may lose some."
         return FollowUp(question="How sure is this?", answer=audit_scope + caveat, section=_LOSS_SECTION)
@@ -108,7 +108,7 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.Audit) -> FollowUp
     return FollowUp(question="Why were rows lost?", answer=f"{reason}.", section=_LOSS_SECTION)
 
 
-def _suggest_other_mode(trial: TrialBlock, audited: audit.Audit) -> FollowUp:
+def _suggest_other_mode(trial: TrialBlock, audited: audit.DataLossAudit) -> FollowUp:
     if trial.replication.guaranteed_replicas:
         return FollowUp(
             question="What if commits did not wait?",
@@ -140,7 +140,7 @@ def _explain_replica_choice(run: Run, trial: TrialBlock) -> FollowUp:
     return FollowUp(question="Did the choice of replica matter?", answer=text, section="Who took over?")
 
 
-def _build_summary_notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> list[str]:
+def _build_summary_notes(run: Run, trial: TrialBlock, audited: audit.DataLossAudit) -> list[str]:
     notes = [f"Overridden: {reason}." for reason in trial.overridden]
     if (expected := float(run.parameters.get("expect_outage_ms") or 0)) and trial.rto_ms is not None:
         notes.append(
@@ -165,7 +165,7 @@ def _build_summary_notes(run: Run, trial: TrialBlock, audited: audit.Audit) -> l
 
 def _split_outage_into_phases(run: Run) -> list[Segment]:
     """Split the outage into consecutive phases, starting at the last row that the old primary acknowledged."""
-    trial = findings.read_trial(run)
+    trial = findings.read_failover_result(run)
     if trial.last_before_ns is None or trial.first_after_ns is None:
         return []
     begin, end = ((ns - trial.fault_ns) / 1e6 for ns in (trial.last_before_ns, trial.first_after_ns))
@@ -186,7 +186,7 @@ def _split_outage_into_phases(run: Run) -> list[Segment]:
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Chart acknowledged rows per second around the fault, with lost rows in red, above the phases of the outage."""
-    trial, audited = findings.read_trial(run), findings.audit_all_servers(run)["promoted"]
+    trial, audited = findings.read_failover_result(run), findings.audit_all_servers(run)["promoted"]
     writes = client_write_log.read_writes(run)
     acknowledged = writes[writes["outcome"] == "ok"]
     if not len(acknowledged):
@@ -225,4 +225,4 @@ def build_summary_chart(run: Run) -> Chart | None:
     phases = _split_outage_into_phases(run)
     if not phases:
         return plot
-    return Stacked([plot, PhaseChart(f"Where the {formatting.format_duration(trial.rto_ms)} went", phases)])
+    return StackedCharts([plot, PhaseChart(f"Where the {formatting.format_duration(trial.rto_ms)} went", phases)])

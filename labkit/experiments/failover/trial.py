@@ -11,7 +11,7 @@ from typing import Any, Self
 import psycopg
 
 from labkit._internal import deprecation
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import connection_reuse
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -25,7 +25,7 @@ from labkit.ha.failover.steps import FailoverSteps
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.write_load import WriteLoad
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.metrics.sampler import Sampler
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import failover_steps
@@ -43,7 +43,7 @@ class FailoverTrialSettings:
     """The settings of one failover trial. All trials of an experiment share the same `parameters`."""
 
     parameters: PrimaryLossParameters
-    replication: Replication
+    replication: SyncReplicationSetting
     fault: PrimaryFault
     policy: Policy
     before_s: float
@@ -103,7 +103,7 @@ class FailoverTrialSteps:
         """Start the writers, and let them write for `before_s`."""
         trial = self.settings
         if self._load is None:
-            workload = AppendRows(trial.parameters.rows_per_tx, trial.parameters.payload_bytes)
+            workload = AppendRowsWorkload(trial.parameters.rows_per_tx, trial.parameters.payload_bytes)
             self._positions.start()
             self._recorder.prepare_cluster(self.cluster, workload, _DEADLINE_S)
             self._load = write_load.start_writers(
@@ -140,7 +140,7 @@ class FailoverTrialSteps:
                 self._recorder.record_step(happened.FailureDetected, node=self.old_primary.name, reason=reason)
                 last_known_state = {"primary_lsn": detector.primary_lsn, "replication": detector.replication}
                 last_known_state["timeline"] = detector.timeline
-                last_known_state["sessions"] = detector.take_sessions()
+                last_known_state["sessions"] = detector.take_replica_connections()
         self._failover = FailoverSteps(
             self.cluster, self.old_primary, self.settings.policy, log=self._recorder.record_event, **last_known_state
         )
@@ -169,7 +169,7 @@ class FailoverTrialSteps:
         self.load.wait_acknowledged(deadline_s=_DEADLINE_S)
         self._recorder.record_step(happened.WritesResumed, node=self.new_primary.name)
         if snapshot is not None:
-            self._recorder.views["other"] = (snapshot.node.name, *snapshot.read())
+            self._recorder.views["other"] = (snapshot.node.name, *snapshot.read_rows_and_close())
         self.failover.close()
         self._close_audit_connections()
 
@@ -184,13 +184,13 @@ class FailoverTrialSteps:
         recorder, decision, read_ns = self._recorder, self.failover.decision, self.run.now_ns()
         assert decision is not None
         assert recorder.fault_timing is not None
-        recorder.read_primary(self.new_primary)
+        recorder.read_rows_on_primary(self.new_primary)
         audited_fields = recorder.audit_trial(self.load, self.old_primary, self.new_primary, read_ns)
         times_ns = {happened.FaultInjected.default_kind(): recorder.fault_timing.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": at_ns - self.run.epoch_ns for step, at_ns in times_ns.items()}
         self.trial_block = TrialBlock(
             **audited_fields,
-            decision=decision.table(),
+            decision=decision.tabulate_candidates(),
             choices=decision.choices,
             overridden=list(decision.refusals),
             times=times,
@@ -201,7 +201,7 @@ class FailoverTrialSteps:
         )
         if "other" in recorder.views:
             to_old_primary = recorder.writes[recorder.writes["node"].astype(str) == self.old_primary.name]
-            self.trial_block = self.trial_block.changed(
+            self.trial_block = self.trial_block.with_changes(
                 other_lost=len(audit.audit_writes(to_old_primary, recorder.views["other"][1]).lost)
             )
 
@@ -230,7 +230,7 @@ class FailoverTrialSteps:
             unreplicated_rows.record_unreplicated_rows(self.run, self.settings.block, unreplicated)
             self._recorder.views["old"] = (self.old_primary.name, old_rows[0], old_rows[1])
             readback.record_rows(self.run, self.settings.block, "old", *self._recorder.views["old"])
-            self.trial_block = self.trial_block.changed(views=list(self._recorder.views), ghosts=rows)
+            self.trial_block = self.trial_block.with_changes(views=list(self._recorder.views), ghosts=rows)
         # A replica with more WAL than the new primary cannot follow it, and must be rejoined too.
         for ahead in rules.list_replicas_ahead_of(decision.chosen, decision.survivors):
             if ahead.name in self.failover.left_behind and rules.may_be_promoted(ahead):
@@ -244,7 +244,7 @@ class FailoverTrialSteps:
             self._recorder.record_event,
         )
         self.cluster.wait_for_catchup(_DEADLINE_S)
-        self.trial_block = self.trial_block.changed(rejoined=method, back_ns=self.run.now_ns())
+        self.trial_block = self.trial_block.with_changes(rejoined=method, back_ns=self.run.now_ns())
 
     def close(self) -> None:
         """Stop the writers and close all connections. Commits that still wait for a replica get no outcome."""

@@ -6,7 +6,7 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.formatting import Table, format_measurement
+from labkit.analysis.formatting import UntruncatedTable, format_measurement
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.schema import ImportedBlock
@@ -32,7 +32,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     frame = tables.headline(run)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
     frame = frame.drop(index=_list_unrecorded_columns(run), level=1, errors="ignore")
-    return Table(frame.rename_axis(columns="sides: all requests"))
+    return UntruncatedTable(frame.rename_axis(columns="sides: all requests"))
 
 
 def _list_unrecorded_columns(run: Run) -> list[str]:
@@ -47,7 +47,7 @@ def tabulate_rounds(run: Run) -> pd.DataFrame:
     columns = {"seconds": frame["measured_s"].map(format_measurement), **tables.figures(frame, *shown)}
     if any(block.files for block in list_imported_blocks(run)):
         columns["files"] = pd.Series([", ".join(block.files) for block in list_imported_blocks(run)])
-    return Table(tables.by_arm(frame, columns, "number"))
+    return UntruncatedTable(tables.by_arm(frame, columns, "number"))
 
 
 deprecation.support_legacy_names(__name__)

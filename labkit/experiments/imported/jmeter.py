@@ -18,7 +18,7 @@ import numpy as np
 
 from labkit.errors import BadInput
 from labkit.experiments.imported import http_log_recordings, jmeter_duplicates, log_parsing
-from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
+from labkit.experiments.imported.log_parsing import ArrowColumnBuilder, LogColumns
 from labkit.experiments.imported.parsed_log import ParsedLog
 
 _ATTRIBUTES = {
@@ -119,7 +119,7 @@ class _XmlJtlReader:
     """A parser that collects the top-level samples. Nested samples are sub-results or the requests of a transaction."""
 
     def __init__(self, file: Path) -> None:
-        self._file, self._parser, self._columns = file, expat.ParserCreate(), ColumnBuilder(file, _COLUMNS)
+        self._file, self._parser, self._columns = file, expat.ParserCreate(), ArrowColumnBuilder(file, _COLUMNS)
         self._open_tags: list[str] = []
         self._sample: list[str] = []
         self._line = 0
@@ -177,4 +177,6 @@ class _XmlJtlReader:
         self._open_tags.pop()
 
     def _on_doctype(self, *_: object) -> None:
-        raise log_parsing.NotALog(f"{self._file} is not a JMeter JTL: it has a DOCTYPE; `jmeter -l FILE` writes a JTL")
+        raise log_parsing.NotARequestLog(
+            f"{self._file} is not a JMeter JTL: it has a DOCTYPE; `jmeter -l FILE` writes a JTL"
+        )

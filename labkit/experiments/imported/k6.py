@@ -17,7 +17,7 @@ import numpy as np
 from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 from labkit.experiments.imported import http_log_recordings, log_parsing
-from labkit.experiments.imported.log_parsing import ColumnBuilder, LogColumns
+from labkit.experiments.imported.log_parsing import ArrowColumnBuilder, LogColumns
 from labkit.experiments.imported.parsed_log import ParsedLog
 
 _REQUEST, _DROPPED = "http_req_duration", "dropped_iterations"
@@ -73,7 +73,7 @@ def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
 
 
 def _read_json_columns(file: Path, lines: Iterable[str], tags: list[str]) -> LogColumns:
-    columns, seen_tags, broken_line = ColumnBuilder(file, [*_REQUIRED_COLUMNS, *tags]), set[str](), 0
+    columns, seen_tags, broken_line = ArrowColumnBuilder(file, [*_REQUIRED_COLUMNS, *tags]), set[str](), 0
     for number, text in enumerate(lines, 1):
         if not (line := text.strip()):
             continue

@@ -13,7 +13,7 @@ from typing import TextIO
 from labkit._internal import paths, text_decoding
 from labkit.errors import BadInput
 from labkit.experiments.imported import jmeter, k6, parsed_log, pgbench, run_writer
-from labkit.experiments.imported.log_parsing import NotALog
+from labkit.experiments.imported.log_parsing import NotARequestLog
 from labkit.experiments.imported.parsed_log import DEFAULT_VARIANT_NAME, ParsedLog, RequestRecording, sanitize_name
 from labkit.results.store import Run
 
@@ -46,7 +46,9 @@ def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: 
                 empty += [sanitize_name(file.name)] * is_empty
                 # Skip a test script (.sql, .js, .jmx) even if it was passed by name, because the user's shell may have
                 # expanded `results/*` to include it.
-                if isinstance(error, NotALog) and (by_pattern or is_empty or file.suffix in (".sql", ".js", ".jmx")):
+                if isinstance(error, NotARequestLog) and (
+                    by_pattern or is_empty or file.suffix in (".sql", ".js", ".jmx")
+                ):
                     skipped[sanitize_name(file.name)] = error.reason
                 else:
                     problems += error.problems

@@ -56,26 +56,26 @@ It returns None if the line is not a data row.
 """
 
 
-class NotALog(BadInput):
+class NotARequestLog(BadInput):
     """Raised for a file that is not a request log, such as a test script in the same folder as the logs."""
 
 
-def build_not_a_log_error(file: Path, head: str, fallback_message: str) -> NotALog:
+def build_not_a_log_error(file: Path, head: str, fallback_message: str) -> NotARequestLog:
     """Build the error for a file that is not a log. It names the file's type if the first text, `head`, reveals it."""
-    return identify_non_log_file(file, head) or NotALog(f"{file} {fallback_message}")
+    return identify_non_log_file(file, head) or NotARequestLog(f"{file} {fallback_message}")
 
 
-def identify_non_log_file(file: Path, head: str) -> NotALog | None:
+def identify_non_log_file(file: Path, head: str) -> NotARequestLog | None:
     """Match the file's beginning, `head`, against `_KNOWN_NON_LOGS`. Return an error that names its type, or None."""
     kinds = (kind for pattern, kind in _KNOWN_NON_LOGS.items() if re.search(pattern, head[:4096], re.MULTILINE))
-    return next((NotALog(f"{file} is {kind}") for kind in kinds), None)
+    return next((NotARequestLog(f"{file} is {kind}") for kind in kinds), None)
 
 
 def read_lines(file: Path, text: TextIO) -> Iterator[str]:
-    """Yield a file's lines. Raises BadInput if a line is too long, or NotALog if that is the first line."""
+    """Yield a file's lines. Raises BadInput if a line is too long, or NotARequestLog if that is the first line."""
     for number, line in enumerate(iter(lambda: text.readline(MAX_LINE_LENGTH), ""), 1):
         if len(line) == MAX_LINE_LENGTH:
-            error = NotALog if number == 1 else BadInput
+            error = NotARequestLog if number == 1 else BadInput
             raise error(f"{file}, line {number}: more than {MAX_LINE_LENGTH:,} characters, the limit for a line")
         yield line
 
@@ -192,7 +192,7 @@ def strip_url_secrets(text: str) -> str:
     return re.sub(r"(/[^\s?/]*)\?[^\s\"]+", r"\1", re.sub(r"://[^/\s]*@", "://", text))
 
 
-class ColumnBuilder:
+class ArrowColumnBuilder:
     """Collects rows of text in Arrow columns, batch by batch. Python strings would take ten times the memory."""
 
     def __init__(self, file: Path, names: Sequence[str]) -> None:
@@ -266,7 +266,7 @@ def read_csv_columns(
     # because only the k6 reader passes one.
     width = max(positions if row_filter else positions[: len(required)]) + 1
     reader = csv.reader(itertools.chain(head[skipped:], text), delimiter=separator, skipinitialspace=True)
-    columns, short_line = ColumnBuilder(file, names), 0
+    columns, short_line = ArrowColumnBuilder(file, names), 0
     try:
         for row in reader:
             if not any(row) or (len(row) < width and not "".join(row).strip()):

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit.errors import BadInput
 
 SECOND_NS = 1_000_000_000
@@ -120,7 +120,7 @@ def build_request_rows(
 
 def sanitize_name(value: object) -> str:
     """Reduce untrusted text to one line of printable characters, which is safe to store in a run."""
-    return escape_controls(" ".join(str(value).split()), keep="")
+    return escape_control_characters(" ".join(str(value).split()), keep="")
 
 
 def find_overlong_names(names: Sequence[str]) -> list[str]:

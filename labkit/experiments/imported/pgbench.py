@@ -56,7 +56,7 @@ With -R or --sampling-rate the gaps are exponentially distributed, so only 3 in 
 """
 
 
-class EmptyLog(log_parsing.NotALog):
+class EmptyLog(log_parsing.NotARequestLog):
     """A log without transactions, as from a thread whose clients were all aborted in their first transaction."""
 
 

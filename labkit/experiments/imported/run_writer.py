@@ -33,7 +33,7 @@ from labkit.experiments.imported.parsed_log import (
     find_overlong_names,
 )
 from labkit.results import layout
-from labkit.results.schema import IMPORTED, SQLSTATE_DROPPED, Comparison, ImportedBlock, SettingDifference
+from labkit.results.schema import IMPORTED, SQLSTATE_DROPPED, ArmComparison, ImportedBlock, SettingDifference
 from labkit.results.store import Run, RunStore
 
 MAX_VARIANTS, MAX_WORKLOADS, MAX_BLOCKS = 12, 30, 2000
@@ -150,7 +150,7 @@ def store_run(
     zero_ns = min(segment.from_ns for segment in segments)
     first, *others = sides
     comparisons = [
-        Comparison(arm=side, against=first, differs=[SettingDifference(thing="side", before=first, after=side)])
+        ArmComparison(arm=side, against=first, differs=[SettingDifference(thing="side", before=first, after=side)])
         for side in others
     ]
     pauses = {id(test): _warn_of_long_pause(side, test) for side, rounds in sides.items() for test in rounds.values()}
@@ -297,7 +297,7 @@ def _build_block(number: int, segment: RecordingSegment, zero_ns: int, pause_war
 
 def _write_requests(run: Run, block: int, requests: pd.DataFrame, zero_ns: int) -> None:
     requests = requests.sort_values("end_ns", kind="stable")
-    with run.writer("ops", block) as part:
+    with run.open_table_writer("ops", block) as part:
         for first in range(0, len(requests), _ROW_GROUP_SIZE):
             rows = requests.iloc[first : first + _ROW_GROUP_SIZE]
             n, state = len(rows), rows["state"].cat

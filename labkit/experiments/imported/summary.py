@@ -45,7 +45,7 @@ def _build_summary(run: Run) -> Answer:
     changes = list(_build_change_rows(run)) if others else []
     rows = [row for _, row in changes] if others else list(_build_single_variant_rows(run))
     sides = group_by(changes, lambda pair: pair[0]).values()
-    offered = [offered_rates.find_client_limited_changes([row for _, row in side], all_blocks) for side in sides]
+    offered = [offered_rates.find_client_bound_throughput_rows([row for _, row in side], all_blocks) for side in sides]
     offered_rate_rows = [row for side in offered for row in side.client_limited]
     different_load_rows = [row for side in offered for row in side.different_rates]
     says, adds, short = (
@@ -120,7 +120,10 @@ def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
             low, high = comparison.relative_low, comparison.relative_high
             if low < -0.9 and high > 9:  # A CI from 0.1 to 10 times the baseline is too wide to be useful.
                 low = high = math.nan
-            yield comparison.arm, row.changed(low=formatting.finite_or_none(low), high=formatting.finite_or_none(high))
+            yield (
+                comparison.arm,
+                row.with_changes(low=formatting.finite_or_none(low), high=formatting.finite_or_none(high)),
+            )
 
 
 def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
@@ -181,7 +184,9 @@ def _describe_differences(
         reported = [row for row in tested_rows if row.measure == latency_measure] or tested_rows
         max_change = max(max(abs(row.low or 0), abs(row.high or 0)) for row in reported)
         where = f"in {_NOUNS[reported[0].measure]}"
-        says, adds, short = paired_changes.describe_no_effect("difference", reported, max_change, where, f" {where}")
+        says, adds, short = paired_changes.describe_no_significant_change(
+            "difference", reported, max_change, where, f" {where}"
+        )
         p99_rows = [row for row in with_interval if row.measure == _P99 and row.significant_direction != "nothing"]
         if other := next(iter([*p99_rows, *different_load_rows]), None):
             short = f"only {_describe_change(other)}" if p99_rows else f"no significant difference {where}"
@@ -231,7 +236,7 @@ def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) 
     if any(earlier[1] <= later[0] for earlier, later in itertools.pairwise(spans)):
         phrase = "The tests were not interleaved: drift over time looks like a difference between them"
         yield Caveat(phrase=phrase, tag="not in turns")
-    fewest = min(map(len, group_by(all_blocks, lambda block: block.conditions_key).values()))
+    fewest = min(map(len, group_by(all_blocks, lambda block: block.comparison_group_key).values()))
     if any(block.cut for block in all_blocks):
         phrase = "The rounds are pieces of one recording: they do not show the variation between tests"
         yield Caveat(phrase=phrase, tag="pieces")

@@ -14,7 +14,7 @@ from typing import Any
 from pydantic import Field
 
 from labkit._internal import names
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.names import INSERT, LOAD_TEST, Policy
 from labkit.clusters import connection_reuse
 from labkit.clusters.cluster import Cluster
@@ -22,12 +22,16 @@ from labkit.clusters.node import Node
 from labkit.clusters.sql import Role
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import notebook_parameters
-from labkit.experiments.capacity_checks import check_connections
-from labkit.experiments.load_parameters import InterventionParameters, SearchParameters, WorkloadOrScriptParameters
+from labkit.experiments.capacity_checks import check_connection_counts
+from labkit.experiments.load_parameters import (
+    BottleneckDiagnosisParameters,
+    SearchWorkloadParameters,
+    WorkloadOrScriptParameters,
+)
 from labkit.experiments.offered_load import OfferedLoadParameters
 from labkit.experiments.parameters import param, param_with_new_default
 from labkit.loadgen import dataset
-from labkit.loadgen.generator.spec import ClientSpec, LoadSpec, Target
+from labkit.loadgen.generator.spec import LoadSpec, MultiHostClientSpec, Target
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import READ_WORKLOADS
@@ -52,7 +56,7 @@ _MAX_NAME_LENGTH = 40
 _FOREVER_S = 1e9
 
 
-class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchParameters):
+class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchWorkloadParameters):
     """The options of a load test, which are validated like the parameters of an experiment."""
 
     experiment = LOAD_TEST
@@ -64,8 +68,8 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchP
     vus: int = param_with_new_default(OfferedLoadParameters, "vus", 10)
     duration_s: float = param(10.0, "measured seconds on each target", low=0.5, high=86_400)
     rounds: int = param_with_new_default(OfferedLoadParameters, "rounds", 1)
-    policy: Policy = param_with_new_default(InterventionParameters, "policy", "round-robin")
-    repeat_disturbed: int = param_with_new_default(InterventionParameters, "repeat_disturbed", 0)
+    policy: Policy = param_with_new_default(BottleneckDiagnosisParameters, "policy", "round-robin")
+    repeat_disturbed: int = param_with_new_default(BottleneckDiagnosisParameters, "repeat_disturbed", 0)
     rows_per_tx: int = param(1, "rows that one transaction of the workload insert writes", low=1, high=10_000)
     payload_bytes: int = param(64, "bytes of text in each inserted row", low=0, high=1_000_000)
 
@@ -126,7 +130,7 @@ class ValidatedLoadTest:
 
 
 @dataclass(frozen=True)
-class PrimaryWithFailover(ServingNodes):
+class FailoverAwarePrimaryTarget(ServingNodes):
     """The primary as a load target that follows a failover: on reconnecting, clients also try the `standbys`."""
 
     standbys: Sequence[Node] = ()
@@ -134,9 +138,11 @@ class PrimaryWithFailover(ServingNodes):
     def apply_routing(self, load: LoadSpec) -> LoadSpec:
         (primary,) = self.nodes
         targets = tuple(
-            Target(node.name, self.conninfo(node), 0, (primary.name,)) for node in (primary, *self.standbys)
+            Target(node.name, self.build_conninfo(node), 0, (primary.name,)) for node in (primary, *self.standbys)
         )
-        clients = ClientSpec(self.connections, lifetime_s=_FOREVER_S, target_session_attrs="primary", name=primary.name)
+        clients = MultiHostClientSpec(
+            self.connections, lifetime_s=_FOREVER_S, target_session_attrs="primary", name=primary.name
+        )
         return replace(load, targets=targets, clients=clients)
 
 
@@ -164,7 +170,7 @@ def validate_load_test(
     problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
     seeded = None
     if values["workload"] in READ_WORKLOADS and targets:
-        if seeded := dataset.find(next(iter(targets.values()))[0]):
+        if seeded := dataset.find_seeded_users(next(iter(targets.values()))[0]):
             values["users"] = max(100, seeded.spec.users)
         else:
             hint = "`labkit.seed(cluster, users=100_000)` fills it"
@@ -191,8 +197,8 @@ def validate_load_test(
         serving[arm] = ServingNodes(nodes, options.connections, options.policy)
         if in_background and on == "primary":
             standbys = [node for node in cluster.nodes if node not in nodes]
-            serving[arm] = PrimaryWithFailover(nodes, options.connections, standbys=standbys)
-    check_connections(options, serving)
+            serving[arm] = FailoverAwarePrimaryTarget(nodes, options.connections, standbys=standbys)
+    check_connection_counts(options, serving)
     return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note)
 
 
@@ -216,7 +222,9 @@ def _resolve_targets(
         problems.append("on: the dict names no target")
     for name, selection in on.items() if isinstance(on, Mapping) else [(None, on)]:
         is_name = (
-            isinstance(name, str) and 0 < len(name.strip()) <= _MAX_NAME_LENGTH and escape_controls(name, "") == name
+            isinstance(name, str)
+            and 0 < len(name.strip()) <= _MAX_NAME_LENGTH
+            and escape_control_characters(name, "") == name
         )
         if isinstance(on, Mapping) and not is_name:
             problems.append(

@@ -6,8 +6,13 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.formatting import OmittedTable, Table, build_placeholder_table, format_measurement
-from labkit.analysis.frames.diagnostics import find_error_rate_problems
+from labkit.analysis.formatting import (
+    NotebookOnlyPlaceholder,
+    UntruncatedTable,
+    build_placeholder_table,
+    format_measurement,
+)
+from labkit.analysis.frames.utilisation_and_validity import find_error_rate_problems
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
@@ -20,14 +25,14 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate all metrics of each target."""
     frame = tables.headline(run)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
-    return Table(frame.rename_axis(columns="targets: all requests"))
+    return UntruncatedTable(frame.rename_axis(columns="targets: all requests"))
 
 
 def tabulate_cluster_operations(run: Run) -> pd.DataFrame:
     """Tabulate the cluster operations, such as a kill or a promotion, that happened during the load."""
     if (faults := frames.faults(run)).empty:
-        return OmittedTable(build_placeholder_table("operations", "none during the load"))
-    return Table(
+        return NotebookOnlyPlaceholder(build_placeholder_table("operations", "none during the load"))
+    return UntruncatedTable(
         {"operation": faults["what"].to_numpy()},
         index=pd.Index(faults["second"].map(format_measurement), name="second"),
     )

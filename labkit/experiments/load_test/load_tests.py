@@ -25,7 +25,7 @@ from labkit.experiments.load_test.arguments import Targets, ValidatedLoadTest, v
 from labkit.experiments.load_test.seeding import precompute_user_keys
 from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
 from labkit.experiments.offered_load import build_arrival_process
-from labkit.experiments.read_load import ReadLoad, start_measurement
+from labkit.experiments.read_load import PreparedReadLoad, start_measurement
 from labkit.experiments.run_setup import run_on_existing_cluster, save_logs
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
@@ -176,7 +176,7 @@ class BackgroundLoad:
         self._exit_stack.__exit__(kind, error, trace)
 
 
-def _run_load_rounds(load: ReadLoad, request: ValidatedLoadTest) -> None:
+def _run_load_rounds(load: PreparedReadLoad, request: ValidatedLoadTest) -> None:
     p = request.options
     plan = plan_rounds(load, p.rounds, build_arrival_process(p), p.block_s)
     measure_rounds(load, plan, p.repeat_disturbed)
@@ -185,7 +185,7 @@ def _run_load_rounds(load: ReadLoad, request: ValidatedLoadTest) -> None:
 
 
 @contextlib.contextmanager
-def _run_load_in_thread(load: ReadLoad, request: ValidatedLoadTest) -> Iterator[None]:
+def _run_load_in_thread(load: PreparedReadLoad, request: ValidatedLoadTest) -> Iterator[None]:
     """Run the load in a background thread. Yield once its warm-up has ended, and stop the load on exit."""
     started, ended, stop_file = Future[int](), Future[None](), layout.make_stop_file_path(load.run.path)
     load = dataclasses.replace(load, stop_file=stop_file, on_start=started.set_result)
@@ -218,7 +218,7 @@ def _stop_load_and_wait(stop_file: Path, ended: Future[None]) -> None:
 
 
 @contextlib.contextmanager
-def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[ReadLoad]:
+def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[PreparedReadLoad]:
     """Create the run, and start the load generators and the metrics sampler.
 
     Until the with-block ends, operations on the cluster, such as a kill, are recorded as events of the run.

@@ -62,7 +62,7 @@ def _summarize_target_comparison(run: Run) -> Answer:
     rows, results = [], []
     for pair in pairs:
         for row in paired_changes.build_arm_comparison_rows(run, pair.arm, pair.against, metric):
-            rows.append(row.changed(label=arm_label(pair.arm)) if len(pairs) > 1 else row)
+            rows.append(row.with_changes(label=arm_label(pair.arm)) if len(pairs) > 1 else row)
             results.append(f"{arm_label(pair.arm)} against {arm_label(pair.against)}: {_describe_change(row, noun)}")
     says, *adds = [f"{capitalize_first(result)}." for result in results] or ["Nothing was compared."]
     return Answer(

@@ -64,7 +64,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
         raise BadInput(problems)
     cluster = attach_cluster(p.cluster)
     check_free_connections(cluster, p.writers)
-    stall_diagnosis.check_sync_replicas(cluster.primary())
+    stall_diagnosis.check_enough_sync_replicas(cluster.primary())
     for warning in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
         print_notice(warning)
     with cluster.primary().session() as connection:
@@ -78,7 +78,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
         GeneratorPool() as generators,
         Progress("trials", p.trials, "trials")
         if p.fault_command
-        else Progress("watching", p.trials * p.effective_watch_s, "s") as bar,
+        else Progress("watching", p.trials * p.effective_fault_duration_s, "s") as bar,
     ):
         declaration = MANAGER_DECLARATIONS[EXTERNAL_MANAGER]
         run.update(
@@ -102,16 +102,17 @@ def run_attached_trials(p: ManagedFailover) -> Run:
 
 
 def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
-    """Prompt the user to cause the fault by hand, keep writing for `effective_watch_s`, and record the trial."""
+    """Prompt the user to cause the fault, keep writing for `effective_fault_duration_s`, and record the trial."""
     p, old = observer.p, observer.old
     observer.keep_writing(p.before_s)
     observer.record_fault(old, SignalTiming(time.monotonic_ns()))
     print_notice(
         f"now: cause the fault that you want to test. {old.name} ({old.host}:{old.port}) is primary; labkit "
-        f"writes to {SCRATCH_TABLE} and watches for {p.effective_watch_s:g} s"
+        f"writes to {SCRATCH_TABLE} and watches for {p.effective_fault_duration_s:g} s"
     )
     observer.keep_writing(
-        p.effective_watch_s, lambda waited_s: bar.update(observer.block * p.effective_watch_s + waited_s)
+        p.effective_fault_duration_s,
+        lambda waited_s: bar.update(observer.block * p.effective_fault_duration_s + waited_s),
     )
     print_notice("done: stopping the writers and reading the rows back")
     observer.run.record_blocks(_stop_and_audit(observer, cluster))
@@ -124,10 +125,10 @@ def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress)
     """
     trial = UserCommandTrial(observer, cluster)
     trial.execute()
-    block = _stop_and_audit(observer, cluster).changed(healed_ns=trial.healed_ns)
+    block = _stop_and_audit(observer, cluster).with_changes(healed_ns=trial.healed_ns)
     if block.new not in (None, block.old):
         by_itself = None if observer.p.repair_command else trial.back_ns is not None
-        block = block.changed(back_ns=trial.back_ns, by_itself=by_itself)
+        block = block.with_changes(back_ns=trial.back_ns, by_itself=by_itself)
     observer.run.record_blocks(block)
     outage = "writes did not resume" if block.rto_ms is None else f"no writes for {block.rto_ms / 1e3:.2f} s"
     print_notice(f"trial {observer.block}: {outage}; {block.new or 'no server'} is primary; {block.reason}")
@@ -195,8 +196,8 @@ class UserCommandTrial:
         if wait_healthy(self._cluster, observer.replication, p.return_s) is not observer.old:
             raise ClusterError(f"{observer.old.name} is no longer the primary, though fault_command was not run yet")
         print_notice(f"trial {observer.block}: running fault_command, with {observer.old.name} as primary")
-        ledger_path = layout.ledger_path(observer.run.path, observer.block)
-        with contextlib.closing(client_write_log.LedgerTail(ledger_path)) as tail:
+        ledger_path = layout.write_log_path(observer.run.path, observer.block)
+        with contextlib.closing(client_write_log.WriteLogTail(ledger_path)) as tail:
             tail.read_new()
             observer.record_fault(observer.old, SignalTiming(time.monotonic_ns()))
             try:
@@ -221,7 +222,7 @@ class UserCommandTrial:
             **build_node_environment("LABKIT_PRIMARY", primary),
         }
 
-    def _keep_writing_during_fault(self, tail: client_write_log.LedgerTail) -> None:
+    def _keep_writing_during_fault(self, tail: client_write_log.WriteLogTail) -> None:
         """Keep the writers running until it is time to repair the fault.
 
         If `watch_s` is set, wait that long. Otherwise wait for a sign of the fault (a write stalls or fails, or the
@@ -245,7 +246,7 @@ class UserCommandTrial:
             )
             pause_ns = max(later - earlier for earlier, later in itertools.pairwise([*acknowledged_ns, now_ns]))
             rows += len(acknowledged_ns) - 1
-            new_claims = sum(claim.from_ns > observer.fault_ns for claim in observer.claims.list_claims())
+            new_claims = sum(claim.from_ns > observer.fault_ns for claim in observer.claims.list_primary_periods())
             previous_claims, claims = claims, (1 + new_claims, observer.claims.current_primaries())
             writes_stalled = pause_ns / 1e9 > _STALL_S + p.think_s or any(
                 entry.kind != client_write_log.OK for entry in outcomes

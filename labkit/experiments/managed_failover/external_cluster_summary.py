@@ -32,7 +32,7 @@ def uses_fault_command_or_proxy(run: Run) -> bool:
     return bool(run.parameters.get("fault_command") or run.parameters.get("through"))
 
 
-def adapt_summary_to_own_cluster(run: Run, general_summary: Answer) -> Answer:
+def adapt_summary_to_external_cluster(run: Run, general_summary: Answer) -> Answer:
     """Rewrite the standard summary of a run so that it describes the user's own cluster."""
     (result,), through = iter_rows(summarize_by_manager_and_fault(run)), run.parameters.get("through")
     outage = format_outage(result.rto_p50_ms)
@@ -46,12 +46,14 @@ def adapt_summary_to_own_cluster(run: Run, general_summary: Answer) -> Answer:
         longest = format_outage(result.rto_max_ms)
         heading = f"Writes stopped for {outage} (median of {result.timed} trials; longest: {longest})."
     lost, split_brain, _ = general_summary.next
-    return general_summary.changed(
+    return general_summary.with_changes(
         question=QUESTION,
         says=heading,
         short=f"no writes for {outage}" if math.isfinite(result.rto_p50_ms) else "outage unknown",
         setup=f"{result.mode}/{result.level}" + f", through {through}" * bool(through),
-        rows=[row.changed(label="your cluster", **_get_median_outage_with_ci(result)) for row in general_summary.rows],
+        rows=[
+            row.with_changes(label="your cluster", **_get_median_outage_with_ci(result)) for row in general_summary.rows
+        ],
         doubts=[
             *_build_summary_warnings(run, result),
             *(warning for warning in general_summary.doubts if warning.tag in ("no end", "no writes")),

@@ -23,7 +23,7 @@ from labkit.analysis.plots.style import (
     ORANGE,
     SKY,
     VERMILLION,
-    Sheet,
+    FigureWithAltText,
     make_message_figure,
     new_figure,
     node_style,
@@ -31,7 +31,7 @@ from labkit.analysis.plots.style import (
     wrap_text,
 )
 from labkit.experiments.managed_failover.findings import classify_recovery_actions, format_seconds_with_unit
-from labkit.results.schema import AcknowledgementSpan, ManagedFailoverBlock, PrimaryClaim, SplitBrain
+from labkit.results.schema import AcknowledgementSpan, ManagedFailoverBlock, ReportedPrimaryPeriod, SplitBrain
 
 _ROW_HEIGHT_IN = 0.28
 _PALE_ALPHA = 0.35
@@ -42,7 +42,7 @@ _SEGMENT_COLOURS = dict(zip(PHASES, (VERMILLION, ORANGE, SKY), strict=True)) | {
 """The colour of each segment of an outage bar, keyed by the event that ends the segment."""
 
 
-def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> Sheet:
+def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> FigureWithAltText:
     """Plot the outage of every manager and preset, with one panel per fault and the shortest outage first.
 
     Pass `findings.tabulate_managed_trials(run)` as `trials`, and `findings.summarize_by_manager_and_fault(run)` as
@@ -74,7 +74,7 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
         end_s = _compute_axis_end_s(pd.concat([arm for arms in panels.values() for arm in arms]))
         for ax, (fault, arms) in zip(axes, panels.items(), strict=True):
             _draw_outage_bars(ax, arms, end_s)
-            _draw_documented_ranges(ax, arms, shown[shown["fault"] == fault], end_s)
+            _draw_documented_outage_bounds(ax, arms, shown[shown["fault"] == fault], end_s)
             ax.set_title(fault, loc="left")
         axes[0].set_xlim(0, end_s * 1.2)
         axes[-1].set_xlabel("time without an acknowledged row, s")
@@ -144,7 +144,7 @@ def _compute_phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
     return {str(name): float(value) for name, value in clipped.median().items()}
 
 
-def _draw_documented_ranges(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFrame, end_s: float) -> None:
+def _draw_documented_outage_bounds(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFrame, end_s: float) -> None:
     """Mark the outage range that each manager's documentation predicts: a bracket, or an arrow if it is too long."""
     positions = {trials["arm"].iloc[0]: position for position, trials in enumerate(arms)}
     for row in iter_rows(cells[cells["promised_high_s"].notna()].drop_duplicates("arm")):
@@ -157,7 +157,7 @@ def _draw_documented_ranges(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFr
             ax.plot([low, high], [y, y], "|-", color=BLACK, linewidth=1, markersize=5)
 
 
-def plot_failover_tradeoffs(arms: pd.DataFrame) -> Sheet:
+def plot_failover_tradeoffs(arms: pd.DataFrame) -> FigureWithAltText:
     """Plot three results per manager and preset: the outage, and the shares of needless failovers and lossy trials.
 
     A failover is needless if the old primary could still serve. A trial is lossy if it lost acknowledged rows. Pass
@@ -208,10 +208,10 @@ def _draw_proportion_bar(ax: Axes, position: float, hits: int, total: int, colou
     _draw_bar_label(ax, text, share, position, color=BLACK if colour == GREY else colour)
 
 
-def plot_split_brain(block: ManagedFailoverBlock) -> Sheet:
+def plot_split_brain(block: ManagedFailoverBlock) -> FigureWithAltText:
     """Plot when each node reported itself as primary, and when it acknowledged rows, in one trial.
 
-    `block` is usually `findings.worst_split_brain_trial(run)`.
+    `block` is usually `findings.find_worst_split_brain_trial(run)`.
     """
     nodes = sorted({claim.node for claim in block.claims} | {span.node for span in block.acknowledged})
     if not nodes:
@@ -239,7 +239,7 @@ def plot_split_brain(block: ManagedFailoverBlock) -> Sheet:
         ax.grid(visible=False, axis="y")
         ax.set_xlabel(f"time since {block.fault}, s")
         sheet.suptitle(
-            f"{wrap_text(_describe_primaries(block), 66)}\n{block.conditions_key}", x=0.01, ha="left", fontsize=10
+            f"{wrap_text(_describe_primaries(block), 66)}\n{block.comparison_group_key}", x=0.01, ha="left", fontsize=10
         )
         sheet.legend(handles=handles, loc="outside lower right", ncols=3, handlelength=1.2)
     sheet.alt = f"When each node claimed to be primary, and when it acknowledged rows. {_describe_primaries(block)}"
@@ -254,7 +254,7 @@ def _draw_spans(
 
 
 def _get_seconds_since_fault(
-    block: ManagedFailoverBlock, span: PrimaryClaim | AcknowledgementSpan | SplitBrain | ManagedFailoverBlock
+    block: ManagedFailoverBlock, span: ReportedPrimaryPeriod | AcknowledgementSpan | SplitBrain | ManagedFailoverBlock
 ) -> tuple[float, float]:
     """Convert the `from_ns` and `to_ns` of `span` to seconds since the trial's fault."""
     return (span.from_ns - block.fault_ns) / 1e9, (span.to_ns - block.fault_ns) / 1e9

@@ -13,7 +13,7 @@ from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement, format_percent_one_decimal
 from labkit.analysis.frames.failover_trials import (
-    add_headline_columns,
+    add_main_result_columns,
     is_synchronous,
     list_trial_validity_problems,
     summarize_data_loss,
@@ -39,13 +39,13 @@ deprecation.support_legacy_names(__name__)
 __all__ = [
     "classify_recovery_actions",
     "find_validity_problems",
+    "find_worst_split_brain_trial",
     "summarize_by_manager_and_fault",
     "summarize_by_manager_preset",
     "summarize_primary_restarts",
     "tabulate_main_metrics",
     "tabulate_managed_trials",
     "tabulate_results",
-    "worst_split_brain_trial",
 ]
 _GROUPING_COLUMNS = ["manager", "preset", "arm", "fault", "mode", "level"]
 _TOLERANCE_MS = 100.0
@@ -143,7 +143,7 @@ def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str],
     rto = timed["rto_ms"].to_numpy(dtype=float)
     documented_ranges = declaration.promises if declaration else {}
     documented_min_s, documented_max_s = documented_ranges.get(str(group["fault"].iloc[0]), (np.nan, np.nan))
-    p50, low, high = map(float, intervals.median(rto))
+    p50, low, high = map(float, intervals.median_with_interval(rto))
     net = rto - timed["client_ms"].mask(timed["through"]).fillna(0).to_numpy(dtype=float)
     promoted = timed[timed["failed_over"] & ~timed["restarted"]]
     comparable = timed if promoted.empty else promoted
@@ -154,7 +154,7 @@ def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str],
         **dict(zip(_RTO_COLUMNS, (p50, low, high), strict=True)),
         "rto_min_ms": float(rto.min()) if len(rto) else np.nan,
         "rto_max_ms": float(rto.max()) if len(rto) else np.nan,
-        **dict(zip(_NET_COLUMNS, map(float, intervals.median(net)), strict=True)),
+        **dict(zip(_NET_COLUMNS, map(float, intervals.median_with_interval(net)), strict=True)),
         "net_min_ms": float(net.min()) if len(net) else np.nan,
         "net_max_ms": float(net.max()) if len(net) else np.nan,
         "client_ms": float(timed["client_ms"].median()),
@@ -261,7 +261,7 @@ def summarize_primary_restarts(run: Run) -> pd.DataFrame:
     )
 
 
-def worst_split_brain_trial(run: Run) -> ManagedFailoverBlock:
+def find_worst_split_brain_trial(run: Run) -> ManagedFailoverBlock:
     """Return the trial with the worst split brain: the most rows acknowledged by two nodes at the same time.
 
     If there are no such rows, return the trial in which two nodes claimed to be primary for longest. Raises
@@ -335,7 +335,7 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """
     frame = summarize_by_manager_and_fault(run)
     labels = frame["arm"] + " " + frame["fault"] + " " + frame["mode"] + "/" + frame["level"]
-    return add_headline_columns(frame, labels).replace(np.inf, np.nan)
+    return add_main_result_columns(frame, labels).replace(np.inf, np.nan)
 
 
 def find_validity_problems(run: Run) -> list[str]:

@@ -12,11 +12,11 @@ from pydantic import Field, PlainSerializer
 
 from labkit._internal import deprecation, names
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
+from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments import sensitive_parameters
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.experiments.parameter_types import OneOrMore, TextConversion, join_list, one_of
+from labkit.experiments.parameter_types import OneOrMore, TextConversion, build_choice_conversion, join_list
 from labkit.experiments.parameters import param, param_with_new_default
 from labkit.experiments.server_parameters import ServerParameters, SyncMode, find_sync_mode_problems
 from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
@@ -36,7 +36,7 @@ AnyFault = Annotated[
     ManagedFault,
     TextConversion(ManagedFault.parse, choices=tuple(str(ManagedFault.parse(name)) for name in FAULT_TYPES)),
 ]
-Preset = Annotated[str, one_of(*_PRESETS)]
+Preset = Annotated[str, build_choice_conversion(*_PRESETS)]
 _NOT_FROM_FILE_HINT = "never read from a file or notebook cell"
 _URI = re.compile(r"postgres(ql)?://([^@/]*@)?[^@/?=\s]*(/[^@?=]*)?(\?[^@]*)?")
 """The URI forms whose secrets `_strip_secrets` can remove. This is only a rough check; libpq parses the URI later."""
@@ -60,7 +60,7 @@ class TrialCombination:
     manager: names.Manager
     preset: str
     fault: ManagedFault
-    replication: Replication
+    replication: SyncReplicationSetting
 
     @property
     def arm(self) -> tuple[names.Manager, str]:
@@ -72,7 +72,10 @@ class TrialCombination:
 
 
 @deprecation.accept_legacy_members(
-    drawn="sample_delay_and_seed", cells="combinations", left_out="skipped_cases", watched_s="effective_watch_s"
+    drawn="sample_delay_and_seed",
+    cells="combinations",
+    left_out="skipped_cases",
+    watched_s="effective_fault_duration_s",
 )
 class ManagedFailover(ServerParameters):
     """Test cluster managers under write load and faults, for outages, lost rows and split brain.
@@ -183,15 +186,14 @@ class ManagedFailover(ServerParameters):
         if self.fault_command:
             trials = format_quantity(self.trials, "trial")
             return f"Next: {trials} with your commands, each as long as your cluster needs."
-        return (
-            f"Next: write to your servers, prompt you to cause the fault, and watch for {self.effective_watch_s:g} s."
-        )
+        watch_s = self.effective_fault_duration_s
+        return f"Next: write to your servers, prompt you to cause the fault, and watch for {watch_s:g} s."
 
     def _list_available_presets(self) -> list[str]:
         return list(dict.fromkeys(preset for name in self.manager for preset in MANAGER_DECLARATIONS[name].presets))
 
     @property
-    def effective_watch_s(self) -> float:
+    def effective_fault_duration_s(self) -> float:
         """`watch_s`, or its default if it is 0.
 
         This is the duration of a fault that leaves PostgreSQL running, unless the fault specifies its own. With

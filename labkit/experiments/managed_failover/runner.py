@@ -25,9 +25,14 @@ from labkit.clusters.system import processes
 from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
 from labkit.experiments.managed_failover.attached_trials import run_attached_trials
 from labkit.experiments.managed_failover.parameters import EXTERNAL_MANAGER, ManagedFailover, TrialCombination
-from labkit.experiments.managed_failover.trial import ManagedTrial
+from labkit.experiments.managed_failover.trial import ManagedFailoverTrial
 from labkit.experiments.metrics_sampling import sample_host_cpu
-from labkit.experiments.run_setup import open_interrupted_run, open_recorded_run, run_on_custom_clusters, save_logs
+from labkit.experiments.run_setup import (
+    open_interrupted_run,
+    open_recorded_run,
+    open_run_with_cluster_factory,
+    save_logs,
+)
 from labkit.ha import managers
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
@@ -69,11 +74,11 @@ def managed_failover(parameters: ManagedFailover) -> Run:
     description = f"{format_quantity(len(schedule), 'trial')}: a fault, then waiting for the manager"
     total_s = sum(_BUILTIN_TRIAL_S if trial.manager == "labkit" else _TRIAL_S for _, trial in schedule)
     with (
-        run_on_custom_clusters(p, partial(_start_cluster, p), resumed, names[1:]) as (run, recreate),
+        open_run_with_cluster_factory(p, partial(_start_cluster, p), resumed, names[1:]) as (run, recreate),
         contextlib.ExitStack() as stack,
         Progress(description, len(schedule), "trials", about_s=total_s / len(names)) as bar,
     ):
-        run.drop_unfinished()
+        run.delete_unfinished_block_files()
         _record_schedule(run, p, schedule, versions, missing)
         finished_trials = {block.block for block in run.blocks}
         bar.update(len(finished_trials))
@@ -113,7 +118,7 @@ def _run_trial(
     """Run a trial and record it. Retry on a new cluster if the cluster or the trial fails before the fault."""
     for attempt in range(1, _MAX_ATTEMPTS + 1):
         began = time.monotonic()
-        trial: ManagedTrial | None = None
+        trial: ManagedFailoverTrial | None = None
         try:
             if worker.cluster is None or worker.arm != combination.arm:
                 worker.cluster, worker.arm = recreate(combination, worker.name), combination.arm
@@ -123,17 +128,17 @@ def _run_trial(
                 cluster,
                 worker.generators.pids,
                 interval_s=_CPU_SAMPLE_INTERVAL_S,
-                beside=OtherWorkerPids(worker),
+                beside=OtherWorkersPostmasterPids(worker),
                 block=number,
             ) as sampler:
-                trial = ManagedTrial(p, run, number, combination, cluster)
+                trial = ManagedFailoverTrial(p, run, number, combination, cluster)
                 block = trial.execute(worker.generators, sampler)
-                run.record_blocks(block.changed(took_s=time.monotonic() - began))
+                run.record_blocks(block.with_changes(took_s=time.monotonic() - began))
         except (ClusterError, LoadError) as error:
             if worker.ended or attempt == _MAX_ATTEMPTS or (trial is not None and trial.fault_timing):
                 raise
             run.record_event(events.TrialSetupFailed(block=number, reason=str(error)))
-            run.drop_unfinished(number)
+            run.delete_unfinished_block_files(number)
             worker.cluster = None
             continue
         failed_sync_audit = block.verdict == "false" and combination.replication.guaranteed_replicas
@@ -244,7 +249,7 @@ class TrialWorker:
     """True once another worker has failed or the run was interrupted. The cluster is then removed and not recreated."""
 
 
-class OtherWorkerPids(Sequence[int]):
+class OtherWorkersPostmasterPids(Sequence[int]):
     """A live view of the postmaster PIDs in the other workers' clusters, including clusters that are starting."""
 
     def __init__(self, worker: TrialWorker) -> None:
@@ -254,7 +259,7 @@ class OtherWorkerPids(Sequence[int]):
         for other in self._worker.others:
             cluster_state = state.read_cluster_state(paths.clusters_folder(), other.name)
             for node in cluster_state.nodes if cluster_state else ():
-                if postmaster := processes.find_postmaster(node.data):
+                if postmaster := processes.find_postmaster(node.data_directory):
                     yield postmaster.pid
 
     def __getitem__(self, index: int) -> int:  # type: ignore[override]

@@ -14,7 +14,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.charts import Bar, BarChart, Chart, Segment, SideBySide
+from labkit.analysis.charts import Bar, BarChart, Chart, Segment, SideBySideCharts
 from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, get_manager_presets, tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -73,7 +73,7 @@ def summarize_run(run: Run) -> Answer:
         notes=tuple(_build_summary_notes(run, results, managers)),
     )
     if external_cluster_summary.uses_fault_command_or_proxy(run):
-        return external_cluster_summary.adapt_summary_to_own_cluster(run, summary)
+        return external_cluster_summary.adapt_summary_to_external_cluster(run, summary)
     return summary
 
 
@@ -336,7 +336,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     times = [ms for rows in panels for row in rows for ms in (row.net_p50_ms, row.net_high_ms) if np.isfinite(ms)]
     if not times:
         return None
-    return SideBySide([_build_outage_bar_chart(rows, max(times), _find_shared_preset(run)) for rows in panels])
+    return SideBySideCharts([_build_outage_bar_chart(rows, max(times), _find_shared_preset(run)) for rows in panels])
 
 
 def _build_outage_bar_chart(rows: Sequence[Any], axis_max_ms: float, preset: str) -> BarChart:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from labkit._internal import deprecation
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, LoadError, WaitTimeout
@@ -20,8 +20,8 @@ from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.ha.managers.role_monitor import RoleMonitor
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.spec import ClientSpec
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.generator.spec import MultiHostClientSpec
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.metrics.sampler import Sampler
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results.checkers import outages
@@ -43,13 +43,13 @@ class TrialObserver(readback.FailoverTrialRecorder):
     """
 
     def __init__(
-        self, p: ManagedFailover, run: Run, block: int, replication: Replication, fault: str, seed: int
+        self, p: ManagedFailover, run: Run, block: int, replication: SyncReplicationSetting, fault: str, seed: int
     ) -> None:
         super().__init__(run, block, replication, fault, seed)
         self.p = p
 
     @contextlib.contextmanager
-    def run_writers(self, cluster: Cluster, generators: GeneratorPool, workload: AppendRows) -> Iterator[None]:
+    def run_writers(self, cluster: Cluster, generators: GeneratorPool, workload: AppendRowsWorkload) -> Iterator[None]:
         """Run the writers for the duration of the with-block. Their table must already exist."""
         p, self.old = self.p, cluster.primary()
         self._table, self._version = workload.table, cluster.version
@@ -62,7 +62,7 @@ class TrialObserver(readback.FailoverTrialRecorder):
                 self.run,
                 generators,
                 workload,
-                writers=ClientSpec(
+                writers=MultiHostClientSpec(
                     p.writers, p.lifetime_s, balancer_conninfo=p.through and proxy_uri.build_writer_conninfo(p.through)
                 ),
                 think_s=p.think_s,
@@ -110,20 +110,20 @@ class TrialObserver(readback.FailoverTrialRecorder):
         read_ns = self.run.now_ns()
         if final_primary is not None:
             try:
-                self.read_primary(final_primary, self._table)
+                self.read_rows_on_primary(final_primary, self._table)
             except ClusterError as error:
                 why_no_primary = f"{final_primary.name} could not be read: {error.reason}"
         return ManagedFailoverBlock(
             **self.audit_trial(self.load, self.old, final_primary, read_ns, why_no_primary),
             postgresql=self._version,
-            claims=self.claims.list_claims(),
+            claims=self.claims.list_primary_periods(),
             acknowledged=outages.find_acknowledgement_spans(self.writes, self.keys_on_primary),
             split_brain=outages.detect_split_brain(self.writes, self.keys_on_primary),
             **extra_fields,
         )
 
 
-class ManagedTrial(TrialObserver):
+class ManagedFailoverTrial(TrialObserver):
     """One trial on a cluster that an HA manager controls. The cluster must be healthy at the start.
 
     Afterwards, `healthy` says whether the cluster recovered. As long as `fault_timing` is unset, no fault has been
@@ -142,14 +142,14 @@ class ManagedTrial(TrialObserver):
 
         Raises ClusterError only before the fault is injected. Raises LoadError whenever the writers fail.
         """
-        cell, cluster, workload = self.cell, self.cluster, AppendRows()
+        cell, cluster, workload = self.cell, self.cluster, AppendRowsWorkload()
         self.prepare_cluster(cluster, workload, _SETUP_TIMEOUT_S)
         with self.run_writers(cluster, generators, workload):
             self.keep_writing(self._before_s)
-            old, node = self.old, cluster.fault_target(cell.fault)
+            old, node = self.old, cluster.find_fault_target(cell.fault)
             sampler.sample_now()  # A server's resource usage cannot be read after it is killed.
             began_s = time.time()
-            self.record_fault(node, cluster.inject(cell.fault, node))
+            self.record_fault(node, cluster.inject_fault(cell.fault, node))
             self._keep_writing_during_fault()
             self.read_old_primary_if_split_brain()
             problem, healed_ns = self._undo_fault(node)
@@ -164,14 +164,16 @@ class ManagedTrial(TrialObserver):
         final_primary, why_no_primary = self._find_final_primary()
         failed_over = final_primary is not None and final_primary is not old
         other_claims = [
-            claim for claim in self.claims.list_claims() if claim.node != old.name and claim.to_ns > self.fault_ns
+            claim
+            for claim in self.claims.list_primary_periods()
+            if claim.node != old.name and claim.to_ns > self.fault_ns
         ]
         return self.audit_rows(
             final_primary,
             why_no_primary,
             manager=cell.manager,
             preset=cell.preset,
-            timings=MANAGER_DECLARATIONS[cell.manager].timings(cell.preset),
+            timings=MANAGER_DECLARATIONS[cell.manager].resolve_timings(cell.preset),
             healed_ns=healed_ns,
             phases=self._read_logged_phases(began_s),
             false_failover=cell.fault.kind.leaves_postgres_running and bool(other_claims),
@@ -185,7 +187,7 @@ class ManagedTrial(TrialObserver):
         """Keep writing for a fixed time if the primary survives the fault, and otherwise until writes resume."""
         fault = self.cell.fault
         if fault.kind.leaves_postgres_running:
-            self.keep_writing(fault.amount if fault.kind.unit == "s" else self.p.effective_watch_s)
+            self.keep_writing(fault.amount if fault.kind.unit == "s" else self.p.effective_fault_duration_s)
         elif self._wait_for_writes(self.p.outage_s):
             self.keep_writing(self.p.after_s)
 

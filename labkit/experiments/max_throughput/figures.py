@@ -14,14 +14,14 @@ from labkit.analysis.plots.style import (
     GREY,
     PLAIN_FORMATTER,
     VERMILLION,
-    Sheet,
+    FigureWithAltText,
     make_count_tick_formatter,
     new_figure,
     set_log_axis,
 )
 
 
-def plot_rate_search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> Sheet:
+def plot_rate_search(trials: pd.DataFrame, limit_ms: float, found_per_s: float | None) -> FigureWithAltText:
     """Plot each trial's p99 latency against its offered rate, and the offered rates in the order of the trials."""
     with new_figure(5.2) as sheet:
         above, below = sheet.subplots(2, 1, height_ratios=[3, 2])

@@ -9,7 +9,7 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.formatting import Table, format_measurement
+from labkit.analysis.formatting import UntruncatedTable, format_measurement
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.request_stats import compute_request_stats
@@ -49,7 +49,7 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
 def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate every trial of the search, in order."""
     trials = blocks(run)
-    return Table(
+    return UntruncatedTable(
         {
             "trial": range(1, len(trials) + 1),
             "phase": trials["phase"],

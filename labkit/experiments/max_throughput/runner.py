@@ -47,7 +47,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
             arrivals = OpenLoop(rate, p.arrival, p.max_in_flight)
             block = blocks.run_block(ScheduledBlock(cell, load, reads.serving[p.arm], arrivals, p.trial_s))
             reasons = _list_failure_reasons(run, block, p.p99_limit_ms)
-            run.record_blocks(block.changed(holds=not reasons, reasons=reasons))
+            run.record_blocks(block.with_changes(holds=not reasons, reasons=reasons))
             return not reasons
 
         run.update(found_per_s=_search_highest_rate(trial_passes, p))

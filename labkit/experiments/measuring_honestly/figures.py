@@ -15,13 +15,15 @@ from labkit.analysis.plots.style import (
     ORANGE,
     PLAIN_FORMATTER,
     VERMILLION,
-    Sheet,
+    FigureWithAltText,
     new_figure,
     set_log_axis,
 )
 
 
-def plot_latency_over_time(sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = None) -> Sheet:
+def plot_latency_over_time(
+    sides: dict[str, pd.DataFrame], stall: tuple[float, float] | None = None
+) -> FigureWithAltText:
     """Plot the maximum and median latency against the time at which requests were due, with one panel per block."""
     with new_figure(1.9 * len(sides) + 0.5) as sheet:
         panels = sheet.subplots(len(sides), 1, sharex=True, sharey=True, squeeze=False)[:, 0]
@@ -39,7 +41,7 @@ def plot_latency_over_time(sides: dict[str, pd.DataFrame], stall: tuple[float, f
     return sheet
 
 
-def plot_self_comparisons(frame: pd.DataFrame) -> Sheet:
+def plot_self_comparisons(frame: pd.DataFrame) -> FigureWithAltText:
     """Plot the difference found by each A/A test, with its 95 % CI. False positives (the CI excludes 0) are red."""
     with new_figure(0.095 * len(frame) + 1.3) as sheet:
         ax = sheet.subplots()

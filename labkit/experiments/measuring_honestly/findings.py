@@ -20,7 +20,7 @@ from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
 from labkit.results.checkers.arm_comparisons import CLOSED_LOOP as CLOSED_LOOP  # report.md uses it
 from labkit.results.checkers.arm_comparisons import OPEN_LOOP, SELF_COMPARISON
-from labkit.results.schema.events import Stall
+from labkit.results.schema.events import ServerStalled
 from labkit.results.store import Run
 
 tabulate_main_metrics = frames.headline
@@ -36,14 +36,14 @@ def tabulate_results(run: Run) -> pd.DataFrame:
 
 
 COLD_PERIOD_S = 1.0
-"""The length of the cold period after a restart, which `cold_start_table` shows separately."""
+"""The length of the cold period after a restart, which `tabulate_cold_start_latency` shows separately."""
 
 
-def cold_start_table(run: Run) -> pd.DataFrame:
+def tabulate_cold_start_latency(run: Run) -> pd.DataFrame:
     """Tabulate the latency in the first second after a server restart (cold caches), and in the rest of that block."""
     parts = list(_find_block_of_arm(run, COLD_START_ARM).iter_request_chunks())
-    latency = np.concatenate([rows.successful_ms("latency") for rows in parts])
-    due_s = np.concatenate([rows.due_s[rows.ok] for rows in parts])
+    latency = np.concatenate([rows.get_successful_latencies_ms("latency") for rows in parts])
+    due_s = np.concatenate([rows.scheduled_start_s[rows.ok] for rows in parts])
     rows = {}
     periods = {
         f"first {COLD_PERIOD_S:g} s": latency[due_s < COLD_PERIOD_S],
@@ -56,9 +56,9 @@ def cold_start_table(run: Run) -> pd.DataFrame:
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-def averaged_p99_table(run: Run) -> pd.DataFrame:
+def tabulate_averaged_vs_true_p99(run: Run) -> pd.DataFrame:
     """Tabulate the open workload's true p99 beside the mean of the p99s of short time spans."""
-    frame = compare_averaged_p99(run, OPEN_LOOP)
+    frame = compare_averaged_with_true_p99(run, OPEN_LOOP)
     return pd.DataFrame(
         {
             "span, s": frame["span_s"].map("{:g}".format),
@@ -86,7 +86,7 @@ def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFra
     """
     records = []
     for span, rows in _find_block_of_arm(run, arm).iter_time_bins(width_s, asked=True):
-        latency, service = rows.successful_ms("latency"), rows.successful_ms("service")
+        latency, service = rows.get_successful_latencies_ms("latency"), rows.get_successful_latencies_ms("service")
         if len(latency):
             figures = (float(np.median(latency)), float(latency.max()), float(service.max()))
             records.append((span, len(latency), *figures))
@@ -97,13 +97,13 @@ def latency_by_time_bin(run: Run, arm: str, width_s: float = 0.05) -> pd.DataFra
     return frame.reset_index(drop=True)
 
 
-def count_slower_than(run: Run, arm: str, than_ms: float) -> int:
+def count_responses_slower_than(run: Run, arm: str, than_ms: float) -> int:
     """Count the correct responses in an arm's block whose latency exceeded `than_ms`."""
     chunks = _find_block_of_arm(run, arm).iter_request_chunks()
-    return sum(int((rows.successful_ms("latency") > than_ms).sum()) for rows in chunks)
+    return sum(int((rows.get_successful_latencies_ms("latency") > than_ms).sum()) for rows in chunks)
 
 
-def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
+def compare_averaged_with_true_p99(run: Run, arm: str) -> pd.DataFrame:
     """Compare the mean of the p99s of short time spans with the p99 of all requests.
 
     Returns one row per span length, with span_s, averaged_ms (the mean of the spans' p99s) and pooled_ms (the p99 of
@@ -113,7 +113,9 @@ def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
     (pooled_ms,) = pooled_percentiles([block], {"latency": [99]})["latency"]
     for width_s in (0.1, 0.25, 0.5, 1.0):
         spans = (
-            span.successful_ms("latency") for _, span in block.iter_time_bins(width_s, asked=True) if span.ok.any()
+            span.get_successful_latencies_ms("latency")
+            for _, span in block.iter_time_bins(width_s, asked=True)
+            if span.ok.any()
         )
         averaged_ms = float(np.mean([percentile(latency, 99) for latency in spans]))
         rows.append({"span_s": width_s, "averaged_ms": averaged_ms, "pooled_ms": pooled_ms})
@@ -123,7 +125,7 @@ def compare_averaged_p99(run: Run, arm: str) -> pd.DataFrame:
 def find_stall_interval(run: Run, arm: str = OPEN_LOOP) -> tuple[float, float] | None:
     """Return the start and end of the stall in an arm's block, in seconds after the warm-up; None if there was none."""
     facts = _find_block_of_arm(run, arm).facts
-    for event in run.events_of(Stall):
+    for event in run.events_of(ServerStalled):
         if facts.warm_until_ns <= event.from_ns < facts.to_ns:
             begin, end = ((at - facts.warm_until_ns) / 1e9 for at in (event.from_ns, event.to_ns))
             return begin, end

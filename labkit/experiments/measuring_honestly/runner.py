@@ -13,7 +13,7 @@ from labkit.clusters.capabilities import Killable
 from labkit.clusters.node import Node
 from labkit.errors import BadInput
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
-from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.experiments.read_load import prepare_read_load
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
@@ -21,7 +21,7 @@ from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing.arms import PRIMARY_ONLY
 from labkit.results.checkers.arm_comparisons import CLOSED_LOOP, OPEN_LOOP, SELF_COMPARISON
 from labkit.results.schema import BlockSchedulePosition
-from labkit.results.schema.events import Stall
+from labkit.results.schema.events import ServerStalled
 from labkit.results.store import Run
 
 _READY_TIMEOUT_S = 60.0
@@ -78,7 +78,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
         for users in p.little_levels:
             run_block(format_quantity(users, "user"), ClosedLoop(users, think_s=0.01), p.block_s / 2)
         for round_number in range(p.comparisons * p.pairs):
-            for arm in order_in_round(round_number, SELF_COMPARISON):
+            for arm in reverse_in_odd_rounds(round_number, SELF_COMPARISON):
                 run_block(arm, ClosedLoop(p.vus), p.pair_block_s, round_number, min(p.warmup_s, 0.1))
     return run
 
@@ -103,7 +103,7 @@ def _schedule_server_stall(node: Node, after_s: float, for_s: float, run: Run) -
             time.sleep(for_s)  # This sleep is the stall itself, so its length is fixed.
         finally:
             control.resume()
-        run.record_event(Stall(node=node.name, from_ns=began_ns, to_ns=run.now_ns()))
+        run.record_event(ServerStalled(node=node.name, from_ns=began_ns, to_ns=run.now_ns()))
 
     thread = threading.Thread(target=pause_and_resume_server, name="labkit-stall")
     thread.start()

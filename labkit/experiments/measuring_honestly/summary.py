@@ -7,7 +7,7 @@ from typing import Any
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySide, Tone
+from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySideCharts, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import binomial_upper_quantile
 from labkit.analysis.summaries import formatting
@@ -47,7 +47,7 @@ def summarize_run(run: Run) -> Answer:
         )
     stall_ms = [1e3 * (end - begin) for begin, end in stalls.values()]
     slow_ms = SLOW_SHARE_OF_STALL * min(stall_ms)
-    slow = [findings.count_slower_than(run, arm, slow_ms) for arm in _ARM_LABELS]
+    slow = [findings.count_responses_slower_than(run, arm, slow_ms) for arm in _ARM_LABELS]
     closed, open_load = loads[CLOSED_LOOP], loads[OPEN_LOOP]
     p99 = [formatting.format_duration(load.p99_ms) for load in (closed, open_load)]
     says, adds = _describe_stall_in_p99(closed.p99_ms, open_load.p99_ms, slow_ms)
@@ -92,7 +92,7 @@ def build_summary_chart(run: Run) -> Chart | None:
             marks.append(Annotation("stall", x=stall[0], until=stall[1]))
         x = Axis("when the request was due", "s", high=load.measured_s)
         plots.append(Plot(title, [series], x, y, marks, hint="slowest request, ms", height=12))
-    return SideBySide(plots) if plots else None
+    return SideBySideCharts(plots) if plots else None
 
 
 def _index_results_by_arm(run: Run) -> dict[str, Any]:
@@ -135,7 +135,7 @@ def _build_comparison_row(label: str, measure: str, closed: float, open_value: f
 def _build_averaged_p99_follow_ups(run: Run, loads: dict[str, Any]) -> list[FollowUp]:
     if OPEN_LOOP not in loads or not loads[OPEN_LOOP].requests:
         return []
-    spans = iter_rows(findings.compare_averaged_p99(run, OPEN_LOOP))
+    spans = iter_rows(findings.compare_averaged_with_true_p99(run, OPEN_LOOP))
     worst = max(spans, key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)))
     text = (
         f"No. The mean p99 of {worst.span_s:g} s spans was {formatting.format_duration(worst.averaged_ms)}; "

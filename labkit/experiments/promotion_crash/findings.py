@@ -23,7 +23,7 @@ REFERENCE_REPORT_ERROR = "terminating connection because of crash of another ser
 """The error that pg_promote() gave in the 2023 homework report that labkit reproduces. Its author found no cause."""
 
 
-def list_tried_setups(run: Run) -> list[PromotionAttemptBlock]:
+def list_promotion_attempts(run: Run) -> list[PromotionAttemptBlock]:
     """Return the run's pg_promote() attempts, except those skipped for lack of permission to damage standby.signal."""
     return [block for block in run.blocks_of(PromotionAttemptBlock) if block.tried]
 
@@ -52,7 +52,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
 def tabulate_client_and_server_errors(run: Run) -> pd.DataFrame:
     """Return psql's output for each pg_promote() attempt, next to the server log line that explains it."""
     rows = {}
-    for block in list_tried_setups(run):
+    for block in list_promotion_attempts(run):
         reason = [line for line in block.log if "standby.signal" in line or "ERROR" in line]
         rows[CAUSE_DESCRIPTIONS[block.cause]] = {
             "the client sees": block.client.replace("\t", "").replace("\n", " ⏎ "),
@@ -65,7 +65,7 @@ def tabulate_preflight_warnings(run: Run) -> pd.DataFrame:
     """Return the warnings of labkit's pre-promotion check for each tested state of standby.signal."""
     rows = {
         CAUSE_DESCRIPTIONS[block.cause]: "; ".join(block.preflight) or "no objection"
-        for block in list_tried_setups(run)
+        for block in list_promotion_attempts(run)
     }
     return TextTable(pd.DataFrame({"preflight": rows}))
 
@@ -76,7 +76,7 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     The row also has the columns that all experiments share: workload, arm, requests_per_s and p99_ms. The last two are
     NaN, because this experiment runs no load.
     """
-    blocks = list_tried_setups(run)
+    blocks = list_promotion_attempts(run)
     row = {"workload": "pg_promote", "arm": "set-ups", "requests_per_s": float("nan"), "p99_ms": float("nan")}
     row |= {
         "tried": len(blocks),
@@ -90,7 +90,7 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
 def find_validity_problems(run: Run) -> list[str]:
     """Return a problem for each crash that the pre-promotion check missed, and each replica that stayed broken."""
     problems = []
-    for block in list_tried_setups(run):
+    for block in list_promotion_attempts(run):
         if block.crashed and not block.preflight:
             problems.append(f"the preflight did not see that {CAUSE_DESCRIPTIONS[block.cause]}")
         if not block.promoted and block.repaired != "primary":

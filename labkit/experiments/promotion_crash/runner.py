@@ -77,7 +77,7 @@ def _test_crash_cause(number: int, cause: TamperingCause, cluster: Cluster) -> P
                 damage_standby_signal(replica, cause)
             result = attempt_promotion(replica)
             alive = replica.control.running()
-    except DamageNotPermitted as reason:
+    except CannotDamageStandbySignal as reason:
         return PromotionAttemptBlock(block=number, cause=cause, tried=False, reason=str(reason))
     block = PromotionAttemptBlock(
         block=number,
@@ -89,7 +89,7 @@ def _test_crash_cause(number: int, cause: TamperingCause, cluster: Cluster) -> P
         client=result.client,
         log=list(result.log),
     )
-    return block if result.promoted else block.changed(repaired=_restart_and_promote(replica))
+    return block if result.promoted else block.with_changes(repaired=_restart_and_promote(replica))
 
 
 def _restart_and_promote(replica: Node) -> str:
@@ -107,7 +107,7 @@ def start_as_replica(replica: Node) -> None:
     replica.wait_ready(60)
 
 
-class DamageNotPermitted(Exception):
+class CannotDamageStandbySignal(Exception):
     """This machine or user is not permitted to damage standby.signal in the requested way."""
 
 
@@ -115,7 +115,7 @@ class DamageNotPermitted(Exception):
 def temporarily_damage_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[None]:
     """Damage the replica's standby.signal as `cause` says, and undo the damage when the with-block ends.
 
-    Raises DamageNotPermitted or BadInput, and ClusterError if the damage cannot be undone.
+    Raises CannotDamageStandbySignal or BadInput, and ClusterError if the damage cannot be undone.
     """
     if cause not in CAUSES:
         raise BadInput(f"cause: {cause!r} is not among {', '.join(CAUSES)}")
@@ -127,7 +127,7 @@ def temporarily_damage_standby_signal(replica: Node, cause: TamperingCause) -> I
     except ClusterError as error:
         with contextlib.suppress(ClusterError):  # The damage may have been applied in part.
             _undo_damage(replica, cause)
-        raise DamageNotPermitted(error.reason) from error
+        raise CannotDamageStandbySignal(error.reason) from error
     try:
         yield
     finally:
@@ -137,12 +137,12 @@ def temporarily_damage_standby_signal(replica: Node, cause: TamperingCause) -> I
 def damage_standby_signal(replica: Node, cause: TamperingCause) -> None:
     """Put standby.signal into the state that `cause` names. Raises ClusterError."""
     assert isinstance(replica.control, SupportsFileDamage)
-    replica.control.run_as_root(_DAMAGE_COMMANDS[cause][0].format(owner=replica.control.owner_uid))
+    replica.control.run_shell_script(_DAMAGE_COMMANDS[cause][0].format(owner=replica.control.owner_uid))
 
 
 def _undo_damage(replica: Node, cause: TamperingCause) -> None:
     assert isinstance(replica.control, SupportsFileDamage)
-    replica.control.run_as_root(_DAMAGE_COMMANDS[cause][1].format(owner=replica.control.owner_uid))
+    replica.control.run_shell_script(_DAMAGE_COMMANDS[cause][1].format(owner=replica.control.owner_uid))
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,7 @@ _AVOIDANCE_FOLLOW_UP = FollowUp(
 
 def summarize_run(run: Run) -> Answer:
     """Summarize the crashes. Blame standby.signal only if the server log names it for every crash."""
-    attempts, tried = run.blocks_of(PromotionAttemptBlock), findings.list_tried_setups(run)
+    attempts, tried = run.blocks_of(PromotionAttemptBlock), findings.list_promotion_attempts(run)
     crashed, untried = [block for block in tried if block.crashed], [block for block in attempts if not block.tried]
     crash_count_text = f"crashed in {len(crashed) or 'none'} of {format_quantity(len(tried), 'set-up')}"
     says, adds, short = f"pg_promote() {crash_count_text}.", "", crash_count_text

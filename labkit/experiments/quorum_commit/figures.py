@@ -7,10 +7,15 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import Sheet, make_count_tick_formatter, new_figure, replication_mode_colour
+from labkit.analysis.plots.style import (
+    FigureWithAltText,
+    make_count_tick_formatter,
+    new_figure,
+    replication_mode_colour,
+)
 
 
-def plot_commit_costs(costs: pd.DataFrame) -> Sheet:
+def plot_commit_costs(costs: pd.DataFrame) -> FigureWithAltText:
     """Plot each setting's mean commit latency and rows per second, with 95 % confidence intervals over rounds.
 
     `costs` comes from `findings.summarize_commit_costs`.

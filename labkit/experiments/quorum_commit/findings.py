@@ -64,7 +64,7 @@ def summarize_commit_costs(run: Run) -> pd.DataFrame:
         row = {"label": label, "mode": mode, "level": level, "rounds": len(group)}
         row |= {"commit_p99_ms": float(group["commit_p99_ms"].median())}
         for name in ("commit_p50_ms", "rate_per_s"):
-            middle, low, high = map(float, intervals.mean(group[name]))
+            middle, low, high = map(float, intervals.mean_with_interval(group[name]))
             row |= {name: middle, f"{name}_low": low, f"{name}_high": high}
         rows.append(row)
     return pd.DataFrame(rows)
@@ -132,7 +132,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 
 
-def commits_with_stopped_replicas(run: Run) -> pd.DataFrame:
+def tabulate_commits_with_stopped_replicas(run: Run) -> pd.DataFrame:
     """Return one row per mode and set of stopped replicas, with each sync_state and whether a commit returned."""
     rows = [
         {
@@ -149,7 +149,7 @@ def commits_with_stopped_replicas(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame(rows).set_index(["mode", "stopped"]))
 
 
-def cancelled_commit_outcome(run: Run) -> pd.DataFrame:
+def read_cancelled_commit_outcome(run: Run) -> pd.DataFrame:
     """Return the server's response to cancelling a blocked commit, and whether the row is on the primary."""
     rows = [
         {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from labkit._internal import deprecation
-from labkit._internal.sync_replication_setting import LEVELS, REMOTE_LEVELS, Replication, SyncCommitLevel
+from labkit._internal.sync_replication_setting import LEVELS, REMOTE_LEVELS, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters.providers.provider_metadata import SupportsServerControl
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameter_types import OneOrMore, join_list
@@ -42,7 +42,7 @@ class QuorumCommit(ClusterParameters):
         return {SupportsServerControl: "deadline_s: a replica that is stopped"}
 
     @property
-    def replication_settings(self) -> list[Replication]:
+    def replication_settings(self) -> list[SyncReplicationSetting]:
         """The settings to measure: async with `off` and `local`, and each synchronous mode with the other levels."""
         return [
             mode.with_level(level)

@@ -9,18 +9,18 @@ from psycopg import pq
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress, show_step_in_notebook
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.experiments.metrics_sampling import sample_host_cpu
-from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.checkers import outages
 from labkit.results.checkers.arm_comparisons import list_comparisons
 from labkit.results.schema import QuorumCommitBlock, StoppedReplicaCommit, WriteStats
@@ -29,7 +29,7 @@ from labkit.results.store import Run
 _DEADLINE_S = 60.0
 _BLOCK_OVERHEAD_S = 0.3
 """The estimated time to set up and evaluate one measurement, for the progress bar."""
-_INSERT_SQL = f"INSERT INTO {AppendRows.table} (key, payload) VALUES ({{key}}, 'lone')"
+_INSERT_SQL = f"INSERT INTO {AppendRowsWorkload.table} (key, payload) VALUES ({{key}}, 'lone')"
 
 
 def quorum_commit(parameters: QuorumCommit) -> Run:
@@ -44,7 +44,7 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
         schedule = [
             (round_number, arm)
             for round_number in range(p.rounds)
-            for arm in order_in_round(round_number, p.replication_settings)
+            for arm in reverse_in_odd_rounds(round_number, p.replication_settings)
         ]
         run.update(planned=Counter(f"{replication}/{replication.level}" for _, replication in schedule))
         settings_text = format_quantity(len(p.replication_settings), "setting")
@@ -68,9 +68,9 @@ def _measure_block(
     generators: GeneratorPool,
     number: int,
     round_number: int,
-    replication: Replication,
+    replication: SyncReplicationSetting,
 ) -> QuorumCommitBlock:
-    workload = AppendRows()
+    workload = AppendRowsWorkload()
     states = cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
     write_load.recreate_append_table(cluster, workload, _DEADLINE_S)
     duration_s = p.warmup_s + p.block_s
@@ -103,10 +103,14 @@ def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[Sto
     """
     primary = cluster.primary()
     replicas = cluster.replicas()
-    write_load.recreate_append_table(cluster, AppendRows(), _DEADLINE_S)
+    write_load.recreate_append_table(cluster, AppendRowsWorkload(), _DEADLINE_S)
     results: list[StoppedReplicaCommit] = []
     key = 0
-    for replication in (Replication("FIRST", 1), Replication("ANY", 1), Replication("ANY", 2)):
+    for replication in (
+        SyncReplicationSetting("FIRST", 1),
+        SyncReplicationSetting("ANY", 1),
+        SyncReplicationSetting("ANY", 2),
+    ):
         for stopped in (replicas[:0], replicas[:1], replicas):
             cluster.synchronous(replication.mode, replication.k, replication.level, _DEADLINE_S)
             try:
@@ -121,14 +125,20 @@ def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[Sto
                     commit_ms=waited_ms,
                     key=key,
                 )
-                if waited_ms is None and len(stopped) == len(replicas) and replication == Replication("ANY", 1):
-                    result = result.changed(cancelled=commit.cancel(_DEADLINE_S), on_primary=_has_row(primary, key))
+                if (
+                    waited_ms is None
+                    and len(stopped) == len(replicas)
+                    and replication == SyncReplicationSetting("ANY", 1)
+                ):
+                    result = result.with_changes(
+                        cancelled=commit.cancel(_DEADLINE_S), on_primary=_has_row(primary, key)
+                    )
                 commit.close()
                 results.append(result)
             finally:
                 _start_replicas(stopped, cluster)
     return [
-        result.changed(later_on_replicas=[node.name for node in replicas if _has_row(node, result.key)])
+        result.with_changes(later_on_replicas=[node.name for node in replicas if _has_row(node, result.key)])
         for result in results
     ]
 
@@ -186,5 +196,5 @@ def _read_sync_states(primary: Node) -> dict[str, str]:
 
 def _has_row(node: Node, key: int) -> bool:
     with node.session() as connection:
-        row = connection.execute(f"SELECT count(*) FROM {AppendRows.table} WHERE key = %s", (key,)).fetchone()
+        row = connection.execute(f"SELECT count(*) FROM {AppendRowsWorkload.table} WHERE key = %s", (key,)).fetchone()
         return row is not None and row[0] > 0

@@ -80,7 +80,7 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
             scope = f" in {len(slower)} of {len(rows)} settings"
         return f"A commit takes {percent} % longer{scope}.", adds, f"commits that wait take {percent} % longer{scope}"
     max_cost = max(row.high or 0.0 for row in rows)
-    says, adds, short = paired_changes.describe_no_effect("cost", rows, max_cost, "here")
+    says, adds, short = paired_changes.describe_no_significant_change("cost", rows, max_cost, "here")
     return says, adds if max_cost >= 0 else "Commits that waited were faster.", short
 
 

@@ -28,7 +28,7 @@ class AnomalyExample:
     operations: tuple[ExampleOperation, ...]
 
     @property
-    def has_overlap(self) -> bool:
+    def has_overlapping_operations(self) -> bool:
         """Whether any operation began before an earlier one had ended."""
         return any(later.start_ns < earlier.end_ns for earlier, later in itertools.combinations(self.operations, 2))
 
@@ -41,7 +41,7 @@ class AnomalyExample:
                 newest[register] = max(version, newest.get(register, 0))
         return {register: (chr(ord("A") + index), newest[register]) for index, register in enumerate(newest)}
 
-    def commit_visibility(self, operation: ExampleOperation) -> dict[str, bool]:
+    def get_visibility_by_commit(self, operation: ExampleOperation) -> dict[str, bool]:
         """Return whether the operation saw each commit to the rows that it accessed: {"A": True, "B": False}."""
         commits = self.commits
         return dict(sorted((commits[r][0], version >= commits[r][1]) for r, version in operation.versions.items()))

@@ -11,14 +11,14 @@ from typing import assert_never
 import psycopg
 
 from labkit._internal.names import ReadScenario
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import FailoverSteps, Policy, fault_injection, rejoining
 from labkit.ha.failover.failure_detector import FailureDetector
-from labkit.results.schema import Disturbance
+from labkit.results.schema import FaultInterval
 
 DEADLINE_S = 60.0
 _CONFLICT_TABLE = "labkit_held"
@@ -37,12 +37,12 @@ class FaultScenario:
     cluster: Cluster
     now_ns: Callable[[], int]
     on_new_primary: Callable[[Node], None]
-    disturbances: list[Disturbance] = field(default_factory=list)
+    disturbances: list[FaultInterval] = field(default_factory=list)
     promoted: Node | None = None
     promoted_ns: int | None = None
     """The time at which the sessions were redirected to the promoted node, on the run's clock."""
     _failed_primary: Node | None = None
-    _replication: Replication | None = None
+    _replication: SyncReplicationSetting | None = None
 
     def run(self, duration_s: float) -> None:
         """Block for `duration_s` seconds, with the fault active from 25 % to 75 % of that time.
@@ -84,7 +84,7 @@ class FaultScenario:
     def _record_disturbance(self, cause: str, node: Node) -> Iterator[None]:
         from_ns = self.now_ns()
         yield
-        self.disturbances.append(Disturbance(cause=cause, node=node.name, from_ns=from_ns, to_ns=self.now_ns()))
+        self.disturbances.append(FaultInterval(cause=cause, node=node.name, from_ns=from_ns, to_ns=self.now_ns()))
 
     def _pause_wal_receiver(self, replica: Node, primary: Node, duration_s: float) -> None:
         """Stop the replica from receiving WAL for `duration_s` seconds, while it keeps serving reads."""
@@ -94,7 +94,7 @@ class FaultScenario:
                 time.sleep(duration_s)
             finally:
                 with replica.session() as connection:
-                    replica.follow(primary, connection)
+                    replica.repoint_without_waiting(primary, connection)
                     replica.wait_following(primary, connection, DEADLINE_S)
 
     def _block_replay(self, replica: Node, primary: Node, duration_s: float) -> None:
@@ -150,7 +150,7 @@ class FaultScenario:
                 primary_lsn=detector.primary_lsn,
                 replication=detector.replication,
                 timeline=detector.timeline,
-                sessions=detector.take_sessions(),
+                sessions=detector.take_replica_connections(),
             )
             with contextlib.closing(steps):
                 self.promoted = steps.run(self._redirect_sessions)

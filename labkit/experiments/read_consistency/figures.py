@@ -27,7 +27,7 @@ from labkit.analysis.plots.style import (
     PURPLE,
     SKY,
     VERMILLION,
-    Sheet,
+    FigureWithAltText,
     make_count_tick_formatter,
     make_message_figure,
     new_figure,
@@ -36,7 +36,7 @@ from labkit.analysis.plots.style import (
 )
 from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample
 from labkit.experiments.read_consistency.guarantees import ANOMALY_LABELS
-from labkit.experiments.read_consistency.policy_stats import filter_first_scenario, find_stall_intervals
+from labkit.experiments.read_consistency.policy_stats import find_stall_intervals, select_first_scenario_rows
 from labkit.results.schema import ConsistencyBlock, ExampleOperation
 
 _MARKERS: dict[Anomaly, tuple[str, str]] = {
@@ -55,15 +55,15 @@ _TITLES: dict[Anomaly, str] = {
 }
 
 
-def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> Sheet:
+def plot_anomalies_against_cost(costs: pd.DataFrame, anomalies: pd.DataFrame) -> FigureWithAltText:
     """Plot each policy's throughput, commit latency and anomaly rates in the run's first scenario (usually no fault).
 
     Pass `findings.compute_policy_costs(run)` as `costs`, and `findings.compute_anomaly_rates(run)` as `anomalies`. The
     fastest policy is at the top, and lines are 95 % confidence intervals. If an anomaly did not occur under a policy, a
     hollow marker shows the upper bound on its rate. Anomalies that never occurred in the run are left out.
     """
-    costs = filter_first_scenario(costs).sort_values("reads_per_s", ascending=False)
-    anomalies = filter_first_scenario(anomalies)
+    costs = select_first_scenario_rows(costs).sort_values("reads_per_s", ascending=False)
+    anomalies = select_first_scenario_rows(anomalies)
     policies, workload = list(costs["policy"]), costs["workload"].iloc[0]
     with new_figure(0.42 * len(policies) + 1.5) as sheet:
         axes = sheet.subplots(1, 3, sharey=True, width_ratios=(2, 2, 5))
@@ -117,7 +117,7 @@ def _describe_commit_levels(anomalies: pd.DataFrame) -> str:
     return f"synchronous_commit = {usual}{others}."
 
 
-def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
+def plot_anomaly_example(found: AnomalyExample | None) -> FigureWithAltText:
     """Draw an example of an anomaly: a row per node, operations from left to right, and the commits each read saw.
 
     Each operation is labelled with its start and end, relative to the start of the first. Distances are not to scale.
@@ -141,7 +141,7 @@ def plot_anomaly_example(found: AnomalyExample | None) -> Sheet:
         ax.set_ylim(len(nodes) - 0.5, -0.5)
         ax.set_yticks(range(len(nodes)), [f"{node}, {found.roles[node]}".replace(", ", "\n") for node in nodes])
         ax.set_xticks([])
-        ax.set_xlabel("time →  (some of these operations overlap)" if found.has_overlap else "time →")
+        ax.set_xlabel("time →  (some of these operations overlap)" if found.has_overlapping_operations else "time →")
         ax.grid(visible=False)
         ax.spines["left"].set_visible(False)
         ax.tick_params(axis="y", length=0)
@@ -165,7 +165,7 @@ def _draw_operation(
 
 
 def _build_commit_labels(example: AnomalyExample, operation: ExampleOperation) -> list[tuple[str, str]]:
-    visibility = example.commit_visibility(operation)
+    visibility = example.get_visibility_by_commit(operation)
     if operation.did == "wrote":
         is_reply = example.anomaly == "reply-before-original" and "B" in visibility
         return [("B replies to A" if is_reply else f"commits {commit}", BLUE) for commit in visibility]
@@ -176,7 +176,7 @@ def _build_commit_labels(example: AnomalyExample, operation: ExampleOperation) -
 
 
 def _describe_operation(example: AnomalyExample, operation: ExampleOperation) -> str:
-    visibility = example.commit_visibility(operation)
+    visibility = example.get_visibility_by_commit(operation)
     if operation.did == "wrote":
         return f"{operation.who} commits {', '.join(visibility)} on {operation.node}"
     return f"{operation.who} on {operation.node} " + " and ".join(
@@ -184,7 +184,7 @@ def _describe_operation(example: AnomalyExample, operation: ExampleOperation) ->
     )
 
 
-def plot_stalls(blocks: Sequence[ConsistencyBlock]) -> Sheet:
+def plot_stalls(blocks: Sequence[ConsistencyBlock]) -> FigureWithAltText:
     """Plot when reads and commits completed during each fault, with a row per policy. Gaps are stalls.
 
     Pass `findings.list_completed_blocks(run)` as `blocks`. Each fault gets a panel, which shows the first round of each

@@ -14,10 +14,10 @@ from labkit.experiments.read_consistency.policy_stats import (
     compute_anomaly_rates,
     compute_policy_costs,
     describe_failures,
-    filter_first_scenario,
     find_stall_intervals,
     list_completed_blocks,
     list_unavailable_nodes,
+    select_first_scenario_rows,
 )
 from labkit.experiments.read_consistency.tables import tabulate_results
 from labkit.results.store import Run
@@ -36,8 +36,8 @@ __all__ = [
 
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return each read policy's throughput, latency and anomaly rates in the first scenario (usually no fault)."""
-    frame = filter_first_scenario(compute_policy_costs(run)).reset_index(drop=True)
-    rates = filter_first_scenario(compute_anomaly_rates(run))
+    frame = select_first_scenario_rows(compute_policy_costs(run)).reset_index(drop=True)
+    rates = select_first_scenario_rows(compute_anomaly_rates(run))
     shares = rates.pivot_table(index="policy", columns="anomaly", values="share", dropna=False)
     for anomaly in ANOMALIES:
         frame[anomaly.replace("-", "_")] = frame["policy"].map(shares[anomaly]) if anomaly in shares else np.nan

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Set
 from typing import get_args
 
 from labkit._internal.names import PRIMARY_ONLY, Anomaly, ReadPolicy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.results.schema import ConsistencyBlock
 
 ANOMALIES: tuple[Anomaly, ...] = get_args(Anomaly)
@@ -45,20 +45,20 @@ def list_ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
 
     A failover that may lose commits voids all guarantees.
     """
-    commits_survive = all(Replication.parse(block.mode, level).guaranteed_replicas for level in block.levels)
+    commits_survive = all(SyncReplicationSetting.parse(block.mode, level).guaranteed_replicas for level in block.levels)
     if block.scenario == "failover" and not commits_survive:
         return frozenset()
     if block.policy == "sticky-replica" and block.scenario != "steady":
         return frozenset()
     if block.policy == "remote-apply":
-        all_apply = Replication.parse(block.mode, "remote_apply").guaranteed_replicas == len(block.nodes) - 1
+        all_apply = SyncReplicationSetting.parse(block.mode, "remote_apply").guaranteed_replicas == len(block.nodes) - 1
         return _RULED_OUT_BY_REMOTE_APPLY if all_apply else frozenset()
     ruled_out = _RULED_OUT_BY_POLICY[block.policy]
     if block.on_primary:  # Some reads went to the primary, which may still hide a commit that a replica already shows.
-        return {anomaly for anomaly in ruled_out if not is_allowed_after_fallback(block.policy, anomaly)}
+        return {anomaly for anomaly in ruled_out if not is_anomaly_allowed_after_fallback(block.policy, anomaly)}
     return ruled_out
 
 
-def is_allowed_after_fallback(policy: ReadPolicy, anomaly: Anomaly) -> bool:
+def is_anomaly_allowed_after_fallback(policy: ReadPolicy, anomaly: Anomaly) -> bool:
     """Return whether the policy prevents this anomaly only as long as no read falls back to the primary."""
     return _RULED_OUT_BY_POLICY[policy] is _SESSION_ANOMALIES and anomaly in _SESSION_ANOMALIES - {"stale-own-write"}

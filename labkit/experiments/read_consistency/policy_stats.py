@@ -103,7 +103,7 @@ def compute_anomaly_rates(run: Run) -> pd.DataFrame:
             summary = sum_anomaly_counts(counted, anomaly)
             rounds = _collect_anomaly_counts_per_block(counted, anomaly)
             low, high = intervals.clustered_proportion_interval([r.count for r in rounds], [r.chances for r in rounds])
-            operations_needed = max(0, intervals.count_trials_needed(ABSENT_BELOW_RATE) - summary.chances)
+            operations_needed = max(0, intervals.count_trials_to_rule_out(ABSENT_BELOW_RATE) - summary.chances)
             verdict = "seen" if summary.count else "unknown" if operations_needed else "absent"
             rows.append(
                 {"scenario": scenario, "policy": policy, "anomaly": anomaly, "levels": _describe_commit_levels(group)}
@@ -121,7 +121,7 @@ def _describe_commit_levels(group: Iterable[ConsistencyBlock]) -> str:
     return " and ".join(levels) + ", mixed" * (len(levels) > 1)
 
 
-def filter_first_scenario(frame: pd.DataFrame) -> pd.DataFrame:
+def select_first_scenario_rows(frame: pd.DataFrame) -> pd.DataFrame:
     """Return the rows of the scenario that was measured first. By default that is `steady`, which has no fault."""
     first: pd.DataFrame = frame[frame["scenario"] == frame["scenario"].iloc[0]]
     return first
@@ -231,7 +231,7 @@ def compute_policy_costs(run: Run) -> pd.DataFrame:
         row = {"workload": group[0].workload, "scenario": scenario, "policy": policy, "rounds": len(group)}
         for name in COST_METRICS:
             values = [value for block in group if (value := getattr(block, name)) is not None]
-            estimate = intervals.median if name.endswith("p99_ms") else intervals.mean
+            estimate = intervals.median_with_interval if name.endswith("p99_ms") else intervals.mean_with_interval
             middle, low, high = map(float, estimate(values)) if values else (np.nan,) * 3
             row |= {name: middle, f"{name}_low": low, f"{name}_high": high}
         baseline = {block.round: block.reads_per_s for block in blocks_by_policy.get((scenario, PRIMARY_ONLY), [])}

@@ -14,7 +14,7 @@ from labkit._internal import interrupts
 from labkit._internal.names import REGISTERS, ReadPolicy, ReadScenario
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress, print_notice
-from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
+from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
@@ -23,7 +23,7 @@ from labkit.errors import BadInput, ClusterError
 from labkit.experiments import user_scripts
 from labkit.experiments.capacity_checks import check_session_connection_limit
 from labkit.experiments.metrics_sampling import sample_host_cpu
-from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, FaultScenario
 from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadConsistency
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
@@ -61,7 +61,7 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         (round_number, scenario, policy)
         for round_number in range(p.rounds)
         for scenario in p.scenarios
-        for policy in order_in_round(round_number, p.policies)
+        for policy in reverse_in_odd_rounds(round_number, p.policies)
     ]
     with (
         open_run_and_cluster(p) as (run, cluster),
@@ -155,12 +155,14 @@ def _read_postmaster_start_times(cluster: Cluster) -> dict[str, object]:
     return start_times
 
 
-def _set_sync_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPolicy) -> Replication:
+def _set_sync_replication(p: ReadConsistency, cluster: Cluster, policy: ReadPolicy) -> SyncReplicationSetting:
     """Set synchronous replication for the policy, and return the setting. Leave attached servers unchanged."""
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         with cluster.primary().session() as connection:
             return sync_replication.read_sync_setting(connection)
-    wanted = Replication("FIRST", len(cluster.replicas()), "remote_apply") if policy == "remote-apply" else p.mode
+    wanted = (
+        SyncReplicationSetting("FIRST", len(cluster.replicas()), "remote_apply") if policy == "remote-apply" else p.mode
+    )
     with cluster.primary().session() as connection:
         is_set = sync_replication.read_sync_setting(connection) == wanted
     if not is_set:
@@ -208,7 +210,7 @@ def _delay_replica_replay(p: ReadConsistency, cluster: Cluster) -> Iterator[None
 def _check_servers(p: ReadConsistency) -> None:
     """Raise BadInput, before a run is created, if the servers cannot support the parameters."""
     if PROVIDER_DECLARATIONS[p.provider].owns_servers:
-        existing = up_down.find(p.cluster, provider=p.provider)
+        existing = up_down.find_cluster(p.cluster, provider=p.provider)
         version = (
             existing.version if existing else binaries.find_binaries().version if p.provider == EMBEDDED.name else ""
         )
@@ -218,7 +220,7 @@ def _check_servers(p: ReadConsistency) -> None:
         attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds_users_table)
         problems = _check_wait_for_lsn_version(p, attached.version)
         registers.check_table_replaceable(attached)
-        stall_diagnosis.check_sync_replicas(attached.primary())
+        stall_diagnosis.check_enough_sync_replicas(attached.primary())
         with attached.primary().session() as connection:
             replication = sync_replication.read_sync_setting(connection)
         if "remote-apply" in p.policies and replication.guaranteed_replicas < p.replicas:

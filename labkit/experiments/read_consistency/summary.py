@@ -14,11 +14,11 @@ import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY, REGISTERS, Anomaly
 from labkit._internal.number_formatting import format_quantity, join_with_and
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.charts import Chart, GridCell, GridChart
-from labkit.analysis.frames.diagnostics import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
@@ -27,9 +27,9 @@ from labkit.experiments.read_consistency.policy_stats import (
     compute_anomaly_rate_ratio,
     compute_anomaly_rates,
     compute_policy_costs,
-    filter_first_scenario,
     list_completed_blocks,
     longest_stalls_per_block,
+    select_first_scenario_rows,
     stale_first_read_rates,
     sum_anomaly_counts,
 )
@@ -54,7 +54,7 @@ def summarize_run(run: Run) -> Answer:
     The first sentence reports round-robin if that policy had any violations, and otherwise the worst policy.
     """
     all_anomalies = compute_anomaly_rates(run)
-    rates = filter_first_scenario(all_anomalies)
+    rates = select_first_scenario_rows(all_anomalies)
     own_write_rows = _rank_rows_by_anomaly_rate(rates, _STALE_OWN_WRITE)
     says, adds, short = _describe_read_your_writes_result(run, own_write_rows)
     block, think_s = list_completed_blocks(run)[0], float(run.parameters.get("think_s") or 0)
@@ -86,7 +86,7 @@ def summarize_run(run: Run) -> Answer:
 
 def build_summary_chart(run: Run) -> Chart | None:
     """Chart each anomaly's rate under each read policy. A note counts the anomalies that never occurred."""
-    rates = filter_first_scenario(compute_anomaly_rates(run))
+    rates = select_first_scenario_rows(compute_anomaly_rates(run))
     shown = [
         name
         for name in ANOMALIES
@@ -185,7 +185,7 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
 def _build_best_policy_follow_up(run: Run, own_write_rows: Sequence[Any]) -> FollowUp:
     """Build the follow-up question that names the fastest policy without a read-your-writes violation."""
     clean = [row.policy for row in own_write_rows if row.verdict == "absent" and row.policy != PRIMARY_ONLY]
-    candidates = filter_first_scenario(compute_policy_costs(run))
+    candidates = select_first_scenario_rows(compute_policy_costs(run))
     candidates = candidates[candidates["policy"].isin(clean)]
     if not clean:
         text = "No policy that reads from replicas was shown to avoid missed writes."
@@ -307,7 +307,7 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     before, after = pairs[0]
     difference = f"{before.levels[0]} → {after.levels[0]}"
     # Compare only how many replicas a commit waits for (k). FIRST k and ANY k are the same if k covers all replicas.
-    if Replication.parse(before.mode).k != Replication.parse(after.mode).k:
+    if SyncReplicationSetting.parse(before.mode).k != SyncReplicationSetting.parse(after.mode).k:
         difference = f"two things differ, {difference} and {before.mode} → {after.mode}"
     low_text, high_text = formatting.format_number(low, 2, math.floor), formatting.format_number(high, 2, math.ceil)
     times = f"{low_text} to {high_text} times as many"

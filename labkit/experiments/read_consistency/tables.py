@@ -21,12 +21,12 @@ from labkit.analysis.formatting import (
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import formatting
 from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample, find_worst_example
-from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS, is_allowed_after_fallback
+from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS, is_anomaly_allowed_after_fallback
 from labkit.experiments.read_consistency.policy_stats import (
     compute_anomaly_rates,
     compute_policy_costs,
-    filter_first_scenario,
     longest_stalls_per_block,
+    select_first_scenario_rows,
     stale_first_read_rates,
     staleness_per_policy,
 )
@@ -155,12 +155,12 @@ class AnomalyPrediction:
         return len(self.unknown) < len(self.policies)
 
     @property
-    def not_predicted(self) -> frozenset[str]:
+    def policies_with_unpredicted_anomaly(self) -> frozenset[str]:
         """The policies under which the anomaly occurred but was not predicted."""
         return self.found - self.expected
 
     @property
-    def wrongly_predicted(self) -> frozenset[str]:
+    def policies_with_false_prediction(self) -> frozenset[str]:
         """The policies for which the user predicted the anomaly, although they rule it out and it did not occur."""
         return (self.expected & self.ruled_out) - self.found
 
@@ -170,18 +170,18 @@ def list_anomaly_predictions(run: Run) -> list[AnomalyPrediction]:
 
     The result is empty if no `expect_…` parameter names a policy.
     """
-    if not any(run.parameters.get(names.expectation_parameter_name(anomaly)) for anomaly in ANOMALIES):
+    if not any(run.parameters.get(names.anomaly_prediction_parameter_name(anomaly)) for anomaly in ANOMALIES):
         return []
-    rates = filter_first_scenario(compute_anomaly_rates(run))
+    rates = select_first_scenario_rows(compute_anomaly_rates(run))
     result = []
     for anomaly in ANOMALIES:
         group = rates[rates["anomaly"] == anomaly]
-        predicted = str(run.parameters.get(names.expectation_parameter_name(anomaly), ""))
+        predicted = str(run.parameters.get(names.anomaly_prediction_parameter_name(anomaly), ""))
         policies = list(group["policy"])
         expected = frozenset(word.strip() for word in predicted.split(",")) & set(policies)
         found, unknown = (frozenset(group["policy"][group["verdict"] == verdict]) for verdict in ("seen", "unknown"))
         ruled_out = frozenset(
-            p for p in group["policy"][group["ruled_out"]] if not is_allowed_after_fallback(p, anomaly)
+            p for p in group["policy"][group["ruled_out"]] if not is_anomaly_allowed_after_fallback(p, anomaly)
         )
         result.append(AnomalyPrediction(ANOMALY_LABELS[anomaly], policies, expected, found, unknown, ruled_out))
     return result
@@ -195,8 +195,8 @@ def tabulate_predictions(run: Run) -> pd.DataFrame:
             "you expected it with": prediction.expected,
             "it was seen with": prediction.found,
             "unknown for": prediction.unknown,
-            "you left out": prediction.not_predicted,
-            "you named, but it rules that out": prediction.wrongly_predicted,
+            "you left out": prediction.policies_with_unpredicted_anomaly,
+            "you named, but it rules that out": prediction.policies_with_false_prediction,
         }
         rows[prediction.anomaly_label] = {
             title: _format_list(policy for policy in prediction.policies if policy in policies)
@@ -251,10 +251,10 @@ def anomaly_example_operations(example: AnomalyExample | None) -> pd.DataFrame:
             ),
             "saw": ", ".join(
                 f"{commit} {'yes' if is_visible else 'no'}"
-                for commit, is_visible in example.commit_visibility(operation).items()
+                for commit, is_visible in example.get_visibility_by_commit(operation).items()
             )
             if operation.did == "read"
-            else f"commit {', '.join(example.commit_visibility(operation))}",
+            else f"commit {', '.join(example.get_visibility_by_commit(operation))}",
             "from, ms": f"{(operation.start_ns - origin_ns) / 1e6:.2f}",
             "to, ms": f"{(operation.end_ns - origin_ns) / 1e6:.2f}",
         }

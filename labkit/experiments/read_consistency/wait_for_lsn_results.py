@@ -9,7 +9,7 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit._internal import deprecation, paths
-from labkit.analysis.charts import Bar, BarChart, Chart, SideBySide, Stacked
+from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import formatting
@@ -32,14 +32,16 @@ def load_recorded_blocks(sessions: int, delay_s: float) -> pd.DataFrame:
     return filter_rows(blocks, sessions=sessions, delay_s=delay_s)
 
 
-def estimate_with_interval(blocks: pd.DataFrame, policy: str, measure: str) -> tuple[float, float, float]:
+def estimate_metric_with_ci(blocks: pd.DataFrame, policy: str, measure: str) -> tuple[float, float, float]:
     """Return a policy's `measure` as (mean over rounds, 95 % CI low, CI high). For a p99, use the median instead."""
-    estimate = intervals.median if "p99" in measure else intervals.mean
+    estimate = intervals.median_with_interval if "p99" in measure else intervals.mean_with_interval
     middle, low, high = map(float, estimate(filter_rows(blocks, policy=policy)[measure]))
     return middle, low, high
 
 
-def ratio_with_interval(blocks: pd.DataFrame, policy: str, against: str, measure: str) -> tuple[float, float, float]:
+def compute_policy_ratio_with_ci(
+    blocks: pd.DataFrame, policy: str, against: str, measure: str
+) -> tuple[float, float, float]:
     """Return the ratio of a measure between two policies over paired rounds, and its 95 % confidence interval."""
     by_round = blocks.pivot_table(index="round", columns="policy", values=measure)
     middle, low, high = map(float, intervals.paired_ratio(by_round[against], by_round[policy]))
@@ -62,14 +64,14 @@ def build_read_after_write_chart() -> Chart:
         }
         axis_max = max(bar.high or 0 for bars in panels.values() for bar in bars)
         hint = f"{sessions}\N{NO-BREAK SPACE}users"
-        rows.append(SideBySide([BarChart(name, bars, hint, axis_max) for name, bars in panels.items()]))
-    return Stacked(rows)
+        rows.append(SideBySideCharts([BarChart(name, bars, hint, axis_max) for name, bars in panels.items()]))
+    return StackedCharts(rows)
 
 
 def _build_policy_bars(blocks: pd.DataFrame, measure: str) -> list[Bar]:
     bars = []
     for policy, name in POLICY_LABELS.items():
-        middle, low, high = estimate_with_interval(blocks, policy, measure)
+        middle, low, high = estimate_metric_with_ci(blocks, policy, measure)
         missed, reads = filter_rows(blocks, policy=policy)[["first_missed", "first_reads"]].sum()
         miss_text = f"misses {formatting.format_percent(missed / reads)}" if missed else ""
         bars.append(

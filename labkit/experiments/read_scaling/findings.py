@@ -6,7 +6,7 @@ import pandas as pd
 
 from labkit._internal import deprecation
 from labkit.analysis import frames
-from labkit.analysis.formatting import OmittedTable, TextTable, build_placeholder_table
+from labkit.analysis.formatting import NotebookOnlyPlaceholder, TextTable, build_placeholder_table
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries.explain_diagnosis import list_scan_types
@@ -39,10 +39,12 @@ def tabulate_slowdown_causes(run: Run) -> pd.DataFrame:
         rows.append((item.statement or "statements", cause, slowdown_causes.describe_missing_explain(item)))
     rows += [
         ("servers", item.cause, item.evidence)
-        for item in (*slowdown_causes.find_replay_conflicts(run), *slowdown_causes.find_server_causes(run))
+        for item in (*slowdown_causes.find_replay_conflicts(run), *slowdown_causes.find_server_wide_causes(run))
     ]
     if not rows:
-        return OmittedTable(build_placeholder_table("EXPLAIN", "not recorded: EXPLAIN runs only for your own queries"))
+        return NotebookOnlyPlaceholder(
+            build_placeholder_table("EXPLAIN", "not recorded: EXPLAIN runs only for your own queries")
+        )
     return TextTable([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])
 
 

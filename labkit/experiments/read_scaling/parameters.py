@@ -8,7 +8,7 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
-    InterventionParameters,
+    BottleneckDiagnosisParameters,
     MultiWorkloadParameters,
     ReadArm,
     read_configured_max_connections,
@@ -22,7 +22,7 @@ _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 
 
 @deprecation.accept_legacy_members(load_s="total_load_s", workload_s="load_per_workload_s")
-class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, InterventionParameters):
+class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, BottleneckDiagnosisParameters):
     """Read load against the primary only and against the replicas, in interleaved rounds."""
 
     experiment = "read-scaling"

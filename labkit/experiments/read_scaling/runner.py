@@ -15,11 +15,11 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
 from labkit.experiments import cpu_quota, explain_statements
-from labkit.experiments.bottleneck_interventions import run_interventions
+from labkit.experiments.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.experiments.interleaved_time_slices import compare_arms_per_workload, run_arms_in_alternating_time_slices
 from labkit.experiments.measured_rounds import measure_rounds, measure_rounds_incrementally, plan_rounds
 from labkit.experiments.offered_load import build_arrival_process
-from labkit.experiments.read_load import ReadLoad, prepare_read_load
+from labkit.experiments.read_load import PreparedReadLoad, prepare_read_load
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
@@ -27,8 +27,8 @@ from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.checkers import offered_load
 from labkit.results.checkers.arm_comparisons import NODES, list_comparisons
-from labkit.results.schema import BlockSchedulePosition, Comparison, InterleavedResult, LoadBlock
-from labkit.results.schema.events import ExplainSkipped, RoundsEnded, StopReason
+from labkit.results.schema import ArmComparison, BlockSchedulePosition, InterleavedResult, LoadBlock
+from labkit.results.schema.events import ExplainSkipped, StoppingRuleReached, StopReason
 from labkit.results.store import Run
 
 _PairedRates = tuple[list[float], list[float]]
@@ -67,12 +67,12 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         compare_arms_per_workload(reads, plan, p)
         if p.quota_cpus:
             _compare_under_quota(reads, cluster, p)
-        run_interventions(reads, plan, p)
+        rerun_with_one_factor_changed(reads, plan, p)
         _run_explain(reads, cluster, p, pages)
     return run
 
 
-def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> None:
+def _compare_under_quota(reads: PreparedReadLoad, cluster: Cluster, p: ReadScaling) -> None:
     """Compare primary and replicas in interleaved blocks with a CPU quota per node, or record why that was skipped."""
     (name, load), *_ = reads.workloads.items()
     workload, cpus = cpu_quota.format_workload_label(name, p.quota_cpus), p.quota_cpus
@@ -89,7 +89,7 @@ def _compare_under_quota(reads: ReadLoad, cluster: Cluster, p: ReadScaling) -> N
         ScheduledBlock(
             BlockSchedulePosition(workload=workload, arm=str(arm), round=0),
             load,
-            cpu_quota.with_connections_per_node(nodes, per_node),
+            cpu_quota.copy_with_connections_per_node(nodes, per_node),
             arrivals,
             0,
         )
@@ -110,7 +110,7 @@ def _record_skipped_quota_comparison(run: Run, workload: str, cpus: float, reaso
 
 
 def _run_explain(
-    reads: ReadLoad,
+    reads: PreparedReadLoad,
     cluster: Cluster,
     p: ReadScaling,
     pages: tuple[explain_statements.BufferCounts, explain_statements.BufferCounts],
@@ -132,7 +132,7 @@ def _run_explain(
     max_rate = math.inf if owns_servers else p.rate or math.inf
     if is_disabled:
         run.record_event(ExplainSkipped(why="it is not run on attached servers with `interventions_s=0`"))
-        explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=False)
+        explain_statements.record_primary_replica_comparison(run, (primary, replica), pages, p.timeout_s, crowds=False)
         return
     with show_step_in_notebook(
         "running EXPLAIN on the primary and on a replica", about_s=explain_statements.EXPLAIN_BUDGET_S
@@ -141,11 +141,13 @@ def _run_explain(
         # The test of the servers' CPU speed loads them fully. Skip it on attached servers if the user has limited the
         # load with `rate` or `think_s`.
         run_cpu_test = owns_servers or not (p.rate or p.think_s)
-        explain_statements.record_server_comparison(run, (primary, replica), pages, p.timeout_s, crowds=run_cpu_test)
+        explain_statements.record_primary_replica_comparison(
+            run, (primary, replica), pages, p.timeout_s, crowds=run_cpu_test
+        )
 
 
 def _yield_rounds_until_early_stop(
-    reads: ReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: ReadScaling
+    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: ReadScaling
 ) -> Iterator[Sequence[ScheduledBlock[TargetProvider]]]:
     """Yield the blocks of one round at a time, until the change in throughput is precise enough or time runs out.
 
@@ -173,12 +175,14 @@ def _yield_rounds_until_early_stop(
             half_width = formatting.format_abs_percent(max(widths))
             print_to_stderr(f"{elapsed}: the change has a CI of about ± {half_width} %.")
         if stop_reason:
-            run.record_event(RoundsEnded(why=stop_reason, rounds=rounds_done))
-            reads.bar.add_to_total(reads.bar.done + p.interventions_s - reads.bar.total)
+            run.record_event(StoppingRuleReached(why=stop_reason, rounds=rounds_done))
+            reads.bar.add_to_total(reads.bar.completed_units + p.interventions_s - reads.bar.total)
             return
         if p.time_limit_s:  # The progress bar counts seconds of load, so convert the remaining wall-clock time.
-            left_s = (p.time_limit_s - _get_elapsed_s(run)) * reads.bar.done / (_get_elapsed_s(run) - began_s)
-            reads.bar.add_to_total(min(0.0, reads.bar.done + max(left_s, 0.0) - reads.bar.total))
+            left_s = (
+                (p.time_limit_s - _get_elapsed_s(run)) * reads.bar.completed_units / (_get_elapsed_s(run) - began_s)
+            )
+            reads.bar.add_to_total(min(0.0, reads.bar.completed_units + max(left_s, 0.0) - reads.bar.total))
 
 
 def _find_reason_to_stop(
@@ -194,7 +198,7 @@ def _find_reason_to_stop(
     return "time_limit_s" if is_late and rounds_done >= intervals.MIN_ROUNDS else None
 
 
-def _add_round_rates(run: Run, number: int, rates: dict[str, _PairedRates]) -> Comparison | None:
+def _add_round_rates(run: Run, number: int, rates: dict[str, _PairedRates]) -> ArmComparison | None:
     """Append the throughputs of round `number` to `rates`, for the two arms that the summary will compare.
 
     Return that pair of arms, or None if the run has no two arms to compare.
@@ -215,7 +219,7 @@ def _compute_block_throughput(run: Run, block: LoadBlock) -> float:
     if offered_load.has_too_many_errors([block]) or not block.measured_s:
         return 0.0
     responses = 0.0
-    for batch in run.batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
+    for batch in run.iter_table_batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
         shares = block.throughput_weights(batch["start_ns"].to_numpy(), batch["latency_ns"].to_numpy())
         responses += float(shares[(batch["outcome"] == "ok").to_numpy()].sum())
     return responses / block.measured_s

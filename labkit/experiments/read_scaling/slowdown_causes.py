@@ -10,9 +10,9 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import formatting
-from labkit.analysis.summaries.explain_diagnosis import NON_CAUSES, Cause, Explanation, diagnose_replica_slowdown
+from labkit.analysis.summaries.explain_diagnosis import NON_CAUSES, Cause, TimingDiagnosis, diagnose_replica_slowdown
 from labkit.results.schema.answer import FollowUp
-from labkit.results.schema.events import ExplainSkipped, ServersCompared, StatementExplained
+from labkit.results.schema.events import CacheAndCpuCompared, ExplainSkipped, StatementExplained
 from labkit.results.store import Run
 
 REPORT_SECTION = "Why do your queries differ?"
@@ -40,7 +40,7 @@ class SlowdownCause:
     evidence: str
 
 
-def diagnose_explained_statements(run: Run) -> list[Explanation]:
+def diagnose_explained_statements(run: Run) -> list[TimingDiagnosis]:
     """Return an explanation for each statement that ran under EXPLAIN on the primary and on a replica.
 
     The list is empty unless the workload consisted of scripts.
@@ -68,12 +68,12 @@ def has_slower_replica(run: Run) -> bool:
 
 
 def _find_all_causes(run: Run) -> list[SlowdownCause]:
-    return [*find_replay_conflicts(run), *_find_causes_from_explain(run), *find_server_causes(run)]
+    return [*find_replay_conflicts(run), *_find_causes_from_explain(run), *find_server_wide_causes(run)]
 
 
-def find_server_causes(run: Run) -> Iterator[SlowdownCause]:
+def find_server_wide_causes(run: Run) -> Iterator[SlowdownCause]:
     """Yield the server-wide causes: less CPU, a colder cache, a longer round trip."""
-    for compared in run.events_of(ServersCompared):
+    for compared in run.events_of(CacheAndCpuCompared):
         yield from _find_cpu_causes(compared)
         yield from _find_cache_causes(compared)
     yield from _find_round_trip_causes(run)
@@ -125,7 +125,7 @@ def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
             yield SlowdownCause(causes[0], slower is replica, sentence)
 
 
-def _find_cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
+def _find_cpu_causes(compared: CacheAndCpuCompared) -> Iterator[SlowdownCause]:
     for slow, fast in ((compared.replica, compared.primary), (compared.primary, compared.replica)):
         if not slow.crowd_ms:
             return
@@ -137,7 +137,7 @@ def _find_cpu_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
             yield SlowdownCause("less CPU", slow is compared.replica, sentence)
 
 
-def _find_cache_causes(compared: ServersCompared) -> Iterator[SlowdownCause]:
+def _find_cache_causes(compared: CacheAndCpuCompared) -> Iterator[SlowdownCause]:
     """Yield a cause if one server read clearly more of its pages from outside shared_buffers during the load.
 
     EXPLAIN cannot show this: it reads the same pages repeatedly, while the load varies its parameter values.

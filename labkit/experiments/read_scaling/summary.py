@@ -16,7 +16,7 @@ from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
 from labkit.experiments.read_scaling import slowdown_causes
 from labkit.results.checkers.arm_comparisons import NODES
-from labkit.results.schema import Comparison, InterleavedResult
+from labkit.results.schema import ArmComparison, InterleavedResult
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
@@ -38,7 +38,7 @@ def summarize_run(run: Run) -> Answer:
     # The summary has no follow-up questions if many requests failed. Add one if replay conflicts may be the reason.
     if not summary.next and slowdown_causes.find_replay_conflicts(run):
         follow_up = slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=True)
-        return summary.changed(next=(follow_up.as_json(),))
+        return summary.with_changes(next=(follow_up.as_json(),))
     return summary
 
 
@@ -119,7 +119,7 @@ def _rewrite_heading_for_interleaved_run(run: Run, summary: Answer, throughput: 
     if not quota_rows or quota_rows[0].change is None:
         return changed
     follow_ups = [
-        follow_up.changed(question=follow_up.question.replace("?", " without a quota?"))
+        follow_up.with_changes(question=follow_up.question.replace("?", " without a quota?"))
         if follow_up.section
         else follow_up
         for follow_up in summary.next
@@ -137,7 +137,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 
 def _add_speed_difference_follow_up(
-    run: Run, pair: Comparison, rows: list[KeyFigure], follow_ups: list[FollowUp]
+    run: Run, pair: ArmComparison, rows: list[KeyFigure], follow_ups: list[FollowUp]
 ) -> tuple[FollowUp, ...]:
     """Return `follow_ups` plus one more question: why the replicas were slower or faster, or else when replicas help.
 
@@ -159,7 +159,7 @@ def _add_speed_difference_follow_up(
     return *follow_ups, _WHEN_REPLICAS_HELP
 
 
-def _select_main_comparison(run: Run) -> Comparison | None:
+def _select_main_comparison(run: Run) -> ArmComparison | None:
     """Return the pair of arms to summarize, or None if no pair was measured.
 
     Prefer a pair that reads from different nodes over one that differs only in its number of connections.
@@ -201,7 +201,7 @@ def _summarize_without_comparison(run: Run) -> Answer:
     )
 
 
-def _build_more_connections_notes(run: Run, pair: Comparison, metric: str) -> list[str]:
+def _build_more_connections_notes(run: Run, pair: ArmComparison, metric: str) -> list[str]:
     """Return a note on the effect of giving the primary more connections, if that arm was measured."""
     if pair.arm == PRIMARY_ONLY_MORE_CONNECTIONS or not (
         rows := paired_changes.build_arm_comparison_rows(run, PRIMARY_ONLY_MORE_CONNECTIONS, pair.against, metric)
@@ -223,7 +223,7 @@ def _build_script_latency_notes(run: Run) -> list[str]:
     return notes
 
 
-def _build_original_report_notes(run: Run, pair: Comparison) -> list[str]:
+def _build_original_report_notes(run: Run, pair: ArmComparison) -> list[str]:
     """Return a note with the gain in the 2023 homework report that labkit reproduces, if this run is comparable."""
     if (
         (pair.against, pair.arm) != compare.ARMS
@@ -274,7 +274,7 @@ def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
     label = search_hit_ratio.workload_label(run, result.workload)
     return paired_changes.build_paired_row(
         label, *paired_changes.METRIC_LABELS_AND_DIRECTIONS["requests_per_s"], *rates
-    ).changed(interleaved=True)
+    ).with_changes(interleaved=True)
 
 
 def _describe_cpu_quota_result(run: Run) -> str:

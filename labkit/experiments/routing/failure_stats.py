@@ -74,7 +74,7 @@ def summarize_failure_trials(run: Run) -> pd.DataFrame:
 
 
 @cache_frame_per_run
-def error_timeline(run: Run) -> pd.DataFrame:
+def compute_disruption_timeline(run: Run) -> pd.DataFrame:
     """Return the share of disrupted requests over time, with one row per kind of failure, route and 0.1 s bin.
 
     Requests are binned by the time at which they were due, and all trials are pooled. Columns:
@@ -86,11 +86,11 @@ def error_timeline(run: Run) -> pd.DataFrame:
     for block in run.blocks_of(RouteBlock):
         if block.trouble_ns is None:
             continue
-        for rows in run.batches("ops", columns, block.block):
+        for rows in run.iter_table_batches("ops", columns, block.block):
             bins = (rows["start_ns"] - block.trouble_ns) // BIN_NS
             bad = (rows["outcome"] != "ok") | (rows["latency_ns"] > HANG_THRESHOLD_NS)
             counts = bad.groupby(bins).agg(["size", "sum"]).rename_axis("bin").reset_index()
-            parts.append(counts.assign(trouble=block.kind, route=block.arm))
+            parts.append(counts.assign(trouble=block.fault_label, route=block.arm))
     if not parts:
         return pd.DataFrame(columns=["trouble", "route", "second", "requests", "bad"])
     totals = pd.concat(parts).groupby(["trouble", "route", "bin"], sort=False)[["size", "sum"]].sum().reset_index()
@@ -111,7 +111,7 @@ def sum_disrupted_seconds_per_route(run: Run) -> dict[str, float]:
 
 
 @cache_frame_per_run
-def route_tradeoffs(run: Run) -> pd.DataFrame:
+def tabulate_cpu_and_disruption_per_route(run: Run) -> pd.DataFrame:
     """Return one row per route with its CPU cost in normal operation and its disruption during failures.
 
     Columns:

@@ -20,7 +20,7 @@ from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LoadError
 from labkit.experiments.metrics_sampling import record_host_cpu
-from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.read_load import PreparedReadLoad
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import lag_replica
 from labkit.experiments.routing.route_setup import RouteTargets
@@ -32,9 +32,9 @@ from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.generator.block_runner import RoutingStrategy, TargetProvider
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.threaded_loads import ConcurrentLoads, run_concurrent_loads
-from labkit.loadgen.routing.routes import ReadRoute
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.generator.threaded_loads import ConcurrentLoadsSpec, run_concurrent_loads
+from labkit.loadgen.routing.routes import ReadRoutingMethod
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.base import Workload
 from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import layout
@@ -68,7 +68,12 @@ class InjectedFault:
 
 
 def run_trial(
-    reads: ReadLoad, routes: Sequence[ReadRoute], active: RouteTargets, failure: RouteFault, number: int, p: Routing
+    reads: PreparedReadLoad,
+    routes: Sequence[ReadRoutingMethod],
+    active: RouteTargets,
+    failure: RouteFault,
+    number: int,
+    p: Routing,
 ) -> None:
     """Inject one failure while every route carries `rate` requests per second, then restore the cluster.
 
@@ -93,16 +98,21 @@ class _LoadStartFailed(Exception):
 
 
 def _attempt_trial(
-    reads: ReadLoad, routes: Sequence[ReadRoute], active: RouteTargets, failure: RouteFault, number: int, p: Routing
+    reads: PreparedReadLoad,
+    routes: Sequence[ReadRoutingMethod],
+    active: RouteTargets,
+    failure: RouteFault,
+    number: int,
+    p: Routing,
 ) -> None:
     run, first_block = reads.run, len(reads.run.blocks)
     stop_file = layout.make_stop_file_path(run.path)
     read_workload = reads.workloads[p.workload_names[0]]
-    streams: list[tuple[ReadRoute, TargetProvider, Workload]] = [
+    streams: list[tuple[ReadRoutingMethod, TargetProvider, Workload]] = [
         (route, active.build_read_target(route, p.pool), read_workload) for route in routes
     ]
     if failure in PRIMARY_FAULTS:
-        write_load.recreate_append_table(active.cluster, rows := AppendRows())
+        write_load.recreate_append_table(active.cluster, rows := AppendRowsWorkload())
         streams += [
             (route, target, rows)
             for route in routes
@@ -112,7 +122,7 @@ def _attempt_trial(
         _build_load_spec(reads.run, target, load, first_block + i, failure, p)
         for i, (_, target, load) in enumerate(streams)
     ]
-    loads = ConcurrentLoads(specs, stop_file.with_suffix(".begun"), stop_file)
+    loads = ConcurrentLoadsSpec(specs, stop_file.with_suffix(".begun"), stop_file)
     with contextlib.ExitStack() as stack:
         stack.callback(loads.started_file.unlink, missing_ok=True)
         job = BackgroundJob(reads.generators, run_concurrent_loads, loads, _STOP_TIMEOUT_S)
@@ -120,7 +130,7 @@ def _attempt_trial(
         wait_until(lambda: loads.started_file.exists() or future.done(), _START_TIMEOUT_S, "the loads to begin")
         if future.done() and isinstance(cause := future.exception(), LoadError):
             for spec in specs:
-                for part in (spec.part, layout.partial_part_path(spec.part)):
+                for part in (spec.part, layout.partial_parquet_file_path(spec.part)):
                     part.unlink(missing_ok=True)
             raise _LoadStartFailed(cause)
         if failure in PRIMARY_FAULTS:
@@ -138,13 +148,13 @@ def _attempt_trial(
         for (route, _, load), spec, result in zip(streams, specs, results, strict=True)
     ]
     checked_blocks = [
-        block.changed(through=_measure_fault_impact(run, block, fault, len(active.replicas)).as_json())
+        block.with_changes(through=_measure_fault_impact(run, block, fault, len(active.replicas)).as_json())
         for block in load_blocks
     ]
     # Record all blocks in one call, because each call rewrites the run's whole list of blocks.
     run.record_blocks(*checked_blocks)
     record_host_cpu(run, reads.sampler)
-    reads.bar.update(reads.bar.done + p.trial_duration_s(failure))
+    reads.bar.update(reads.bar.completed_units + p.trial_duration_s(failure))
 
 
 def _build_load_spec(
@@ -163,14 +173,14 @@ def _sleep_until(moment_s: float) -> None:
 
 def _measure_fault_impact(run: Run, block: LoadBlock, fault: InjectedFault, replicas: int) -> FaultImpact:
     columns = ["node", "start_ns", "latency_ns", "outcome", "sqlstate"]
-    parts = list(run.batches("ops", columns, block.block))
+    parts = list(run.iter_table_batches("ops", columns, block.block))
     reads = checker.RouteRequests(
         np.concatenate([part["start_ns"].to_numpy() for part in parts]),
         np.concatenate([part["latency_ns"].to_numpy() for part in parts]),
         np.concatenate([(part["outcome"] == "ok").to_numpy() for part in parts]),
         np.concatenate([(part["node"] == fault.node).to_numpy() for part in parts]),
     )
-    if block.workload != AppendRows.name:
+    if block.workload != AppendRowsWorkload.name:
         return checker.measure_fault_impact(
             reads, fault.from_ns, fault.recovered_ns, block.to_ns, replicas, fault.ineligible_ns
         )

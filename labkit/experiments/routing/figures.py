@@ -9,8 +9,22 @@ from matplotlib.axes import Axes
 from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.plots.style import BLACK, BLUE, GREEN, GREY, VERMILLION, Sheet, draw_message, new_figure, wrap_text
-from labkit.experiments.routing.failure_stats import error_timeline, format_failure_title, route_tradeoffs
+from labkit.analysis.plots.style import (
+    BLACK,
+    BLUE,
+    GREEN,
+    GREY,
+    VERMILLION,
+    FigureWithAltText,
+    draw_message,
+    new_figure,
+    wrap_text,
+)
+from labkit.experiments.routing.failure_stats import (
+    compute_disruption_timeline,
+    format_failure_title,
+    tabulate_cpu_and_disruption_per_route,
+)
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.store import Run
@@ -19,7 +33,7 @@ _ROW_HEIGHT_IN = 0.26
 _CONDITIONS = {"alike": (BLUE, "replicas alike"), "slowed": (VERMILLION, "one slowed"), "behind": (GREEN, "one behind")}
 
 
-def plot_steady_state_throughput(run: Run) -> Sheet:
+def plot_steady_state_throughput(run: Run) -> FigureWithAltText:
     """Plot each route's requests/s relative to round-robin in normal operation, per workload, with 95 % CIs."""
     frame = cost_per_route(run)
     frame = frame[frame["route"] != ROUND_ROBIN].assign(load=frame["workload"].str.partition(", ")[0])
@@ -38,9 +52,9 @@ def plot_steady_state_throughput(run: Run) -> Sheet:
     return sheet
 
 
-def plot_cpu_against_disruption(run: Run) -> Sheet:
+def plot_cpu_against_disruption(run: Run) -> FigureWithAltText:
     """Plot each route's CPU per request against its seconds of disruption. The best routes are at the lower left."""
-    frame = route_tradeoffs(run).dropna().sort_values("bad_s", kind="stable", ignore_index=True)
+    frame = tabulate_cpu_and_disruption_per_route(run).dropna().sort_values("bad_s", kind="stable", ignore_index=True)
     with new_figure(3.6) as sheet:
         ax = sheet.subplots()
         if frame.empty:
@@ -77,9 +91,9 @@ def _label_points(ax: Axes, frame: pd.DataFrame) -> None:
         ax.text(label_x, label_y, f" {row.route}", va="center", fontsize=SMALL_FONT_PT)
 
 
-def plot_failure_timeline(run: Run) -> Sheet:
+def plot_failure_timeline(run: Run) -> FigureWithAltText:
     """Plot when requests failed or hung, in 0.1 s bins, with a panel per kind of failure and a row per route."""
-    frame = error_timeline(run)
+    frame = compute_disruption_timeline(run)
     kinds = list(dict.fromkeys(frame["trouble"]))
     lanes = {
         str(kind): list(dict.fromkeys(rows["route"]))

@@ -47,7 +47,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
-def failure_trials_table(run: Run) -> pd.DataFrame:
+def tabulate_failure_trials(run: Run) -> pd.DataFrame:
     """Tabulate the errors, hanging requests and recovery time of each route in each kind of failure."""
     rows = {
         (format_failure_title(row.trouble), row.route): {
@@ -72,7 +72,7 @@ def _format_rebalance_time(row: Any) -> str:
     return format_measurement(row.even_s)
 
 
-def recommended_routes(run: Run) -> pd.DataFrame:
+def tabulate_recommended_routes(run: Run) -> pd.DataFrame:
     """Return the recommended route for each goal, with the reason."""
     rows = {choice.goal: {"take": choice.routes, "because": choice.evidence} for choice in recommend_routes(run)}
     return TextTable(pd.DataFrame.from_dict(rows or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))

@@ -7,28 +7,28 @@ from typing import Annotated
 from labkit._internal import deprecation
 from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import MultiWorkloadParameters, ReadWorkload, RepeatDisturbedParameters
-from labkit.experiments.parameter_types import OneOrMore, join_list, one_of
+from labkit.experiments.load_parameters import MultiWorkloadParameters, ReadWorkload, RepeatDisturbedRoundsParameters
+from labkit.experiments.parameter_types import OneOrMore, build_choice_conversion, join_list
 from labkit.experiments.parameters import param, param_with_new_default
 from labkit.loadgen.routing.arms import REPLICAS, Arm
-from labkit.loadgen.routing.routes import DEFAULT_BALANCER_ROUTES, ROUTES, ReadRoute
+from labkit.loadgen.routing.routes import DEFAULT_BALANCER_ROUTES, ROUTES, ReadRoutingMethod
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema import RouteBlock
 
-AnyRoute = Annotated[ReadRoute, one_of(*ROUTES.values())]
+AnyRoute = Annotated[ReadRoutingMethod, build_choice_conversion(*ROUTES.values())]
 
 
 @deprecation.accept_legacy_members(trial_s="trial_duration_s")
-class Routing(MultiWorkloadParameters, RepeatDisturbedParameters):
+class Routing(MultiWorkloadParameters, RepeatDisturbedRoundsParameters):
     """Compare client-side routing and load balancers for reads from replicas, in normal operation and in failures."""
 
     experiment = "routing"
 
-    replicas: int = param_with_new_default(RepeatDisturbedParameters, "replicas", 2, low=2)
-    users: int = param_with_new_default(RepeatDisturbedParameters, "users", 100_000)
-    timeout_s: float = param_with_new_default(RepeatDisturbedParameters, "timeout_s", 3.0)
-    warmup_s: float = param_with_new_default(RepeatDisturbedParameters, "warmup_s", 0.2)
-    sample_interval_s: float = param_with_new_default(RepeatDisturbedParameters, "sample_interval_s", 0.5)
+    replicas: int = param_with_new_default(RepeatDisturbedRoundsParameters, "replicas", 2, low=2)
+    users: int = param_with_new_default(RepeatDisturbedRoundsParameters, "users", 100_000)
+    timeout_s: float = param_with_new_default(RepeatDisturbedRoundsParameters, "timeout_s", 3.0)
+    warmup_s: float = param_with_new_default(RepeatDisturbedRoundsParameters, "warmup_s", 0.2)
+    sample_interval_s: float = param_with_new_default(RepeatDisturbedRoundsParameters, "sample_interval_s", 0.5)
     routes: OneOrMore[AnyRoute] = param(
         f"{ROUND_ROBIN},least-in-flight,two-random-choices,latency-weighted,least-in-flight-watched,"
         f"libpq,{join_list(DEFAULT_BALANCER_ROUTES)}",

@@ -38,7 +38,7 @@ def apply_replica_condition(name: ReplicaCondition, cluster: Cluster, node: Node
 @contextlib.contextmanager
 def throttle_replica(node: Node) -> Iterator[None]:
     """Pause the node's server for 10 of every 20 ms, as the kernel throttles a container that exceeds its CPU quota."""
-    pid = node.control.describe().get("pid")
+    pid = node.control.describe_location().get("pid")
     if not isinstance(pid, int):
         raise ClusterError("the server is not running, so it cannot be slowed", node=node.name)
     stop_event = threading.Event()

@@ -79,7 +79,7 @@ def _count_responses_by_node(run: Run, blocks: Sequence[MeasuredBlock]) -> Count
     counts: Counter[str] = Counter()
     for block in blocks:
         facts = block.facts
-        for rows in run.batches("ops", ["node", "start_ns", "latency_ns", "outcome"], facts.block):
+        for rows in run.iter_table_batches("ops", ["node", "start_ns", "latency_ns", "outcome"], facts.block):
             inside = facts.completed_mask(rows["start_ns"], rows["latency_ns"]) & (rows["outcome"] == "ok")
             counts.update({str(node): int(n) for node, n in rows.loc[inside, "node"].value_counts().items()})
     return counts

@@ -22,19 +22,19 @@ from labkit.loadgen.routing.load_targets import (
     route_via_balancer,
 )
 from labkit.loadgen.routing.replica_watcher import watch_replicas
-from labkit.loadgen.routing.routes import ReadRoute
+from labkit.loadgen.routing.routes import ReadRoutingMethod
 from labkit.results import layout
 from labkit.results.schema import SkippedCase
 from labkit.results.store import Run
 
 
-def find_usable_routes(routes: Sequence[ReadRoute]) -> tuple[dict[ReadRoute, str], list[SkippedCase]]:
+def find_usable_routes(routes: Sequence[ReadRoutingMethod]) -> tuple[dict[ReadRoutingMethod, str], list[SkippedCase]]:
     """Return a dict from each usable route to its balancer's version, and the routes whose balancer is missing."""
-    versions: dict[ReadRoute, str] = {}
+    versions: dict[ReadRoutingMethod, str] = {}
     missing = []
     for route in routes:
         try:
-            versions[route] = balancer(route.balancer).check(route.mode) if route.balancer else ""
+            versions[route] = balancer(route.balancer).check_installed_version(route.mode) if route.balancer else ""
         except ProviderUnavailable as error:
             print_notice(f"not tried: {route} ({error.reason})")
             missing.append(SkippedCase(what=str(route), reason=error.reason))
@@ -48,11 +48,13 @@ class RouteTargets:
     balancers started, and is not updated after a failover.
     """
 
-    def __init__(self, cluster: Cluster, running: Mapping[ReadRoute, RunningBalancer], route_file: Path) -> None:
+    def __init__(
+        self, cluster: Cluster, running: Mapping[ReadRoutingMethod, RunningBalancer], route_file: Path
+    ) -> None:
         self.cluster, self.replicas = cluster, cluster.replicas()
         self._running, self._route_file = running, route_file
 
-    def build_read_target(self, route: ReadRoute, connections: int) -> TargetProvider:
+    def build_read_target(self, route: ReadRoutingMethod, connections: int) -> TargetProvider:
         """Return the load target for reads on a route, with `connections` connections in total."""
         if route in self._running:
             return route_via_balancer(str(route), self._running[route].read(), self.cluster.nodes, connections)
@@ -62,7 +64,7 @@ class RouteTargets:
             return HealthCheckedNodes(self.replicas, connections, route.policy, self._route_file)
         return ServingNodes(self.replicas, connections, route.policy)
 
-    def build_write_target(self, route: ReadRoute, connections: int) -> TargetProvider | None:
+    def build_write_target(self, route: ReadRoutingMethod, connections: int) -> TargetProvider | None:
         """Return the load target for writes on a route, or None if the route cannot reach the primary."""
         if route.policy is not None:
             return None
@@ -84,7 +86,7 @@ _ROUTE_FILE_NUMBERS = itertools.count()
 
 @contextlib.contextmanager
 def open_routes(
-    run: Run, cluster: Cluster, routes: Sequence[ReadRoute], p: Routing, connections: int, pids: list[int]
+    run: Run, cluster: Cluster, routes: Sequence[ReadRoutingMethod], p: Routing, connections: int, pids: list[int]
 ) -> Iterator[RouteTargets]:
     """Run the balancers and the replica health checker that the routes need, during the with-block.
 
@@ -92,7 +94,7 @@ def open_routes(
     ClusterError with the balancer's own message if one fails to start.
     """
     logs = layout.log_path(run.path, "balancer").parent
-    route_file = layout.writer_route_path(run.path, next(_ROUTE_FILE_NUMBERS))
+    route_file = layout.writer_target_file_path(run.path, next(_ROUTE_FILE_NUMBERS))
     replicas = cluster.replicas()
     with contextlib.ExitStack() as stack:
         running = {}

@@ -17,8 +17,8 @@ from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.reservation import ensure_teardown_if_killed, find_killed_run_of_cluster, reserve_cluster
 from labkit.errors import BadInput, ProviderUnavailable
-from labkit.experiments.metrics_sampling import ExtraSampling, sample_host_cpu
-from labkit.experiments.read_load import CATCHUP_TIMEOUT_S, ReadLoad, prepare_read_load
+from labkit.experiments.metrics_sampling import ExtraMetricSources, sample_host_cpu
+from labkit.experiments.read_load import CATCHUP_TIMEOUT_S, PreparedReadLoad, prepare_read_load
 from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_setup import find_usable_routes, open_routes
@@ -30,7 +30,7 @@ from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpe
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.loadgen import dataset
 from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
-from labkit.loadgen.routing.routes import ReadRoute
+from labkit.loadgen.routing.routes import ReadRoutingMethod
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.checkers.host_cpu import SERVICE
 from labkit.results.schema import SkippedCase
@@ -46,7 +46,7 @@ def check_patroni_requirements(p: Routing) -> list[SkippedCase]:
     reason, name = "", _get_patroni_cluster_name(p)
     if not p.creates_tables and not (p.script_mix and p.script_mix.is_built_in):
         reason = "your queries need tables on a second cluster; `setup` creates them"
-    if up_down.find(name, provider=p.provider) and not find_killed_run_of_cluster(p.provider, name):
+    if up_down.find_cluster(name, provider=p.provider) and not find_killed_run_of_cluster(p.provider, name):
         reason = f"its cluster would have the same name as your cluster {name}"
     try:
         managers.get_manager(PATRONI.name).check_installed()
@@ -64,8 +64,8 @@ def _get_patroni_cluster_name(p: Routing) -> str:
 
 @contextlib.contextmanager
 def start_patroni_cluster(
-    p: Routing, reads: ReadLoad, pids: Sequence[int]
-) -> Iterator[tuple[ManagedCluster, ReadLoad]]:
+    p: Routing, reads: PreparedReadLoad, pids: Sequence[int]
+) -> Iterator[tuple[ManagedCluster, PreparedReadLoad]]:
     """Start a second cluster under Patroni, with its shortest timeouts and the same data as the first cluster.
 
     Yield the cluster, and a copy of `reads` that samples its CPU use. The cluster is removed on exit. `pids` are the
@@ -111,7 +111,7 @@ def routing(parameters: Routing) -> Run:
     with open_run_and_cluster(p) as (run, cluster):
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *skipped_patroni])
-        extra_sampling = ExtraSampling(pids={SERVICE: pids})
+        extra_sampling = ExtraMetricSources(pids={SERVICE: pids})
         activity = f"measuring {format_quantity(len(routes), 'route')}"
         with prepare_read_load(
             p, run, cluster, _estimate_run_duration_s(p, len(routes)), beside=extra_sampling, doing=activity
@@ -132,7 +132,12 @@ def routing(parameters: Routing) -> Run:
 
 
 def _run_failover_trials(
-    reads: ReadLoad, cluster: Cluster, routes: Sequence[ReadRoute], failure: RouteFault, pids: list[int], p: Routing
+    reads: PreparedReadLoad,
+    cluster: Cluster,
+    routes: Sequence[ReadRoutingMethod],
+    failure: RouteFault,
+    pids: list[int],
+    p: Routing,
 ) -> None:
     """Run all trials of one kind of failover.
 
@@ -143,7 +148,7 @@ def _run_failover_trials(
             run_trial(reads, routes, active, failure, number, p)
 
 
-def _check_reads_only(reads: ReadLoad) -> None:
+def _check_reads_only(reads: PreparedReadLoad) -> None:
     """Raise BadInput if any script writes, because every route leads to replicas."""
     if isinstance(reads.script_workload, ScriptWorkload):
         named = zip(reads.script_workload.scripts, reads.script_workload.writes_by_script, strict=True)

@@ -11,14 +11,14 @@ import numpy as np
 from labkit._internal.names import ReplicaCondition
 from labkit.analysis.statistics import intervals
 from labkit.experiments.measured_rounds import measure_rounds
-from labkit.experiments.paired_rounds import order_in_round
-from labkit.experiments.read_load import ReadLoad
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
+from labkit.experiments.read_load import PreparedReadLoad
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import apply_replica_condition
 from labkit.experiments.routing.route_setup import RouteTargets
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
-from labkit.loadgen.routing.routes import ReadRoute
+from labkit.loadgen.routing.routes import ReadRoutingMethod
 from labkit.loadgen.workloads.base import Workload
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema import BlockSchedulePosition, LoadBlock
@@ -39,7 +39,9 @@ def format_workload_label(load: str, state: ReplicaCondition) -> str:
     return f"{load}, {_CONDITION_LABELS[state]}"
 
 
-def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: RouteTargets, p: Routing) -> None:
+def measure_routes(
+    reads: PreparedReadLoad, routes: Sequence[ReadRoutingMethod], active: RouteTargets, p: Routing
+) -> None:
     """Measure each workload on every route for at most `rounds` rounds, stopping early once `precision` is reached.
 
     Under the condition `slowed` the last replica is throttled, and under `behind` it lags. Raises ClusterError,
@@ -72,10 +74,10 @@ def measure_routes(reads: ReadLoad, routes: Sequence[ReadRoute], active: RouteTa
 
 
 def _schedule_round(
-    reads: ReadLoad,
+    reads: PreparedReadLoad,
     load: Workload,
     state: ReplicaCondition,
-    targets: Mapping[ReadRoute, TargetProvider],
+    targets: Mapping[ReadRoutingMethod, TargetProvider],
     round_index: int,
     p: Routing,
 ) -> list[ScheduledBlock[TargetProvider]]:
@@ -93,17 +95,17 @@ def _schedule_round(
             ClosedLoop(p.vus),
             p.block_s,
         )
-        for route, target in order_in_round(round_index, targets.items())
+        for route, target in reverse_in_odd_rounds(round_index, targets.items())
     ]
 
 
-def _select_workload_blocks(reads: ReadLoad, name: str) -> list[LoadBlock]:
+def _select_workload_blocks(reads: PreparedReadLoad, name: str) -> list[LoadBlock]:
     return [block for block in reads.run.blocks_of(LoadBlock) if block.workload == name]
 
 
 def _find_routes_needing_more_rounds(
-    reads: ReadLoad, name: str, targets: Mapping[ReadRoute, TargetProvider], precision: float
-) -> dict[ReadRoute, TargetProvider]:
+    reads: PreparedReadLoad, name: str, targets: Mapping[ReadRoutingMethod, TargetProvider], precision: float
+) -> dict[ReadRoutingMethod, TargetProvider]:
     """Return the routes whose throughput ratio to round-robin does not yet have a narrow enough confidence interval.
 
     Round-robin itself is included as long as any other route is.
@@ -116,13 +118,13 @@ def _find_routes_needing_more_rounds(
     finished = set()
     for route, rounds in rates.items():
         pairs = [(reference[number], rounds[number]) for number in rounds if number in reference]
-        if is_precise_enough(pairs, precision):
+        if is_throughput_ratio_precise_enough(pairs, precision):
             finished.add(route)
     pending = {route: target for route, target in targets.items() if str(route) not in finished}
     return pending if len(pending) > 1 else {}
 
 
-def is_precise_enough(pairs: Sequence[tuple[float, float]], precision: float) -> bool:
+def is_throughput_ratio_precise_enough(pairs: Sequence[tuple[float, float]], precision: float) -> bool:
     """Return whether a route's throughput relative to round-robin is known to within the fraction ± `precision`.
 
     `pairs` holds the requests/s of round-robin and of the route in each round. The result is always False before

@@ -13,9 +13,9 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
 from labkit.experiments.routing.failure_stats import (
     is_write_trial,
-    route_tradeoffs,
     sum_disrupted_seconds_per_route,
     summarize_failure_trials,
+    tabulate_cpu_and_disruption_per_route,
 )
 from labkit.experiments.routing.route_costs import cost_per_route, is_balancer
 from labkit.experiments.service import mutex_cost
@@ -69,7 +69,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 
     If either is unknown, chart each route's change in requests/s against round-robin instead.
     """
-    tradeoffs = route_tradeoffs(run).dropna()
+    tradeoffs = tabulate_cpu_and_disruption_per_route(run).dropna()
     if tradeoffs.empty:
         summary = summarize_run(run)
         return ChangeChart(summary.rows, summary.sides) if summary.rows else None

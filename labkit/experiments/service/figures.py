@@ -19,7 +19,7 @@ from labkit.analysis.plots.style import (
     PURPLE,
     SKY,
     VERMILLION,
-    Sheet,
+    FigureWithAltText,
     draw_message,
     new_figure,
 )
@@ -35,7 +35,7 @@ Bar = tuple[str, Mapping[str, tuple[float, str]]]
 """A stacked bar, as (label, {segment name: (length, text in the segment)})."""
 
 
-def plot_latency_breakdown(run: Run) -> Sheet:
+def plot_latency_breakdown(run: Run) -> FigureWithAltText:
     """Plot the mean latency of each workload and service arm, broken down into its parts."""
     rows = with_workload_labels(run, request_breakdown.compute_latency_breakdown(run))
     bars: list[Bar] = [
@@ -51,7 +51,7 @@ def plot_latency_breakdown(run: Run) -> Sheet:
     return _build_stacked_bar_figure(bars, _PART_COLOURS, "mean latency, ms", "Latency breakdown of a request")
 
 
-def plot_cpu_per_request(run: Run) -> Sheet:
+def plot_cpu_per_request(run: Run) -> FigureWithAltText:
     """Plot the CPU that a request uses in PostgreSQL, the HTTP service and the load generator, as stacked bars.
 
     Each workload has one bar for requests through the service, and one for direct database connections.
@@ -67,7 +67,9 @@ def plot_cpu_per_request(run: Run) -> Sheet:
     return _build_stacked_bar_figure(bars, _PROCESS_COLOURS, "CPU per request, µs", "CPU per request of each process")
 
 
-def _build_stacked_bar_figure(bars: Sequence[Bar], colours: Mapping[str, str], unit: str, title: str) -> Sheet:
+def _build_stacked_bar_figure(
+    bars: Sequence[Bar], colours: Mapping[str, str], unit: str, title: str
+) -> FigureWithAltText:
     with new_figure(0.62 * max(2, len(bars)) + (1.4 if len(colours) > 3 else 1.1)) as sheet:
         ax = sheet.subplots()
         if bars:

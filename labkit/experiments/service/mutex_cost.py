@@ -23,7 +23,7 @@ from labkit.analysis.formatting import (
 )
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.statistics.queueing import min_added_service_s
+from labkit.analysis.statistics.queueing import bound_added_service_time_s
 from labkit.analysis.summaries import formatting
 from labkit.experiments.service.request_breakdown import format_change_with_ci
 from labkit.results.schema.events import NodeSelectionTiming
@@ -43,14 +43,14 @@ class ReferenceReportRates:
     after_per_s: float
 
     @property
-    def lost_share(self) -> float:
+    def throughput_loss_fraction(self) -> float:
         """The share of throughput that was lost when the reads moved from the primary to the replicas."""
         return 1 - self.after_per_s / self.before_per_s
 
     @property
     def implied_overhead_ns(self) -> float:
         """The minimum time that the balancer's mutex must add to each request to explain the drop in throughput."""
-        return 1e9 * min_added_service_s(self.before_per_s, self.after_per_s)
+        return 1e9 * bound_added_service_time_s(self.before_per_s, self.after_per_s)
 
 
 def read_reference_report_rates() -> ReferenceReportRates:
@@ -69,7 +69,7 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
     needed_ns = read_reference_report_rates().implied_overhead_ns
     rows: dict[str, dict[str, str]] = {}
     for cost in run.events_of(NodeSelectionTiming):
-        median, low, high = map(float, intervals.median(cost.pick_ns))
+        median, low, high = map(float, intervals.median_with_interval(cost.pick_ns))
         by = "alone" if cost.threads == 1 else f"by {format_quantity(cost.threads, 'thread')} at once"
         cells = rows.setdefault(cost.policy, {})
         cells[f"a pick {by}, ns"] = f"{format_measurement(median)} ({format_interval(low, high)})"
@@ -86,7 +86,10 @@ def tabulate_replica_selection_cost(run: Run) -> pd.DataFrame:
 def estimate_max_mutex_cost_ns(run: Run) -> float | None:
     """Return the upper confidence limit of the time to pick a replica under a mutex, or None if it was not timed."""
     locked = [cost.pick_ns for cost in run.events_of(NodeSelectionTiming) if cost.policy == LOCKED_POLICY]
-    return max((formatting.finite_or_none(float(intervals.median(ns)[2])) or max(ns) for ns in locked), default=None)
+    return max(
+        (formatting.finite_or_none(float(intervals.median_with_interval(ns)[2])) or max(ns) for ns in locked),
+        default=None,
+    )
 
 
 def build_mutex_cost_notes(run: Run) -> list[str]:
@@ -101,7 +104,7 @@ def build_mutex_cost_notes(run: Run) -> list[str]:
     verb = f"explains at most {formatting.format_percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [
         f"A mutex {verb} the original report's loss of "
-        f"{formatting.format_percent(original.lost_share)}: that loss would need "
+        f"{formatting.format_percent(original.throughput_loss_fraction)}: that loss would need "
         f"{formatting.format_number(original.implied_overhead_ns / 1e3, 2)} µs per request, "
         f"and picking a replica takes up to {formatting.format_number(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]

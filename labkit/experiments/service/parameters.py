@@ -16,7 +16,7 @@ from labkit.experiments.load_parameters import (
     SPARE_CONNECTIONS,
     HttpServiceWorkload,
     MultiProcessParameters,
-    SearchParameters,
+    SearchWorkloadParameters,
     find_process_count_problems,
     read_configured_max_connections,
 )
@@ -33,10 +33,10 @@ PoolSize = Annotated[int, Field(ge=1)]
 
 @deprecation.accept_legacy_members(
     goes_past="includes_direct_reads",
-    tries_several="includes_multi_process",
+    tries_several="includes_multi_process_arms",
     connections_at_once="count_peak_connections",
 )
-class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingParameters):
+class ThroughAService(MultiProcessParameters, SearchWorkloadParameters, InterleavingParameters):
     """Read load through an HTTP service: with and without replicas, with several pool sizes and policies."""
 
     experiment = "service"
@@ -91,7 +91,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         return self.generator != "k6"
 
     @property
-    def includes_multi_process(self) -> bool:
+    def includes_multi_process_arms(self) -> bool:
         """Whether the run also measures the HTTP service with several processes (`service_processes`)."""
         return self.service_processes > 1 and not self._explain_multi_process_unavailable()
 
@@ -119,7 +119,7 @@ class ThroughAService(MultiProcessParameters, SearchParameters, InterleavingPara
         """Return the peak number of connections to any one node. Idle services keep their pools open."""
         per_replica = math.ceil(self.connections / max(1, self.replicas))
         # The single-process service, the direct reads and the multi-process service (if any) each hold `connections`.
-        peaks = [(2 + self.includes_multi_process) * self.connections]
+        peaks = [(2 + self.includes_multi_process_arms) * self.connections]
         if self.step_s:
             peaks += [per_replica + sum(self.pool_sizes), per_replica * len(self.policies)]
         return max(peaks)

@@ -70,7 +70,7 @@ def tabulate_throughput_by_round_and_size(run: Run) -> pd.DataFrame:
     )
 
 
-def find_sufficient_size(per_s: pd.DataFrame) -> SufficientPoolSize:
+def find_smallest_sufficient_pool_size(per_s: pd.DataFrame) -> SufficientPoolSize:
     """Find the smallest pool size that is enough. `per_s` holds requests/s, with a row per round and a column per size.
 
     Each size is compared with every other size, round by round. A size is sufficient if all confidence intervals show
@@ -100,7 +100,9 @@ def compute_stats_by_pool_size(run: Run) -> pd.DataFrame:
     """
     rows = []
     for connections, group in sorted(group_by(list_pool_size_blocks(run), _get_block_pool_size).items()):
-        mean, low, high = (float(x) for x in intervals.mean([block.answers / block.measured_s for block in group]))
+        mean, low, high = (
+            float(x) for x in intervals.mean_with_interval([block.answers / block.measured_s for block in group])
+        )
         rows.append(
             {"connections": connections, **compute_request_stats(group), "mean": mean, "low": low, "high": high}
         )
@@ -118,18 +120,22 @@ class QueueingModel:
     @property
     def fits_data(self) -> bool:
         """Whether the model matches the measured throughput. False if the measurements are too noisy to tell."""
-        return self.pool.fits and self.pool.noise_margin <= MISFIT_TOLERANCE
+        return self.pool.is_good_fit and self.pool.noise_margin <= MISFIT_TOLERANCE
 
     def predict_throughput(self, connections: int) -> float:
         """Return the predicted requests per second with this many connections per node."""
-        return queueing.solve_closed_model(self.users, 0.0, self.pool.rates(self.nodes * connections)).per_s
+        return queueing.solve_closed_model(
+            self.users, 0.0, self.pool.throughput_by_connections(self.nodes * connections)
+        ).per_s
 
     def predict_wait_ms(self, connections: int, arrivals_per_s: float) -> float:
         """Return the mean wait for a connection under Poisson arrivals, or infinity if the pool cannot keep up."""
-        solution = queueing.solve_open_model(arrivals_per_s, self.pool.rates(self.nodes * connections))
+        solution = queueing.solve_open_model(
+            arrivals_per_s, self.pool.throughput_by_connections(self.nodes * connections)
+        )
         return 1e3 * solution.wait_s if solution else np.inf
 
-    def sufficient_size(self, max_size: int) -> int:
+    def predict_sufficient_pool_size(self, max_size: int) -> int:
         """Return the smallest size from 1 to `max_size` whose predicted throughput is within `MIN_GAIN` of the best."""
         rates = [self.predict_throughput(connections) for connections in range(1, max_size + 1)]
         return next(i for i, rate in enumerate(rates, start=1) if max(rates) <= rate * (1 + MIN_GAIN))
@@ -195,11 +201,11 @@ def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:
         f"{format_quantity(round(pool.worst_point), 'connection')} in all"
     )
     errors = {"largest error": worst, "error allowed": formatting.format_percent(pool.tolerance)}
-    if not pool.fits:
+    if not pool.is_good_fit:
         return _build_model_fit_table("no", errors)
     largest_size = int(tabulate_throughput_by_round_and_size(run).columns[-1])
     estimates = {
-        "connections per node that are enough": str(model.sufficient_size(largest_size)),
+        "connections per node that are enough": str(model.predict_sufficient_pool_size(largest_size)),
         "a request uses the shared resource for": _format_estimate(pool, "busy_s"),
         "and holds its connection for another": _format_estimate(pool, "elsewhere_s"),
     }

@@ -12,7 +12,7 @@ from labkit.analysis.plots.style import (
     GREY,
     PLAIN_FORMATTER,
     VERMILLION,
-    Sheet,
+    FigureWithAltText,
     darken_for_text,
     draw_message,
     make_count_tick_formatter,
@@ -22,14 +22,14 @@ from labkit.analysis.plots.style import (
 from labkit.experiments.service.pool_size import (
     MIN_GAIN,
     compute_stats_by_pool_size,
-    find_sufficient_size,
+    find_smallest_sufficient_pool_size,
     fit_queueing_model,
     tabulate_throughput_by_round_and_size,
 )
 from labkit.results.store import Run
 
 
-def plot_pool_size_sweep(run: Run) -> Sheet:
+def plot_pool_size_sweep(run: Run) -> FigureWithAltText:
     """Plot throughput and latency against connections per node, with the sufficient size and the queueing model."""
     stats = compute_stats_by_pool_size(run)
     with new_figure(5.6) as sheet:
@@ -48,7 +48,7 @@ def plot_pool_size_sweep(run: Run) -> Sheet:
             sizes = np.arange(1, connections.max() + 1)
             dashes, label = ("-", "queueing theory") if model.fits_data else (":", "queueing theory, not confirmed")
             top.plot(sizes, [model.predict_throughput(int(size)) for size in sizes], dashes, color=GREY, label=label)
-        sufficient = find_sufficient_size(tabulate_throughput_by_round_and_size(run)).smallest_confirmed
+        sufficient = find_smallest_sufficient_pool_size(tabulate_throughput_by_round_and_size(run)).smallest_confirmed
         if sufficient is not None:
             for ax in (top, bottom):
                 ax.axvline(sufficient, color=GREEN, linewidth=6, alpha=0.3, zorder=0)

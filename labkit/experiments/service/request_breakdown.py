@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import deprecation
-from labkit._internal.names import direct_arm_name
+from labkit._internal.names import service_bypass_arm_name
 from labkit.analysis.formatting import (
     arm_label,
     build_placeholder_table,
@@ -63,7 +63,7 @@ def compute_latency_breakdown(run: Run) -> pd.DataFrame:
         means = np.average(parts, axis=0, weights=rounds["requests"])
         round_shares = parts.div(parts.sum(axis="columns"), axis="index")
         for name, mean_ms in zip(PART_LABELS, means.tolist(), strict=True):
-            share, low, high = (float(limit) for limit in intervals.mean(round_shares[name]))
+            share, low, high = (float(limit) for limit in intervals.mean_with_interval(round_shares[name]))
             rows.append((workload, arm, name, mean_ms, share, low, high, latency_ms, float(means.sum()) / latency_ms))
     columns = ["workload", "arm", "part", "ms", "share", "low", "high", "latency_ms", "added_up"]
     return pd.DataFrame(rows, columns=columns)
@@ -109,12 +109,12 @@ def compute_cpu_breakdown(run: Run) -> pd.DataFrame:
         us, low, high: the mean with its 95 % confidence interval.
     """
     usage, rows = http_service.cpu_per_request(run), []
-    via_service = dict.fromkeys(compare.ARMS, True) | {direct_arm_name(arm): False for arm in compare.ARMS}
+    via_service = dict.fromkeys(compare.ARMS, True) | {service_bypass_arm_name(arm): False for arm in compare.ARMS}
     usage = usage[usage["arm"].isin(list(via_service))].assign(through=usage["arm"].map(via_service))
     for (workload, through), blocks in usage.groupby(["workload", "through"], sort=False):
         for column, process in _PROCESSES.items():
             if len(values := blocks[column].dropna()):
-                us, low, high = (float(limit) for limit in intervals.mean(values))
+                us, low, high = (float(limit) for limit in intervals.mean_with_interval(values))
                 rows.append((workload, through, process, us, low, high))
     return pd.DataFrame(rows, columns=["workload", "through", "process", "us", "low", "high"])
 

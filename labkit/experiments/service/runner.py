@@ -10,12 +10,12 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit._internal.names import Policy, direct_arm_name, multiprocess_arm_name, pool_size_arm_name
+from labkit._internal.names import Policy, multiprocess_arm_name, pool_size_arm_name, service_bypass_arm_name
 from labkit._internal.progress import print_notice
 from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
 from labkit.experiments.measured_rounds import measure_rounds
-from labkit.experiments.metrics_sampling import ExtraSampling
-from labkit.experiments.paired_rounds import order_in_round
+from labkit.experiments.metrics_sampling import ExtraMetricSources
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.experiments.read_load import prepare_read_load
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.experiments.service.parameters import ARMS, ThroughAService
@@ -26,10 +26,10 @@ from labkit.loadgen.generator.targets import Target, compute_even_share
 from labkit.loadgen.routing import ServiceEndpoint, ServingNodes
 from labkit.loadgen.routing.arms import REPLICAS
 from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
-from labkit.loadgen.service import ServedNode, ServiceSpec, run_service
+from labkit.loadgen.service import BackendNode, ServiceSpec, run_service
 from labkit.loadgen.service.spec import NO_AUTH_WARNING
 from labkit.loadgen.workloads.base import Workload
-from labkit.metrics.service_probe import ServiceProbe
+from labkit.metrics.service_probe import ServicePoolProbe
 from labkit.results import layout
 from labkit.results.checkers.host_cpu import SERVICE
 from labkit.results.schema import BlockSchedulePosition
@@ -69,11 +69,11 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                 running_services = {
                     str(arm): stack.enter_context(services.start(reads.serving[arm], p.policies[0])) for arm in ARMS
                 }
-                for arm in ARMS if p.includes_multi_process else ():
+                for arm in ARMS if p.includes_multi_process_arms else ():
                     multi_process = services.start(reads.serving[arm], p.policies[0], p.service_processes)
                     running_services[multiprocess_arm_name(str(arm))] = stack.enter_context(multi_process)
                 targets = running_services | {
-                    direct_arm_name(str(arm)): reads.serving[arm] for arm in ARMS if p.includes_direct_reads
+                    service_bypass_arm_name(str(arm)): reads.serving[arm] for arm in ARMS if p.includes_direct_reads
                 }
                 plans = [
                     [*services.plan_blocks(load, targets, p.rounds, p.block_s)] for load in reads.workloads.values()
@@ -111,8 +111,8 @@ def _plan_pool_size_and_policy_sweeps(
 
 def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
     """Count the planned blocks of each combination of workload and arm."""
-    arms = [name for arm in ARMS for name in (str(arm), *[direct_arm_name(str(arm))] * p.includes_direct_reads)]
-    arms += [multiprocess_arm_name(str(arm)) for arm in ARMS if p.includes_multi_process]
+    arms = [name for arm in ARMS for name in (str(arm), *[service_bypass_arm_name(str(arm))] * p.includes_direct_reads)]
+    arms += [multiprocess_arm_name(str(arm)) for arm in ARMS if p.includes_multi_process_arms]
     rounds = {(load, arm): p.rounds for load in p.workloads for arm in arms}
     if p.step_s:
         sweep_arms = (*map(pool_size_arm_name, p.pool_sizes), *p.policies)
@@ -126,7 +126,7 @@ def _estimate_run_duration_s(p: ThroughAService) -> float:
     """Return the total duration of all blocks, including warm-ups."""
     arms_s = (
         len(p.workloads)
-        * (1 + p.includes_direct_reads + p.includes_multi_process)
+        * (1 + p.includes_direct_reads + p.includes_multi_process_arms)
         * len(ARMS)
         * (p.warmup_s * p.rounds + p.duration_s)
     )
@@ -161,8 +161,8 @@ class _ServiceLauncher:
         self._sampled_url = ""
         self._numbers = itertools.count(1)
         self._pids: list[int] = []
-        self.extra_sampling = ExtraSampling(
-            pids={SERVICE: self._pids}, probes=[ServiceProbe(lambda: self._sampled_url)]
+        self.extra_sampling = ExtraMetricSources(
+            pids={SERVICE: self._pids}, probes=[ServicePoolProbe(lambda: self._sampled_url)]
         )
 
     @contextlib.contextmanager
@@ -175,7 +175,7 @@ class _ServiceLauncher:
         with contextlib.ExitStack() as stack:
             for i in range(processes):
                 served_nodes = (
-                    ServedNode(n.name, nodes.conninfo(n), compute_even_share(count, i, processes))
+                    BackendNode(n.name, nodes.build_conninfo(n), compute_even_share(count, i, processes))
                     for n, count in nodes.connections_by_node
                 )
                 url = stack.enter_context(self._start_process(tuple(served_nodes), policy))
@@ -184,7 +184,7 @@ class _ServiceLauncher:
             yield _RunningService(tuple(started), pools, policy)
 
     @contextlib.contextmanager
-    def _start_process(self, nodes: tuple[ServedNode, ...], policy: Policy) -> Iterator[str]:
+    def _start_process(self, nodes: tuple[BackendNode, ...], policy: Policy) -> Iterator[str]:
         """Start one service process and yield its URL."""
         p = self._p
         spec = ServiceSpec(
@@ -218,10 +218,10 @@ class _ServiceLauncher:
         Every other round runs in reverse order.
         """
         for r in range(rounds):
-            for arm, target in order_in_round(r, targets.items()):
+            for arm, target in reverse_in_odd_rounds(r, targets.items()):
                 cell = BlockSchedulePosition(workload=load.name, arm=arm, round=r, phase=phase)
                 if isinstance(target, _RunningService):
-                    cell = cell.changed(pools=dict(target.pools), policy=target.policy)
+                    cell = cell.with_changes(pools=dict(target.pools), policy=target.policy)
                 url = target.metrics_url if isinstance(target, _RunningService) else ""
                 before = functools.partial(self._set_sampled_url, url)
                 arrivals = ClosedLoop(self._p.vus)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from labkit._internal.names import direct_arm_name, multiprocess_arm_name
+from labkit._internal.names import multiprocess_arm_name, service_bypass_arm_name
 from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, Stacked, Tone
+from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, StackedCharts, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import http_service
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
@@ -72,7 +72,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     rates = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, _RATE)
     breakdown = build_latency_bar_chart(run)
     change_charts: list[Chart] = [ChangeChart(rates, _ARM_LABELS)] if rates else []
-    return Stacked([*change_charts, breakdown]) if breakdown else next(iter(change_charts), None)
+    return StackedCharts([*change_charts, breakdown]) if breakdown else next(iter(change_charts), None)
 
 
 def build_latency_bar_chart(run: Run) -> BarChart | None:
@@ -141,7 +141,7 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
 
 
 def _describe_direct_speedup(run: Run) -> str:
-    rows = paired_changes.build_arm_comparison_rows(run, direct_arm_name(REPLICAS), REPLICAS, _RATE)
+    rows = paired_changes.build_arm_comparison_rows(run, service_bypass_arm_name(REPLICAS), REPLICAS, _RATE)
     if not rows or any(row.significant_direction != "better" for row in rows):
         return ""
     times = formatting.format_min_to_max(
@@ -170,7 +170,7 @@ def build_pool_size_follow_up(run: Run) -> FollowUp:
     question, per_s = "How many connections are enough?", pool_size.tabulate_throughput_by_round_and_size(run)
     if len(per_s.columns) < 2:
         return FollowUp(question=question, answer="This run did not vary the pool size.", command="labkit run service")
-    sizes = pool_size.find_sufficient_size(per_s)
+    sizes = pool_size.find_smallest_sufficient_pool_size(per_s)
     largest = sizes.measured_sizes[-1]
     if sizes.smallest_possible == largest:
         text = f"At least {largest} per node: smaller pools were slower, and larger ones were not tested."

@@ -20,11 +20,11 @@ from labkit.analysis.plots.style import (
     ORANGE,
     PLAIN_FORMATTER,
     VERMILLION,
-    Sheet,
+    FigureWithAltText,
     commit_level_style,
     new_figure,
 )
-from labkit.experiments.streaming_replication.findings import invisible_duration_ms, require_events
+from labkit.experiments.streaming_replication.findings import compute_visibility_delay_ms, read_required_events
 from labkit.results.schema.events import CommitLatencies, CommitVisibilityDelays, LagSample
 from labkit.results.store import Run
 
@@ -41,13 +41,13 @@ def plot_bytes_behind(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def plot_wal_positions(run: Run) -> Sheet:
+def plot_wal_positions(run: Run) -> FigureWithAltText:
     """Plot sent, written, flushed and replayed WAL under write load, one panel per replica."""
     alt = "WAL positions of each replica behind the primary under write load"
     return _stack_panels(_load_wal_positions_by_replica(run), plot_bytes_behind, _TIME_LABEL, alt)
 
 
-def plot_replication_lag(run: Run) -> Sheet:
+def plot_replication_lag(run: Run) -> FigureWithAltText:
     """Plot write_lag, flush_lag and replay_lag from pg_stat_replication, one panel per replica."""
 
     def draw_replica_panel(node_data: pd.DataFrame, ax: Axes) -> Axes:
@@ -67,23 +67,23 @@ _TIME_LABEL = "seconds since the write load began"
 
 def _load_wal_positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
     """Return each replica's name and WAL positions over time. Values that the primary did not report are NaN."""
-    frame = pd.DataFrame([position.model_dump() for position in require_events(run, LagSample)])
+    frame = pd.DataFrame([position.model_dump() for position in read_required_events(run, LagSample)])
     numbers = [name for name in frame if str(name).endswith(("_behind_bytes", "_lag_s"))]
     return [(str(node), node_data) for node, node_data in frame.astype(dict.fromkeys(numbers, float)).groupby("node")]
 
 
-def plot_row_visibility(run: Run) -> Sheet:
+def plot_row_visibility(run: Run) -> FigureWithAltText:
     """Plot the share of rows that a read found, by the time between the commit and the read.
 
     There is one panel per replica and one line per synchronous_commit level.
     The value at 0 ms is the share of rows that no read missed after the commit was acknowledged.
     """
-    visibilities = require_events(run, CommitVisibilityDelays)
-    longest_ms = max(1.0, *(invisible_duration_ms(visibility).max() for visibility in visibilities))
+    visibilities = read_required_events(run, CommitVisibilityDelays)
+    longest_ms = max(1.0, *(compute_visibility_delay_ms(visibility).max() for visibility in visibilities))
 
     def draw_replica_panel(node_data: Sequence[CommitVisibilityDelays], ax: Axes) -> Axes:
         for visibility in node_data:
-            missed = np.sort(invisible_duration_ms(visibility))
+            missed = np.sort(compute_visibility_delay_ms(visibility))
             never_missed = int((missed == 0).sum())
             share = np.arange(never_missed, len(missed) + 1) / len(missed)
             x, y = [0.0, *missed[never_missed:], longest_ms], [*share, 1.0]
@@ -96,7 +96,7 @@ def plot_row_visibility(run: Run) -> Sheet:
         ax.yaxis.set_major_formatter(PercentFormatter(1))
         return ax
 
-    synchronous = {commits.synchronous for commits in require_events(run, CommitLatencies)}
+    synchronous = {commits.synchronous for commits in read_required_events(run, CommitLatencies)}
     nodes = group_by(visibilities, lambda visibility: visibility.node)
     panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", data) for node, data in nodes.items()]
     xlabel = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
@@ -104,7 +104,9 @@ def plot_row_visibility(run: Run) -> Sheet:
     return _stack_panels(panels, draw_replica_panel, xlabel, alt)
 
 
-def _stack_panels(groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], xlabel: str, alt: str) -> Sheet:
+def _stack_panels(
+    groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], xlabel: str, alt: str
+) -> FigureWithAltText:
     """Stack one panel per group, with shared axes."""
     with new_figure(1.9 * len(groups) + 0.8) as sheet:
         axes = sheet.subplots(len(groups), 1, squeeze=False, sharex=True, sharey=True)[:, 0]

@@ -38,7 +38,7 @@ _WAL_STATUS_MEANINGS = {
 }
 
 
-def require_events(run: Run, kind: type[E]) -> list[E]:
+def read_required_events(run: Run, kind: type[E]) -> list[E]:
     """Return the events of one kind, in order.
 
     If there are none, raises RunDamaged for a complete run and RunUnreadable for any other.
@@ -59,15 +59,15 @@ def tabulate_differences(run: Run) -> pd.DataFrame:
         synchronous: whether this is the synchronous replica.
         visible_share: the share of rows that were visible as soon as their commit was acknowledged. For these rows a
             client would have read its own write.
-        p50_ms, p95_ms, p99_ms, max_ms: how long a row stayed invisible, as defined by `invisible_duration_ms`.
+        p50_ms, p95_ms, p99_ms, max_ms: how long a row stayed invisible, as defined by `compute_visibility_delay_ms`.
         resolution_ms: the time between two reads of the replica. The times above may be too low by this much.
         answered_p50_ms: the median time until a response contained the row. This overestimates the delay, because it
             includes the read's round trip and the wait for that read to start.
     """
-    synchronous = {commits.level: commits.synchronous for commits in require_events(run, CommitLatencies)}
+    synchronous = {commits.level: commits.synchronous for commits in read_required_events(run, CommitLatencies)}
     rows = []
-    for visibility in require_events(run, CommitVisibilityDelays):
-        missed = invisible_duration_ms(visibility)
+    for visibility in read_required_events(run, CommitVisibilityDelays):
+        missed = compute_visibility_delay_ms(visibility)
         p50, p95, p99, slowest = percentiles(missed, 50, 95, 99, 100).tolist()
         level, node = visibility.level, visibility.node
         rows.append(
@@ -79,7 +79,7 @@ def tabulate_differences(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def invisible_duration_ms(visibility: CommitVisibilityDelays) -> npt.NDArray[np.float64]:
+def compute_visibility_delay_ms(visibility: CommitVisibilityDelays) -> npt.NDArray[np.float64]:
     """Return, for each row, the time from its commit's acknowledgement to the start of the last read that missed it.
 
     The time is 0 if every read after the acknowledgement found the row.
@@ -93,7 +93,7 @@ def invisible_duration_ms(visibility: CommitVisibilityDelays) -> npt.NDArray[np.
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return the commit rate and latency (requests_per_s, p50_ms, p99_ms), one arm per synchronous_commit level."""
     rows = []
-    for commits in require_events(run, CommitLatencies):
+    for commits in read_required_events(run, CommitLatencies):
         count = len(commits.latency_ms)
         p50, p99 = percentiles(commits.latency_ms, 50, 99).tolist()
         rows.append(
@@ -124,13 +124,13 @@ def tabulate_results(run: Run) -> pd.DataFrame:
 def tabulate_node_states(run: Run, when: str = "before") -> pd.DataFrame:
     """Return each node's role, WAL position, replication state and slot, `before` or `after` the experiment."""
     rows: dict[str, dict[str, object]] = {}
-    for node in require_events(run, NodeSnapshot):
+    for node in read_required_events(run, NodeSnapshot):
         if node.when == when:
             rows[node.node] = {"role": node.role, "position": node.position}
-    for replica in require_events(run, ReplicationSnapshot):
+    for replica in read_required_events(run, ReplicationSnapshot):
         if replica.when == when and replica.application_name in rows:
             rows[replica.application_name] |= {"state": replica.state, "sync_state": replica.sync_state}
-    for slot in require_events(run, SlotSnapshot):
+    for slot in read_required_events(run, SlotSnapshot):
         if slot.when == when and slot.slot in rows:
             rows[slot.slot] |= {"slot active": slot.active, "slot wal_status": slot.wal_status}
     columns = ["role", "position", "state", "sync_state", "slot active", "slot wal_status"]
@@ -147,7 +147,7 @@ def tabulate_slot_wal_retention(run: Run) -> pd.DataFrame:
             "wal_status": step.wal_status,
             "meaning": _WAL_STATUS_MEANINGS.get(step.wal_status or "", ""),
         }
-        for step in require_events(run, SlotSample)
+        for step in read_required_events(run, SlotSample)
     ]
     return TextTable(rows)
 
@@ -156,16 +156,16 @@ def _format_mib(size_bytes: int | None) -> str:
     return UNKNOWN if size_bytes is None else format_measurement(size_bytes / MIB)
 
 
-def lost_slot_outcome(run: Run) -> pd.DataFrame:
+def read_lost_slot_outcome(run: Run) -> pd.DataFrame:
     """Return the error that the replica logged after it lost its slot, and how long rebuilding it took."""
-    failure, rebuilt = require_events(run, SlotLost)[0], require_events(run, ReplicaRebuilt)[0]
+    failure, rebuilt = read_required_events(run, SlotLost)[0], read_required_events(run, ReplicaRebuilt)[0]
     facts = {"node": failure.node, "its log": failure.line.strip(), "role meanwhile": failure.role}
     return TextTable({"": facts | {"rebuilt in": f"{format_measurement(rebuilt.seconds)} s"}})
 
 
 def tabulate_recovery_conflict(run: Run) -> pd.DataFrame:
     """Return the details of the read that a recovery conflict cancelled."""
-    cancelled = require_events(run, RecoveryConflict)[0]
+    cancelled = read_required_events(run, RecoveryConflict)[0]
     error = {name: getattr(cancelled, name) for name in ("node", "sqlstate", "message", "detail")}
     settings = {name: getattr(cancelled, name) for name in ("hot_standby_feedback", "max_standby_streaming_delay")}
     return TextTable({"": error | {"after": f"{format_measurement(cancelled.after_s)} s"} | settings})
@@ -178,9 +178,9 @@ def _format_found_at_once(row: Any) -> str:
 
 def find_validity_problems(run: Run) -> list[str]:
     """Return why the run is invalid: it did not finish, or it failed to provoke the loss of a replication slot."""
-    if problems := completeness.find_problems(run):
+    if problems := completeness.find_missing_or_damaged_data(run):
         return problems
-    last = require_events(run, SlotSample)[-1].wal_status
+    last = read_required_events(run, SlotSample)[-1].wal_status
     return [] if last == "lost" else [f"the slot was never lost, its status stayed {last}"]
 
 

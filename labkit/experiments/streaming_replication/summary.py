@@ -11,10 +11,10 @@ import numpy.typing as npt
 
 from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.percentiles import percentile
-from labkit.analysis.charts import Axis, Bar, BarChart, Chart, Plot, Series, SideBySide, Tone
+from labkit.analysis.charts import Axis, Bar, BarChart, Chart, Plot, Series, SideBySideCharts, Tone
 from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
-from labkit.experiments.streaming_replication.findings import invisible_duration_ms, require_events
+from labkit.experiments.streaming_replication.findings import compute_visibility_delay_ms, read_required_events
 from labkit.results.schema import Event
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.schema.events import (
@@ -116,7 +116,7 @@ def build_summary_chart(run: Run) -> Chart | None:
         for level in levels
     ]
     time_axis = Axis("time since the commit", "ms", log=True, low=_AXIS_START_MS, high=until_ms)
-    return SideBySide(
+    return SideBySideCharts(
         [
             BarChart("Reads that missed the new row", bars, hint="by synchronous_commit", most=1.0),
             Plot("Rows still missing, %", lines, time_axis, Axis(unit="%", high=105), height=10),
@@ -126,14 +126,14 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 def _read_events(run: Run, kind: type[E]) -> Sequence[E]:
     """Return the events of one kind. Raises RunDamaged if a complete run has none; an interrupted run may lack them."""
-    return require_events(run, kind) if run.status == "complete" else run.events_of(kind)
+    return read_required_events(run, kind) if run.status == "complete" else run.events_of(kind)
 
 
 def _group_reads_by_commit_level(run: Run) -> list[_ReadsAtCommitLevel]:
     visibilities, levels = _read_events(run, CommitVisibilityDelays), []
     for commits in _read_events(run, CommitLatencies):
         if missed := {
-            visibility.node: invisible_duration_ms(visibility)
+            visibility.node: compute_visibility_delay_ms(visibility)
             for visibility in visibilities
             if visibility.level == commits.level
         }:
@@ -163,7 +163,7 @@ def _build_remote_apply_follow_up(run: Run) -> list[FollowUp]:
     waited_for = {commits.synchronous for commits in run.events_of(CommitLatencies) if commits.level == _REMOTE_APPLY}
     for visibility in run.events_of(CommitVisibilityDelays):
         if visibility.level == _REMOTE_APPLY and visibility.node in waited_for:
-            missed = invisible_duration_ms(visibility)
+            missed = compute_visibility_delay_ms(visibility)
             text = f"{guarantee} On {visibility.node}, {(missed > 0).sum():,} of {len(missed):,} reads missed the row."
             return [FollowUp(question=question, answer=text, section="How stale is a read on a replica?")]
     command = f"labkit run streaming-replication -p levels={_REMOTE_APPLY}"

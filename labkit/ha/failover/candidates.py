@@ -26,9 +26,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+from labkit._internal import deprecation
 from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.ha.failover import rules
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.rules import FailoverSafetyRule, UnreplicatedWal
@@ -39,6 +40,7 @@ PATRONI_MAX_LAG_BYTES = MIB
 PG_AUTO_FAILOVER_MAX_LAG_BYTES = 16 * MIB
 
 
+@deprecation.accept_legacy_members(table="tabulate_candidates")
 @dataclass(frozen=True)
 class PromotionDecision:
     """The replica that a failover will promote, or the reasons why it will promote none.
@@ -67,7 +69,7 @@ class PromotionDecision:
     unconfirmed: UnreplicatedWal | None = None
     unproven: str = ""
 
-    def table(self) -> list[CandidateRow]:
+    def tabulate_candidates(self) -> list[CandidateRow]:
         """Return one row per survivor: its LSNs, its lag, and the managers that would choose it."""
         best = max((survivor.highest_lsn for survivor in self.survivors if not survivor.stray), default=0)
         return [
@@ -103,7 +105,7 @@ class FailedPrimaryEvidence:
             commits acknowledged despite synchronous replication, or "" if that is ruled out.
     """
 
-    sync_settings: Sequence[Replication] = ()
+    sync_settings: Sequence[SyncReplicationSetting] = ()
     timeline: int | None = None
     is_wal_end_known: bool = True
     measure_loss: Callable[[SurveyedReplica], UnreplicatedWal | None] | None = None
@@ -113,7 +115,7 @@ class FailedPrimaryEvidence:
 
 def choose_candidate(
     survivors: Sequence[SurveyedReplica],
-    replication: Replication,
+    replication: SyncReplicationSetting,
     primary_lsn: int | None = None,
     max_lag_bytes: int = Policy.max_lag_bytes,
     evidence: FailedPrimaryEvidence | None = None,
@@ -153,11 +155,11 @@ def choose_candidate(
     # known only from the primary's WAL, so refuse to promote if that WAL cannot be read.
     if unproven and not primary.is_wal_end_known:
         reason = f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read"
-        refusals.append(FailoverSafetyRule.NO_DATA_LOSS.cite(reason))
+        refusals.append(FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason))
     if lag_bytes > max_lag_bytes:
         reason = f"{chosen.name} is {lag_bytes:,} bytes of WAL behind the last known position of the primary"
         reason += f"; the limit is {max_lag_bytes:,} (max_lag_bytes)"
-        refusals.append(FailoverSafetyRule.NO_DATA_LOSS.cite(reason))
+        refusals.append(FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason))
     if refusals and loss is not None:
         lost_data = "data that only the primary has" if chosen is best else f"data that {chosen.name} lacks"
         refusals.append(f"a failover would lose {lost_data}: {loss}")
@@ -218,7 +220,7 @@ def prefer_pending_promotion(decision: PromotionDecision, promoting: str | None)
         f"{pending.name} was being promoted by an earlier failover that was interrupted, and does not respond: it may "
         "have acknowledged commits since"
     )
-    refusals = (FailoverSafetyRule.ELIGIBILITY.cite(reason), *decision.refusals)
+    refusals = (FailoverSafetyRule.ELIGIBILITY.format_refusal(reason), *decision.refusals)
     remedy = make_text_remedy(f"start {pending.name}")
     return replace(decision, refusals=refusals, remedies=(remedy, *decision.remedies))
 
@@ -227,23 +229,23 @@ def _explain_no_candidate(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[s
     """Return the reasons why no replica can be promoted, and the remedies."""
     responsive = [s for s in survivors if s.answers]
     if not responsive:
-        reason = FailoverSafetyRule.ELIGIBILITY.cite("no replica responds: there is nothing to promote")
+        reason = FailoverSafetyRule.ELIGIBILITY.format_refusal("no replica responds: there is nothing to promote")
         return (reason,), (make_text_remedy("start a replica"), make_text_remedy("start the primary again"))
     reasons = "; ".join(
         f"{s.name}: {s.replay_pause_reason if s.replay_paused else 'its priority is 0'}" for s in responsive
     )
     suggestions = [s.build_resume_replay_remedy("makes it eligible") for s in responsive if s.replay_paused]
     suggestions += [make_text_remedy(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]
-    return (FailoverSafetyRule.ELIGIBILITY.cite(f"no replica is eligible ({reasons})"),), tuple(suggestions)
+    return (FailoverSafetyRule.ELIGIBILITY.format_refusal(f"no replica is eligible ({reasons})"),), tuple(suggestions)
 
 
 def _explain_ineligible_replica(name: str, best: SurveyedReplica) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
     reason = f"{name} is not eligible: it does not respond, its replay is paused, or its priority is 0"
-    return (FailoverSafetyRule.ELIGIBILITY.cite(reason),), (make_text_remedy(f"choose {best.name}"),)
+    return (FailoverSafetyRule.ELIGIBILITY.format_refusal(reason),), (make_text_remedy(f"choose {best.name}"),)
 
 
 def _choose_by_builtin_rule(
-    survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
+    survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: SyncReplicationSetting
 ) -> str | None:
     del primary_lsn, replication
     chosen = rules.pick_best_candidate(survivors)
@@ -251,7 +253,7 @@ def _choose_by_builtin_rule(
 
 
 def _choose_by_patroni_rule(
-    survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
+    survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: SyncReplicationSetting
 ) -> str | None:
     promotable = [s for s in survivors if s.priority > 0]
     eligible = [s for s in promotable if s.answers]
@@ -267,7 +269,7 @@ def _choose_by_patroni_rule(
 
 
 def _choose_by_pg_auto_failover_rule(
-    survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
+    survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: SyncReplicationSetting
 ) -> str | None:
     responsive = [s for s in survivors if s.answers]
     if len(responsive) < len(survivors) and replication.mode != "off":
@@ -281,7 +283,7 @@ def _choose_by_pg_auto_failover_rule(
 
 
 def _choose_by_repmgr_rule(
-    survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: Replication
+    survivors: Sequence[SurveyedReplica], primary_lsn: int | None, replication: SyncReplicationSetting
 ) -> str | None:
     del primary_lsn, replication
     responsive = [s for s in survivors if s.answers]
@@ -292,7 +294,7 @@ def _choose_by_repmgr_rule(
     )
 
 
-MANAGER_RULES: dict[str, Callable[[Sequence[SurveyedReplica], int | None, Replication], str | None]] = {
+MANAGER_RULES: dict[str, Callable[[Sequence[SurveyedReplica], int | None, SyncReplicationSetting], str | None]] = {
     "labkit": _choose_by_builtin_rule,
     "Patroni": _choose_by_patroni_rule,
     "pg_auto_failover": _choose_by_pg_auto_failover_rule,

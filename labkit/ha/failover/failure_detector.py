@@ -10,7 +10,7 @@ from typing import Self
 import psycopg
 
 from labkit._internal.lsn import parse_lsn
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
@@ -35,7 +35,7 @@ class FailureDetector:
     A server that rejects the login because it is starting or has too many clients counts as alive.
 
     The detector also keeps a connection to each replica in `others`, so that a failover need not connect first.
-    `take_sessions` returns these connections.
+    `take_replica_connections` returns these connections.
     """
 
     def __init__(
@@ -59,10 +59,10 @@ class FailureDetector:
         self.primary_lsn = parse_lsn(lsn)
         if settings != self._last_settings:
             level, _, names = settings.partition(" ")
-            self.replication, self._last_settings = Replication.from_setting(names, level), settings
+            self.replication, self._last_settings = SyncReplicationSetting.from_standby_names(names, level), settings
         return ""
 
-    def streaming_replicas(self) -> set[str] | None:
+    def query_streaming_replicas(self) -> set[str] | None:
         """Return the application_name of every streaming replica, or None if the primary does not respond."""
         try:
             return set(sql.query_with_timeout(self._connection, _STREAMING_QUERY, self.patience_s).split())
@@ -112,13 +112,13 @@ class FailureDetector:
             with contextlib.suppress(ClusterError):
                 self._others[name] = wanted[name].connect(connect_timeout=2)
 
-    def take_sessions(self) -> dict[str, sql.Connection]:
+    def take_replica_connections(self) -> dict[str, sql.Connection]:
         """Hand over the connections to the replicas, by node name. The caller must close them."""
         sessions, self._others = self._others, {}
         return sessions
 
     def close(self) -> None:
-        """Close all connections, except those that `take_sessions` has returned."""
+        """Close all connections, except those that `take_replica_connections` has returned."""
         for other in self._others.values():
             other.close()
         with contextlib.suppress(psycopg.Error):

@@ -40,7 +40,7 @@ class FollowingReplicas:
         self.left_behind: dict[str, ClusterError] = {}
 
     @property
-    def available(self) -> list[str]:
+    def able_to_follow(self) -> list[str]:
         """Return the replicas that can follow the new primary, and so can serve as synchronous standbys."""
         return [name for name in self._names if name not in self.left_behind]
 
@@ -66,7 +66,7 @@ class FollowingReplicas:
                     raise error
 
     def repoint(self, new: Node, deadline_s: float) -> None:
-        """Point the replicas at the new primary, and wait until the `available` ones stream.
+        """Point the replicas at the new primary, and wait until the `able_to_follow` ones stream.
 
         Replicas that need a rejoin are skipped.
         """
@@ -74,11 +74,14 @@ class FollowingReplicas:
         # Never repoint a diverged replica. It would report the end of its own WAL to the new primary, and so
         # acknowledge commits that it has not received.
         excluded = {*divergence.read_diverged_nodes(self._cluster), *self._need_rejoin}
-        for name in [*self.available, *(name for name in self._names if name in self.left_behind.keys() - excluded)]:
+        for name in [
+            *self.able_to_follow,
+            *(name for name in self._names if name in self.left_behind.keys() - excluded),
+        ]:
             with self._exclude_replica_on_error(name, new) as (node, session):
-                node.follow(new, session, source)
+                node.repoint_without_waiting(new, session, source)
         deadline = time.monotonic() + deadline_s
-        for name in self.available:
+        for name in self.able_to_follow:
             # Give each replica at least a second, even if an earlier replica has used up the deadline.
             left_s = max(1.0, deadline - time.monotonic())
             with self._exclude_replica_on_error(name, new, left_s) as (node, session):
@@ -101,7 +104,7 @@ class FollowingReplicas:
                 error.node = new.name
                 raise
             error.node = name
-            error.remedies = error.remedies or (self._cluster.remedy("rejoin", "brings it back", node=name),)
+            error.remedies = error.remedies or (self._cluster.make_remedy("rejoin", "brings it back", node=name),)
             self.left_behind.setdefault(name, error)
 
 
@@ -116,7 +119,7 @@ def explain_required_rejoin(
     has_diverged = replica.name in divergence.read_diverged_nodes(cluster)
     fork_lsn = 0 if has_diverged else timeline_history.find_common_wal_end(source, session)
     if problem := describe_divergence(replica.replayed or 0, fork_lsn, new.name):
-        remedy = cluster.remedy("rejoin", "rewinds it", node=replica.name)
+        remedy = cluster.make_remedy("rejoin", "rewinds it", node=replica.name)
         return ClusterError(problem, node=replica.name, remedy=remedy)
     if not replica.may_have_more and replica.highest_lsn < sql.read_oldest_wal_lsn(source):
         return ClusterError(describe_missing_wal(replica.highest_lsn, new.name), node=replica.name)

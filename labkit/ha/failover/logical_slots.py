@@ -16,7 +16,7 @@ from labkit.ha.failover import offline_state
 _DATABASE_OFFSET = 16 + 64
 
 
-def read_slot_names(node: Node) -> list[str]:
+def read_logical_slot_names(node: Node) -> list[str]:
     """Return the names of a node's logical slots, from its files: the server may be down."""
     control = node.control
     if isinstance(control, SupportsOfflineFileAccess):
@@ -30,7 +30,7 @@ def read_slot_names(node: Node) -> list[str]:
 
 def warn_about_lost_slots(slots: list[str], old: Node, new: Node) -> list[str]:
     """Warn about the old primary's logical `slots` that the new primary lacks, and return their names."""
-    lost = sorted(set(slots) - set(read_slot_names(new))) if slots else []
+    lost = sorted(set(slots) - set(read_logical_slot_names(new))) if slots else []
     if lost:
         log.warning(
             "%s does not have the logical replication slots of %s: %s. Create them there; their consumers miss the "

@@ -18,7 +18,7 @@ from functools import partial
 
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.sync_replication_setting import REMOTE_LEVELS, Replication
+from labkit._internal.sync_replication_setting import REMOTE_LEVELS, SyncReplicationSetting
 from labkit.clusters import wal
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
@@ -165,7 +165,7 @@ def _count_required_standbys(name: str, value: str, replicas_needed: int) -> int
     if name != _STANDBY_NAMES:
         return replicas_needed if value.lower() in (*REMOTE_LEVELS, "true", "yes", "1") else 0
     try:
-        return Replication.from_setting(value).guaranteed_replicas
+        return SyncReplicationSetting.from_standby_names(value).guaranteed_replicas
     except BadInput:
         return 0
 
@@ -194,7 +194,7 @@ def _scan_wal_to_end(node: Node) -> tuple[int | None, bool]:
     if not isinstance(control, SupportsOfflineFileAccess):
         return None, False
     with contextlib.suppress(ClusterError):
-        controldata = control.run_program("pg_controldata", f"--pgdata={control.data}")
+        controldata = control.run_program("pg_controldata", f"--pgdata={control.data_directory_path}")
         redo, timeline, segment = (pattern.search(controldata) for pattern in (_REDO, _TIMELINE, _SEGMENT))
         if redo and timeline and segment:
             segment_bytes = int(segment[1])
@@ -363,7 +363,7 @@ def run_waldump(control: SupportsOfflineFileAccess, timeline: int, start: int, e
 
 
 def _read_wal_segment_size(control: SupportsOfflineFileAccess) -> int:
-    size = _SEGMENT.search(control.run_program("pg_controldata", f"--pgdata={control.data}"))
+    size = _SEGMENT.search(control.run_program("pg_controldata", f"--pgdata={control.data_directory_path}"))
     assert size is not None
     return int(size[1])
 
@@ -388,13 +388,13 @@ def find_wal_segment_range(names: Iterable[str], timeline: int, segment_bytes: i
     return newest, min(numbers) * segment_bytes, (max(numbers) + 1) * segment_bytes
 
 
-def read_sync_setting(node: Node) -> Replication | None:
+def read_sync_setting(node: Node) -> SyncReplicationSetting | None:
     """Return the synchronous replication setting in the node's configuration files, or None if they are unreadable."""
     control = node.control
     if not isinstance(control, SupportsOfflineFileAccess):
         return None
     try:
         names, level = control.read_setting("synchronous_standby_names"), control.read_setting("synchronous_commit")
-        return Replication.from_setting(names, level)
+        return SyncReplicationSetting.from_standby_names(names, level)
     except (ClusterError, BadInput):
         return None

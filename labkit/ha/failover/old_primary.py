@@ -8,7 +8,7 @@ from functools import partial
 
 from labkit._internal import sync_replication_setting
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import pending_sync_config, sql, sync_replication, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
@@ -39,10 +39,10 @@ def identify_failed_primary(cluster: Cluster) -> Node:
     unresponsive = [node for node, role in roles.items() if role is None]
     if primaries:
         availability = f"{', '.join(unresponsive)} does not respond" if unresponsive else "every node responds"
-        detached = cluster.detached_replicas()
+        detached = cluster.find_non_replicating_nodes()
         remedies = [remedy for error in detached.values() for remedy in error.remedies]
         if starting := [name for name in unresponsive if name not in detached]:
-            remedies.append(cluster.remedy("up", f"starts {', '.join(starting)}"))
+            remedies.append(cluster.make_remedy("up", f"starts {', '.join(starting)}"))
         raise ClusterError(
             f"{', '.join(primaries)} is primary: there is nothing to fail over ({availability})",
             remedy=[*remedies, Remedy("again", "names the old primary, if this one was promoted by hand", old="NODE")],
@@ -68,11 +68,11 @@ def check_primary_has_failed(old: Node, *, fenced: bool, certain: bool = False, 
     is_running = old.control.running()
     role = query_role_or_none(old) if is_running else None
     if role == "primary":
-        reason = FailoverSafetyRule.FENCING.cite("the node is still running as primary")
+        reason = FailoverSafetyRule.FENCING.format_refusal("the node is still running as primary")
         remedy = make_text_remedy("stop the server first, or fencing would kill it")
         raise ClusterError(reason, node=old.name, remedy=remedy)
     if role == "replica" and not fenced:
-        reason = FailoverSafetyRule.FENCING.cite("the node is running as a replica")
+        reason = FailoverSafetyRule.FENCING.format_refusal("the node is running as a replica")
         raise ClusterError(reason, node=old.name, remedy=make_text_remedy("specify the node that was the primary"))
     if is_running and role is None:
         check_unresponsive(old)
@@ -90,7 +90,9 @@ def check_primary_has_failed(old: Node, *, fenced: bool, certain: bool = False, 
             Remedy("again", "continues anyway", accept_data_loss=True),
         ]
         raise ClusterError(
-            FailoverSafetyRule.FENCING.cite(reason), node=old.name, remedy=specific_remedies or general_remedies
+            FailoverSafetyRule.FENCING.format_refusal(reason),
+            node=old.name,
+            remedy=specific_remedies or general_remedies,
         )
 
 
@@ -99,7 +101,7 @@ def check_unresponsive(node: Node) -> None:
     if is_responding(node):
         reason = "the server is not dead: it responds, although it may refuse connections"
         remedies = make_text_remedy("wait until it accepts connections, or stop it first")
-        raise ClusterError(FailoverSafetyRule.FENCING.cite(reason), node=node.name, remedy=remedies)
+        raise ClusterError(FailoverSafetyRule.FENCING.format_refusal(reason), node=node.name, remedy=remedies)
 
 
 def is_only_primary(cluster: Cluster, old: Node) -> bool:
@@ -116,7 +118,9 @@ class OldPrimary:
     if the replicas alone cannot prove that nothing is lost.
     """
 
-    def __init__(self, node: Node, lsn: int | None, sync_setting: Replication | None, timeline: int | None) -> None:
+    def __init__(
+        self, node: Node, lsn: int | None, sync_setting: SyncReplicationSetting | None, timeline: int | None
+    ) -> None:
         self.node, self.lsn, self.sync_setting, self._timeline = node, lsn, sync_setting, timeline
         self.was_monitored = sync_setting is not None
         self._last_log_line = ""
@@ -150,7 +154,7 @@ class OldPrimary:
     def gather_evidence(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
     ) -> None:
-        """Collect the facts that `decide` needs to tell whether a promotion would lose commits.
+        """Collect the facts that `choose_successor` needs to tell whether a promotion would lose commits.
 
         Sets `sync_setting` to the strictest synchronous replication setting that may have been in force.
 
@@ -172,7 +176,7 @@ class OldPrimary:
             settings = [self.sync_setting]
         else:
             setting_on_disk = offline_state.read_sync_setting(self.node) or (
-                Replication("off") if was_sync_lowered or unresponsive else None
+                SyncReplicationSetting("off") if was_sync_lowered or unresponsive else None
             )
             replica_settings = {name: sync_replication.read_sync_setting(session) for name, session in sessions.items()}
             primary_settings = [setting_on_disk] if setting_on_disk is not None else []
@@ -183,7 +187,7 @@ class OldPrimary:
             ]
             self.sync_setting = sync_replication_setting.choose_strictest_setting([*intended, *primary_settings])
         if any(rejoin.raising for rejoin in rejoin_states):
-            settings.append(Replication("off"))
+            settings.append(SyncReplicationSetting("off"))
         if self._timeline is None:
             self._timeline = offline_state.read_timeline(self.node)
         weakest = rules.pick_weakest_sync_setting(settings)
@@ -207,7 +211,7 @@ class OldPrimary:
         measure_loss = partial(offline_state.measure_unreplicated_wal, latest_node, end)
         split_brain_nodes = divergence.find_split_brain_nodes(cluster, self.diverged, wal_ends, promoted or latest_node)
         # If a replica is already promoted, do not report the commits that only the old primary has as a split brain.
-        # `decide_after_promotion` counts them as lost.
+        # `recount_loss_after_promotion` counts them as lost.
         if promoted and split_brain_nodes == [self.node.name]:
             split_brain_nodes = []
         history = _read_sync_replication_history(cluster, latest_node, settings)
@@ -225,14 +229,14 @@ class OldPrimary:
         """Return the highest timeline of any node, including the old primary."""
         return max(self._timeline or 1, *(survivor.timeline or 1 for survivor in survivors))
 
-    def decide(
+    def choose_successor(
         self, survivors: Sequence[SurveyedReplica], max_lag_bytes: int, to: str | None = None
     ) -> PromotionDecision:
         """Decide which surviving replica may replace the old primary."""
         assert self.sync_setting is not None
         return candidates.choose_candidate(survivors, self.sync_setting, self.lsn, max_lag_bytes, self._evidence, to)
 
-    def decide_after_promotion(
+    def recount_loss_after_promotion(
         self, decision: PromotionDecision, promoted: sql.Connection, *, by_hand: bool
     ) -> PromotionDecision:
         """Recount the lost commits of `decision` when a replica is already promoted, and return the updated decision.
@@ -268,7 +272,7 @@ class OldPrimary:
 
 
 def _read_sync_replication_history(
-    cluster: Cluster, primary: Node, settings: Sequence[Replication]
+    cluster: Cluster, primary: Node, settings: Sequence[SyncReplicationSetting]
 ) -> SyncReplicationHistory:
     """Read from a primary's log during which periods its commits waited for enough replicas.
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from labkit._internal import files
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import pending_sync_config
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
@@ -55,7 +55,7 @@ class RejoinState:
             but it may still lack earlier ones.
     """
 
-    replication: Replication | None = None
+    replication: SyncReplicationSetting | None = None
     begun: bool = False
     replacing: bool = False
     kept: str | None = None
@@ -63,7 +63,7 @@ class RejoinState:
     raising: bool = False
 
 
-def record_sync_setting(cluster: Cluster, node: str, replication: Replication) -> None:
+def record_sync_setting(cluster: Cluster, node: str, replication: SyncReplicationSetting) -> None:
     """Record the synchronous replication setting that `node` had as primary, before a failover lowers it."""
     write_rejoin_state(cluster, node, replace(read_rejoin_state(cluster, node), replication=replication))
     pending_sync_config.clear_pending_setting(cluster, node)
@@ -74,7 +74,7 @@ def read_rejoin_state(cluster: Cluster, node: str) -> RejoinState:
     with contextlib.suppress(OSError, ValueError, TypeError):
         fields = json.loads(_get_rejoin_state_path(cluster, node).read_text(encoding="utf-8"))
         setting = fields.pop("replication")
-        return RejoinState(Replication(**setting) if setting else None, **fields)
+        return RejoinState(SyncReplicationSetting(**setting) if setting else None, **fields)
     return RejoinState()
 
 
@@ -115,14 +115,17 @@ def describe_unfinished_operation(cluster: Cluster) -> ClusterError | None:
     progress = read_failover_progress(cluster)
     if progress is None:
         rejoining = [node.name for node in cluster.nodes if read_rejoin_state(cluster, node.name).begun]
-        remedies = [cluster.remedy("rejoin", "restarts it", node=node) for node in rejoining]
+        remedies = [cluster.make_remedy("rejoin", "restarts it", node=node) for node in rejoining]
         reason = f"the rejoin of {' and '.join(rejoining)} is in progress, or was interrupted"
         return ClusterError(reason, remedy=remedies) if rejoining else None
     chosen = f", to {progress.new}" if progress.new else ""
     fenced = f" ({progress.old} is fenced: it would start as a replica)" if progress.fenced else ""
     return ClusterError(
         f"a failover from {progress.old}{chosen} is in progress, or was interrupted, at step {progress.step}{fenced}",
-        remedy=[cluster.remedy("failover", "resumes it"), cluster.remedy("down", "deletes the cluster", purge=True)],
+        remedy=[
+            cluster.make_remedy("failover", "resumes it"),
+            cluster.make_remedy("down", "deletes the cluster", purge=True),
+        ],
     )
 
 

@@ -8,7 +8,7 @@ import numpy as np
 from psycopg.sql import SQL, Identifier
 
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import connection_reuse, sql
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.cluster import Cluster
@@ -17,7 +17,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.write_load import WriteLoad
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.checkers import audit, outages
 from labkit.results.event_types import build_event
 from labkit.results.layout import View
@@ -32,7 +32,7 @@ _ROW = np.dtype([("fields", ">i2"), ("key_bytes", ">i4"), ("key", ">i8"), ("xid_
 
 
 def read_rows(
-    connection: sql.Connection, table: str = AppendRows.table, load: str = ""
+    connection: sql.Connection, table: str = AppendRowsWorkload.table, load: str = ""
 ) -> tuple[Int64Array, Int64Array]:
     """Return the `key` and xmin of every visible row of `table`, as two unsorted arrays.
 
@@ -47,7 +47,7 @@ def read_rows(
     return parsed["key"].astype(np.int64), parsed["xid"].astype(np.int64)
 
 
-def read_primary_rows(node: Node, table: str = AppendRows.table) -> tuple[Int64Array, Int64Array]:
+def read_primary_rows(node: Node, table: str = AppendRowsWorkload.table) -> tuple[Int64Array, Int64Array]:
     """Return the keys and transaction ids of the rows on a new primary.
 
     Raises ClusterError if the node is still in recovery, because rows may then be missing.
@@ -83,7 +83,7 @@ class ReplicaSnapshot:
         self._connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
         self._connection.execute("SELECT 1")  # the snapshot is taken with the first query
 
-    def read(self) -> tuple[Int64Array, Int64Array]:
+    def read_rows_and_close(self) -> tuple[Int64Array, Int64Array]:
         """Return the keys and transaction ids that the snapshot sees, and close the connection."""
         with self._connection as connection:
             return read_rows(connection)
@@ -91,7 +91,7 @@ class ReplicaSnapshot:
 
 def record_rows(run: Run, block: int, view: View, node: str, keys: Int64Array, xids: Int64Array) -> None:
     """Write the rows read from a node to the run's `survivors` table."""
-    with run.writer("survivors", block, view) as writer:
+    with run.open_table_writer("survivors", block, view) as writer:
         writer.write(
             {
                 "block": np.full(len(keys), block, np.int32),
@@ -112,7 +112,7 @@ class FailoverTrialRecorder:
     `record_fault` sets `fault_timing`, and `audit_trial` sets `writes` and `audited`.
     """
 
-    def __init__(self, run: Run, block: int, replication: Replication, fault: str, seed: int) -> None:
+    def __init__(self, run: Run, block: int, replication: SyncReplicationSetting, fault: str, seed: int) -> None:
         self.run, self.block, self.replication, self.fault, self.seed = run, block, replication, fault, seed
         self.views: dict[View, tuple[str, Int64Array, Int64Array]] = {}
         self.fault_timing: SignalTiming | None = None
@@ -124,7 +124,7 @@ class FailoverTrialRecorder:
         self.record_event(event_class.default_kind(), **details)
 
     @connection_reuse.reuse_connections()
-    def prepare_cluster(self, cluster: Cluster, workload: AppendRows, deadline_s: float) -> None:
+    def prepare_cluster(self, cluster: Cluster, workload: AppendRowsWorkload, deadline_s: float) -> None:
         """Set synchronous replication for this trial, and create the empty table. Raises ClusterError, WaitTimeout."""
         setting = self.replication
         states = cluster.synchronous(setting.mode, setting.k, setting.level, deadline_s)
@@ -155,7 +155,7 @@ class FailoverTrialRecorder:
             trial_events.WritersStopped, outcomes={str(outcome): int(count) for outcome, count in outcomes.items()}
         )
 
-    def read_primary(self, node: Node, table: str = AppendRows.table) -> None:
+    def read_rows_on_primary(self, node: Node, table: str = AppendRowsWorkload.table) -> None:
         """Read the primary's rows, to check later which of the clients' writes survived. Raises ClusterError."""
         keys, xids = read_primary_rows(node, table)
         self.record_step(trial_events.RowsReadBack, node=node.name, rows=len(keys))
@@ -165,7 +165,7 @@ class FailoverTrialRecorder:
 
     @property
     def keys_on_primary(self) -> Int64Array | None:
-        """The keys of the rows that `read_primary` has read, or None if it has not run."""
+        """The keys of the rows that `read_rows_on_primary` has read, or None if it has not run."""
         return self.views["promoted"][1] if "promoted" in self.views else None
 
     def audit_trial(

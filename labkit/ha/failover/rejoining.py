@@ -15,7 +15,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import sync_replication_setting
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import (
     connection_reuse,
     pending_sync_config,
@@ -41,7 +41,7 @@ def rejoin(
     cluster: Cluster,
     old: Node,
     new: Node,
-    replication: Replication | None = None,
+    replication: SyncReplicationSetting | None = None,
     deadline_s: float = 120.0,
     log: Log | None = None,
     keep: Path | None = None,
@@ -66,7 +66,7 @@ def rejoin(
         if progress.replacing:
             remedy = make_text_remedy("rejoin without keeping a copy")
             raise ClusterError("an interrupted rejoin overwrote the old data", node=old.name, remedy=remedy)
-        control.copy_to(keep)
+        control.copy_data_directory_to(keep)
     copy_path = str(keep) if keep else progress.kept
     sync_setting = replication or pending_sync_config.read_pending_setting(cluster, old.name) or progress.replication
     progress = replace(progress, replication=sync_setting, begun=True, kept=copy_path)
@@ -105,7 +105,7 @@ def rejoin(
         restore_sync_replication(cluster, new, progress.replication, flushed_lsn, old, deadline_s)
     progress_journal.remove_rejoin_state(cluster, old.name)
     failover = progress_journal.read_failover_progress(cluster)
-    if failover and failover.old == old.name and not cluster.detached_replicas():
+    if failover and failover.old == old.name and not cluster.find_non_replicating_nodes():
         # An interrupted failover has no work left once the old primary and all replicas follow, so delete its record.
         progress_journal.remove_failover_progress(cluster)
     if log is not None:
@@ -171,7 +171,7 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     return loss.commits if loss else 0
 
 
-def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) -> Replication:
+def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) -> SyncReplicationSetting:
     """Return the synchronous replication setting from before the failover lowered it.
 
     The result is the strictest setting found in three places: on the responsive nodes, in the configuration files of
@@ -197,7 +197,7 @@ def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) ->
 def restore_sync_replication(
     cluster: Cluster,
     new: Node,
-    wanted: Replication,
+    wanted: SyncReplicationSetting,
     min_lsn: int,
     rejoined: Node | None = None,
     deadline_s: float = 120.0,
@@ -215,7 +215,7 @@ def restore_sync_replication(
     roles = cluster.roles()
     responsive = [node for node in cluster.nodes if roles[node.name] is not None]  # a hung node cannot be configured
     with new.session() as source:
-        streaming = sql.list_streaming_replicas(source, min_lsn) - cluster.cut_from(new)
+        streaming = sql.list_streaming_replicas(source, min_lsn) - cluster.nodes_partitioned_from(new)
         sync_candidates = [
             node.name
             for node in responsive
@@ -228,7 +228,7 @@ def restore_sync_replication(
             sync_replication.restore_sync_settings_on_timeout([new]),
         ):
             for node in responsive:
-                others = rules.order_followers_first(
+                others = rules.order_sync_standby_names(
                     [other.name for other in cluster.nodes if other is not node], sync_candidates
                 )
                 node.configure(sync_replication.build_node_settings(capped if node is new else wanted, others))
@@ -265,7 +265,7 @@ def restore_sync_if_lowered(cluster: Cluster, rejoined: Node, new: Node) -> None
             rejoined.wait_following(new, session)
 
 
-def _can_acknowledge_commits(replica: Node, wanted: Replication, new: Node, source: sql.Connection) -> bool:
+def _can_acknowledge_commits(replica: Node, wanted: SyncReplicationSetting, new: Node, source: sql.Connection) -> bool:
     """Return whether a streaming replica can acknowledge commits. Under remote_apply it cannot while replay stalls."""
     if wanted.level != "remote_apply":
         return True
@@ -334,7 +334,7 @@ def _stop_cleanly(old: Node, control: SupportsOfflineFileAccess, deadline_s: flo
     A server that was killed is started once more, as a replica without a primary. Raises ClusterError, WaitTimeout.
     """
     control.write_file("standby.signal", "")
-    if _CLEAN_SHUTDOWN.search(control.run_program("pg_controldata", f"--pgdata={control.data}")):
+    if _CLEAN_SHUTDOWN.search(control.run_program("pg_controldata", f"--pgdata={control.data_directory_path}")):
         return
     # Pin the timeline: PostgreSQL will not start if a newer timeline forked before this node's end of WAL.
     standalone = "primary_conninfo = ''\nrecovery_target_timeline = 'current'\n"
@@ -346,11 +346,14 @@ def _stop_cleanly(old: Node, control: SupportsOfflineFileAccess, deadline_s: flo
 
 def _rewind(new: Node, control: SupportsOfflineFileAccess) -> None:
     """Run pg_rewind against `new`. Raises ClusterError if it fails, which may leave the data unusable."""
-    source = conninfo_to_dict(new.conninfo("admin")) | {"host": new.upstream[0], "port": new.upstream[1]}
+    source = conninfo_to_dict(new.conninfo("admin")) | {
+        "host": new.replication_address[0],
+        "port": new.replication_address[1],
+    }
     password = str(source.pop("password"))
     control.run_program(
         "pg_rewind",
-        f"--target-pgdata={control.data}",
+        f"--target-pgdata={control.data_directory_path}",
         f"--source-server={make_conninfo('', **source)}",
         *_choose_no_sync_option(new),
         password=password,
@@ -364,7 +367,7 @@ def _choose_no_sync_option(new: Node) -> list[str]:
 
 def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFileAccess) -> None:
     old.control.stop("immediate")
-    control.clear()
+    control.delete_data_directory()
     with new.session() as connection:
         # Recreate the node's slot if it was invalidated. The node itself can cause this by requesting WAL that is
         # already removed: the request moves the slot back to an LSN that the primary no longer has.
@@ -376,7 +379,7 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
     parameters = {name: value for name, value in source.items() if name not in ("password", "passfile", "dbname")}
     control.run_program(
         "pg_basebackup",
-        f"--pgdata={control.data}",
+        f"--pgdata={control.data_directory_path}",
         f"--dbname={make_conninfo('', **parameters)}",
         f"--slot={old.name}",
         "--wal-method=stream",
@@ -408,7 +411,7 @@ def _start_as_replica(
     # configuration, but not if it has nothing to rewind.
     if too_low:
         with old.session() as connection:
-            sql.configure(connection, {name: str(value) for name, value in too_low.items()})
+            sql.alter_system_and_reload(connection, {name: str(value) for name, value in too_low.items()})
         old.control.stop("fast")
         old.control.start()
         old.wait_ready(deadline_s)

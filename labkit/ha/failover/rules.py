@@ -21,7 +21,7 @@ from enum import Enum
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import replay_blockers
 from labkit.clusters.sql import Role
 
@@ -35,7 +35,7 @@ class FailoverSafetyRule(Enum):
     NO_DATA_LOSS = "rule 2: proof of no data loss"
     FENCING = "rule 3: fencing"
 
-    def cite(self, reason: str) -> str:
+    def format_refusal(self, reason: str) -> str:
         """Return `reason` followed by the name of this rule."""
         return f"{reason} ({self.value})"
 
@@ -138,20 +138,20 @@ def find_timeline_refusals(
     """Return the reasons to refuse a candidate whose timeline has diverged or is older than another node's."""
     if chosen.stray:
         reason = f"{chosen.name} is on a timeline that the primary was never on: it lacks the primary's commits"
-        return [FailoverSafetyRule.ELIGIBILITY.cite(reason)]
+        return [FailoverSafetyRule.ELIGIBILITY.format_refusal(reason)]
     if chosen.timeline is None:
         return []
     timelines = {"the primary": primary_timeline} | {s.name: s.timeline for s in survivors if not s.stray}
     newer = {name: timeline for name, timeline in timelines.items() if (timeline or 0) > chosen.timeline}
     others = " and ".join(f"{name} has timeline {timeline}" for name, timeline in newer.items())
     reason = f"{chosen.name} has timeline {chosen.timeline}, but {others}: it lacks every commit on the newer timeline"
-    return [FailoverSafetyRule.ELIGIBILITY.cite(reason)] if newer else []
+    return [FailoverSafetyRule.ELIGIBILITY.format_refusal(reason)] if newer else []
 
 
 # --- 2. Proof of no data loss -------------------------------------------------------------------------------------
 
 
-def pick_weakest_sync_setting(settings: Iterable[Replication]) -> Replication:
+def pick_weakest_sync_setting(settings: Iterable[SyncReplicationSetting]) -> SyncReplicationSetting:
     """Return the synchronous replication setting that waits for the fewest replicas."""
     return min(settings, key=lambda setting: setting.guaranteed_replicas)
 
@@ -165,7 +165,7 @@ def list_replicas_with_unknown_wal(survivors: Iterable[SurveyedReplica], chosen:
 
 
 def is_quorum_proven(
-    survivors: Sequence[SurveyedReplica], setting: Replication, chosen: SurveyedReplica | None = None
+    survivors: Sequence[SurveyedReplica], setting: SyncReplicationSetting, chosen: SurveyedReplica | None = None
 ) -> bool:
     """Return whether so many replicas are usable that one of them must have every commit acknowledged under `setting`.
 
@@ -192,13 +192,13 @@ def describe_split_brain_refusal(split_brain_nodes: Sequence[str]) -> str:
     No failover or rejoin has discarded these commits yet, and clients may depend on them.
     """
     reason = f"there was a second primary: its commits are only on {' and '.join(split_brain_nodes)}"
-    return FailoverSafetyRule.NO_DATA_LOSS.cite(reason)
+    return FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason)
 
 
 def find_data_loss_refusals(
     chosen: SurveyedReplica,
     survivors: Sequence[SurveyedReplica],
-    sync_settings: Sequence[Replication],
+    sync_settings: Sequence[SyncReplicationSetting],
     primary_end: int | None,
     loss: UnreplicatedWal | None,
 ) -> list[str]:
@@ -241,7 +241,7 @@ def find_data_loss_refusals(
             f"the lag of {chosen.name} is not known: the primary's WAL cannot be read, and commits waited for "
             "no replica"
         )
-    return [FailoverSafetyRule.NO_DATA_LOSS.cite(reason) for reason in reasons]
+    return [FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason) for reason in reasons]
 
 
 # --- 3. Fencing ---------------------------------------------------------------------------------------------------
@@ -260,20 +260,20 @@ def could_be_primary(*, has_standby_signal: bool | None, promote_requested: bool
 # --- 4. Synchronous replication afterwards ------------------------------------------------------------------------
 
 
-def cap_sync_setting(strictest: Replication, followers: int) -> Replication:
+def cap_sync_setting(strictest: SyncReplicationSetting, followers: int) -> SyncReplicationSetting:
     """Return the setting `strictest`, lowered to wait for at most `followers` replicas: ANY 2 with 1 gives ANY 1."""
     k = min(strictest.k, followers)
     return replace(strictest, mode=strictest.mode if k else "off", k=k)
 
 
-def describe_weakened_sync(before: Replication, after: Replication) -> str:
+def describe_weakened_sync(before: SyncReplicationSetting, after: SyncReplicationSetting) -> str:
     """Return a warning if commits now wait for fewer replicas than before, otherwise ""."""
     if after.guaranteed_replicas >= before.guaranteed_replicas:
         return ""
     return f"replication is now {after} instead of {before}, as too few replicas follow; a rejoin restores the setting"
 
 
-def order_followers_first(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:
+def order_sync_standby_names(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:
     """Order replicas for synchronous_standby_names, starting with `followers`, those that can follow the primary.
 
     FIRST waits for the first connected standbys in the list, whether or not they keep up.

@@ -59,7 +59,7 @@ def build_split_brain_error(cluster: Cluster, competing: list[CompetingPrimary])
         for p in competing
     )
     rejoins = [
-        cluster.remedy("rejoin", f"makes {primary.node} a replica and discards its own commits", node=primary.node)
+        cluster.make_remedy("rejoin", f"makes {primary.node} a replica and discards its own commits", node=primary.node)
         for primary in competing
     ]
     return ClusterError(
@@ -78,6 +78,6 @@ def _read_timeline_history_and_wal_end(node: Node) -> tuple[TimelineHistory, int
         # A timeout is harmless: WAL records after the last commit may stay in the WAL buffers.
         with contextlib.suppress(WaitTimeout):
             wait_until(
-                lambda: sql.read_wal_position(connection).furthest >= target, _ASYNC_FLUSH_S, "WAL to be written"
+                lambda: sql.read_wal_position(connection).highest_lsn >= target, _ASYNC_FLUSH_S, "WAL to be written"
             )
-        return timeline_history.read_server_history(connection), sql.read_wal_position(connection).furthest
+        return timeline_history.read_server_history(connection), sql.read_wal_position(connection).highest_lsn

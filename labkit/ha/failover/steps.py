@@ -21,7 +21,7 @@ import psycopg
 
 from labkit._internal import deprecation
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import promotion, replay_blockers, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -92,13 +92,13 @@ class FailoverSteps:
         policy: Policy | None = None,
         *,
         primary_lsn: int | None = None,
-        replication: Replication | None = None,
+        replication: SyncReplicationSetting | None = None,
         timeline: int | None = None,
         sessions: Mapping[str, sql.Connection] | None = None,
         log: Log | None = None,
     ) -> None:
         old = cluster.node(old) if isinstance(old, str) else old
-        cluster.check_owned("failed over")
+        cluster.check_may_be_changed("failed over")
         self.cluster, self.policy = cluster, policy or Policy()
         self.primary_lsn, self.replication = primary_lsn, replication
         self.decision: PromotionDecision | None = None
@@ -164,7 +164,11 @@ class FailoverSteps:
                 self.new = self._promoted
                 details["chosen"] = f"{self.new.name}, promoted before,"
                 return decision
-            details |= {"table": decision.table(), "choices": decision.choices, "refusals": decision.refusals}
+            details |= {
+                "table": decision.tabulate_candidates(),
+                "choices": decision.choices,
+                "refusals": decision.refusals,
+            }
             if decision.impossible:
                 self._undo_and_refuse(list(decision.impossible), overridable=False, remedies=decision.remedies)
             if decision.refusals and not self.policy.accept_data_loss:
@@ -186,7 +190,7 @@ class FailoverSteps:
             problems, remedies = self._run_preflight_checks(new)
             details["problems"] = problems
             if problems:
-                reasons = [FailoverSafetyRule.ELIGIBILITY.cite(problem) for problem in problems]
+                reasons = [FailoverSafetyRule.ELIGIBILITY.format_refusal(problem) for problem in problems]
                 self._undo_and_refuse(reasons, overridable=False, remedies=remedies)
         return problems
 
@@ -222,7 +226,7 @@ class FailoverSteps:
             ]
             if unfenced and not self.policy.accept_data_loss:
                 self._undo_and_refuse(
-                    [FailoverSafetyRule.FENCING.cite(problem) for problem in unfenced], overridable=True
+                    [FailoverSafetyRule.FENCING.format_refusal(problem) for problem in unfenced], overridable=True
                 )
             killed_any = any(self._apply_to_nodes_or_refuse(suspects, fencing.kill_server))
             self._apply_to_nodes_or_refuse(replicas, fencing.cancel_promotion)
@@ -245,7 +249,7 @@ class FailoverSteps:
                 [s for s in self._survivors if s.name not in crashed], new
             )
             for name, crash in crashed.items():
-                rejoin = self.cluster.remedy("rejoin", "brings it back", node=name)
+                rejoin = self.cluster.make_remedy("rejoin", "brings it back", node=name)
                 self.left_behind[name] = ClusterError(crash.reason, node=name, remedy=[*crash.remedies, rejoin])
             details |= {"node": new.name, "left_behind": self._followers.describe_left_behind()}
         return new
@@ -267,7 +271,7 @@ class FailoverSteps:
             inherited = sql.read_settings_fast(self._get_session(new), wanted)
             changes = {name: value for name, value in wanted.items() if value != inherited[name]}
             if changes:
-                sql.configure(self._get_session(new), changes)
+                sql.alter_system_and_reload(self._get_session(new), changes)
             details |= {"settings": changes, "found": inherited}
         return changes
 
@@ -284,16 +288,16 @@ class FailoverSteps:
         """
         with self._track_step(failover_steps.REPOINT) as details:
             new = self._require_chosen_replica()
-            expected_followers = len(self._followers.available)
+            expected_followers = len(self._followers.able_to_follow)
             self._followers.repoint(new, self.policy.deadline_s)
-            followers = self._followers.available
+            followers = self._followers.able_to_follow
             # Reset the standby settings: they would apply again after a demotion, and in base backups of this node.
             standby_settings = ("primary_conninfo", "primary_slot_name", surviving_replicas.APPLY_DELAY_SETTING)
-            sql.configure(self._get_session(new), dict.fromkeys(standby_settings))
+            sql.alter_system_and_reload(self._get_session(new), dict.fromkeys(standby_settings))
             quorum = self._choose_sync_setting(hold_writes=True)
             if not self.policy.hold_writes or len(followers) < expected_followers:
                 sync_settings = sync_replication.build_node_settings(quorum, self._order_sync_standby_names())
-                sql.configure(self._get_session(new), sync_settings)
+                sql.alter_system_and_reload(self._get_session(new), sync_settings)
             self.weakened = rules.describe_weakened_sync(self._require_sync_setting(), quorum)
             details |= {"followers": followers, "left_behind": self._followers.describe_left_behind()}
         progress_journal.remove_failover_progress(self.cluster)
@@ -345,7 +349,7 @@ class FailoverSteps:
             )
         return self.new
 
-    def _require_sync_setting(self) -> Replication:
+    def _require_sync_setting(self) -> SyncReplicationSetting:
         if self.replication is None:
             raise ClusterError(
                 "the synchronous replication setting is not known yet", remedy=make_text_remedy("survey() comes first")
@@ -399,11 +403,13 @@ class FailoverSteps:
         self.primary_lsn, self.replication = self._old_primary.lsn, self._old_primary.sync_setting
 
     def _decide_on_candidate(self) -> PromotionDecision:
-        decision = self._old_primary.decide(self._survivors, self.policy.max_lag_bytes, self.policy.to)
+        decision = self._old_primary.choose_successor(self._survivors, self.policy.max_lag_bytes, self.policy.to)
         if self._promoted is None:
             return candidates.prefer_pending_promotion(decision, self._progress.promoting)
         by_hand = self._promoted.name != self._progress.promoting
-        return self._old_primary.decide_after_promotion(decision, self._get_session(self._promoted), by_hand=by_hand)
+        return self._old_primary.recount_loss_after_promotion(
+            decision, self._get_session(self._promoted), by_hand=by_hand
+        )
 
     def _recheck_decision(self) -> PromotionDecision:
         """Query the replicas and choose the candidate again: the old primary may have committed more meanwhile."""
@@ -411,10 +417,10 @@ class FailoverSteps:
         earlier_choice = self._require_chosen_replica().name
         self.decision = decision = candidates.keep_earlier_choice(self._decide_on_candidate(), earlier_choice)
         if decision.chosen is None or decision.chosen.name != earlier_choice:
-            reason = FailoverSafetyRule.ELIGIBILITY.cite(f"{earlier_choice} no longer has the most WAL")
+            reason = FailoverSafetyRule.ELIGIBILITY.format_refusal(f"{earlier_choice} no longer has the most WAL")
             self._undo_and_refuse([reason], overridable=False, remedies=[make_text_remedy("run the failover again")])
         if decision.refusals and not self.policy.accept_data_loss:
-            restart = self.cluster.remedy("up", f"starts {self.old.name} again, which has all commits")
+            restart = self.cluster.make_remedy("up", f"starts {self.old.name} again, which has all commits")
             self._undo_and_refuse(list(decision.refusals), overridable=True, remedies=[restart, *decision.remedies])
         return decision
 
@@ -457,18 +463,21 @@ class FailoverSteps:
 
     def _order_sync_standby_names(self) -> list[str]:
         """Return the names for the new primary's synchronous_standby_names, with the available replicas first."""
-        return rules.order_followers_first(
-            (n.name for n in self.cluster.nodes if n is not self._require_chosen_replica()), self._followers.available
+        return rules.order_sync_standby_names(
+            (n.name for n in self.cluster.nodes if n is not self._require_chosen_replica()),
+            self._followers.able_to_follow,
         )
 
-    def _choose_sync_setting(self, *, hold_writes: bool) -> Replication:
+    def _choose_sync_setting(self, *, hold_writes: bool) -> SyncReplicationSetting:
         """Return the old primary's synchronous replication setting, capped at the replicas that can follow the new one.
 
         If `hold_writes` is False, return asynchronous replication, so that commits need not wait for a replica.
         """
         followers = 0
         if hold_writes:
-            followers = len(self._followers.available) + (self.policy.old_returns or self._has_old_primary_rejoined())
+            followers = len(self._followers.able_to_follow) + (
+                self.policy.old_returns or self._has_old_primary_rejoined()
+            )
         return rules.cap_sync_setting(self._require_sync_setting(), followers)
 
     def _has_old_primary_rejoined(self) -> bool:

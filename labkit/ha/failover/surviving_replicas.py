@@ -97,7 +97,7 @@ def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, 
                 and not conninfo
                 and sql.read_newest_timeline(session) >= old_timeline
             ):
-                cluster.node(name).follow(old, session)
+                cluster.node(name).repoint_without_waiting(old, session)
 
 
 def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[str, int]) -> SurveyedReplica:

@@ -82,7 +82,7 @@ def _read_commit_records(old: Node, start: int, end: int, timeline: int) -> dict
 def record_unreplicated_rows(run: Run, block: int, unreplicated: UnreplicatedRows) -> None:
     """Write the rows that only the failed primary has to the run's `ghosts` table."""
     timestamps, codes = np.unique(np.array(unreplicated.commit_utc, dtype=str), return_inverse=True)
-    with run.writer("ghosts", block) as writer:
+    with run.open_table_writer("ghosts", block) as writer:
         writer.write(
             {
                 "block": np.full(len(unreplicated.keys), block, np.int32),

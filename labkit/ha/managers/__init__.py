@@ -49,7 +49,7 @@ def find_managed_cluster(name: str) -> ManagedCluster | None:
     return get_manager(stored.manager).find(name) if stored else None
 
 
-def check_installed() -> dict[names.Manager, str | ProviderUnavailable]:
+def report_installed_managers() -> dict[names.Manager, str | ProviderUnavailable]:
     """Return, for each manager, its installed versions or the error that says what is missing and how to get it."""
     versions: dict[names.Manager, str | ProviderUnavailable] = {}
     for name in _MANAGER_CLASSES:

@@ -27,7 +27,7 @@ def save_node_state(node: Node, manager: str) -> None:
     server = get_embedded_server(node)
     saved = {"primary": server.starts_as_primary, "slots": server.list_files(_SLOT_FOLDER)}
     files.write_atomically(_get_saved_state_path(node, manager, "json"), json.dumps(saved), mode=0o600)
-    auto_conf = (server.state.data / _AUTO_CONF).read_text(encoding="utf-8")
+    auto_conf = (server.state.data_directory / _AUTO_CONF).read_text(encoding="utf-8")
     files.write_atomically(_get_saved_state_path(node, manager, "conf"), auto_conf, mode=0o600)
 
 
@@ -42,7 +42,7 @@ def restore_cluster(name: str, manager: str) -> None:
     assert cluster is not None
     for node in cluster.nodes:
         # Find the processes by folder: a server that was only just starting has no pid file yet.
-        processes.kill_processes_in_folder(get_embedded_server(node).state.data)
+        processes.kill_processes_in_folder(get_embedded_server(node).state.data_directory)
         if (saved := _get_saved_state_path(node, manager, "conf")).exists():
             get_embedded_server(node).write_file(_AUTO_CONF, saved.read_text(encoding="utf-8"))
     primary = max(
@@ -89,7 +89,7 @@ def _rank_by_latest_write(server: EmbeddedServer) -> tuple[int, bool, int]:
     """
     if not server.state.has_data:
         return 0, False, 0
-    control_data = server.run_program("pg_controldata", "-D", server.data)
+    control_data = server.run_program("pg_controldata", "-D", server.data_directory_path)
     lsn = re.search(r"Latest checkpoint location:\s+(\w+)/(\w+)", control_data)
     assert lsn is not None
     return read_newest_timeline(server), server.starts_as_primary, int(lsn[1], 16) << 32 | int(lsn[2], 16)
@@ -98,7 +98,7 @@ def _rank_by_latest_write(server: EmbeddedServer) -> tuple[int, bool, int]:
 def _drop_slots(stopped: Node, names: set[str]) -> None:
     """Delete slots of a stopped node. Patroni creates one for every other node, and unused slots retain WAL forever."""
     for name in names:
-        if (slot := get_embedded_server(stopped).state.data / _SLOT_FOLDER / name).exists():
+        if (slot := get_embedded_server(stopped).state.data_directory / _SLOT_FOLDER / name).exists():
             shutil.rmtree(slot)
 
 

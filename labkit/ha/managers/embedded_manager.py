@@ -23,7 +23,7 @@ from labkit.clusters.system import binaries
 from labkit.errors import ClusterError
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
-from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS, ManagerDeclaration
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS, ManagerMetadata
 from labkit.ha.managers.manager_record import ManagerRecord
 
 C = TypeVar("C", bound=ManagedCluster, covariant=True)
@@ -38,7 +38,7 @@ class EmbeddedManager(ABC, Generic[C]):
     any.
     """
 
-    declaration: ManagerDeclaration
+    declaration: ManagerMetadata
     extension = ""
 
     @abstractmethod
@@ -85,7 +85,7 @@ class EmbeddedManager(ABC, Generic[C]):
         deleted and an unfinished adoption is undone. In a cluster that was already managed, running processes keep
         running.
         """
-        self.declaration.timings(spec.preset, spec.timings)
+        self.declaration.resolve_timings(spec.preset, spec.timings)
         spec, embedded = self.validate_spec(spec), EmbeddedProvider(self.extension)
         name, timing_fields = spec.name, {"preset": spec.preset, "timings": dict(spec.timings)}
         with _hold_lock(f"{name}.{self.declaration.name}"):

@@ -13,7 +13,7 @@ from typing import NoReturn
 from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
@@ -23,7 +23,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.managers.managed_cluster import ClusterMember, FailoverLogEntry, ManagedCluster
 from labkit.loadgen.generator import server_limits
-from labkit.loadgen.workloads.append_rows import AppendRows
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 
 SCRATCH_TABLE = "labkit_written"
 # On each server labkit opens four connections besides the writers': to poll the role, to poll the LSN, to test whether
@@ -60,15 +60,15 @@ class ExternalCluster(ManagedCluster):
     def members(self) -> list[ClusterMember]:
         return [ClusterMember(name, role, "answers") for name, role in self.roles().items() if role]
 
-    def check_owned(self, verb: str) -> NoReturn:
+    def check_may_be_changed(self, verb: str) -> NoReturn:
         reason = f"cluster {self.name} belongs to others: it cannot be {verb} from here"
         raise ClusterError(reason, remedy=make_text_remedy("ask its owner"))
 
     def _switch_over(self, to: str, deadline_s: float) -> str:  # noqa: ARG002
-        self.check_owned("switched over")
+        self.check_may_be_changed("switched over")
 
     def start_agent(self, node: str) -> None:  # noqa: ARG002
-        self.check_owned("managed")
+        self.check_may_be_changed("managed")
 
     def _parse_failover_logs(self) -> list[FailoverLogEntry]:
         return []
@@ -111,7 +111,7 @@ def find_newest_primary(cluster: Cluster) -> Node | None:
     return timelines[max(timelines)] if timelines else None
 
 
-def wait_healthy(cluster: Cluster, replication: Replication, deadline_s: float) -> Node:
+def wait_healthy(cluster: Cluster, replication: SyncReplicationSetting, deadline_s: float) -> Node:
     """Wait until exactly one node is primary and all others follow it, and return that primary.
 
     The primary must also have the synchronous replication setting `replication`. Call this inside the with-block of
@@ -135,7 +135,7 @@ def wait_healthy(cluster: Cluster, replication: Replication, deadline_s: float) 
     return primary
 
 
-def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Node:
+def _check_healthy(cluster: Cluster, replication: SyncReplicationSetting, mark: str) -> Node:
     """Return the primary if the cluster is healthy; otherwise raise ClusterError with the problem.
 
     Replication is tested by storing the random string `mark` as a column comment on the primary, and looking for it on
@@ -161,24 +161,24 @@ def _check_healthy(cluster: Cluster, replication: Replication, mark: str) -> Nod
         with node.session(connect_timeout=2) as connection:
             if connection.execute(_READ_MARK_SQL).fetchone() != (mark,):
                 raise ClusterError(f"the node does not follow {primary.name}")
-    stall_diagnosis.check_sync_replicas(primary)
+    stall_diagnosis.check_enough_sync_replicas(primary)
     return primary
 
 
 @contextlib.contextmanager
-def create_scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRows]:
+def create_scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator[AppendRowsWorkload]:
     """Create labkit's empty table, wait until every replica has it, and yield the workload that writes to it.
 
     On exit the table is dropped on every primary. Raises BadInput if a table of that name exists that labkit did not
     create, and leaves that table alone. Raises ClusterError, WaitTimeout.
     """
-    workload, primary = AppendRows(table=SCRATCH_TABLE), cluster.primary()
+    workload, primary = AppendRowsWorkload(table=SCRATCH_TABLE), cluster.primary()
     check_can_create_scratch_table(primary)
     with primary.session() as connection:
         connection.execute("SET synchronous_commit = local")  # do not wait for replicas here: they may be down
         connection.execute(_TERMINATE_WRITERS_SQL)
         with connection.transaction():
-            for statement in workload.schema:
+            for statement in workload.create_table_statements:
                 connection.execute(statement)
             table_ownership.mark_as_created_by_labkit(connection, SCRATCH_TABLE, "rows of managed-failover")
     try:

@@ -14,7 +14,7 @@ from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS, Component
 
 @dataclass(frozen=True)
 class FaultType:
-    """A type of fault. `ManagedCluster.inject` performs the actions in its fields, and `heal` undoes them.
+    """A type of fault. `ManagedCluster.inject_fault` performs the actions in its fields, and `heal` undoes them.
 
     Attributes:
         description: one sentence that explains the fault to the user.

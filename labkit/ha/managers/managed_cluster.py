@@ -12,10 +12,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from labkit._internal import names
+from labkit._internal import deprecation, names
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit.clusters import sql
-from labkit.clusters.capabilities import Killable, Network, SignalTiming
+from labkit.clusters.capabilities import Killable, SignalTiming, SupportsNetworkFaults
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.system.background_agents import BackgroundAgent
@@ -78,6 +78,7 @@ being measured.
 """
 
 
+@deprecation.accept_legacy_members(inject="inject_fault")
 class ManagedCluster(Cluster):
     """A cluster under an HA manager. Its nodes can be queried and load-tested like those of any other cluster.
 
@@ -115,7 +116,7 @@ class ManagedCluster(Cluster):
         """The manager's display name."""
         return MANAGER_DECLARATIONS[self.manager].title
 
-    def check_owned(self, verb: str) -> None:
+    def check_may_be_changed(self, verb: str) -> None:
         """Refuse a manual role change with ClusterError: if the manager promoted too, there would be two primaries."""
         raise self.build_role_change_error(verb)
 
@@ -123,13 +124,13 @@ class ManagedCluster(Cluster):
         """Build the error which explains that only the manager may change the roles of these servers."""
         return ClusterError(
             f"cluster {self.name} cannot be {verb} by hand: its primary is chosen by {self.title}",
-            remedy=self.remedy("switchover", "makes another node primary"),
+            remedy=self.make_remedy("switchover", "makes another node primary"),
         )
 
-    def remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
+    def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         if verb == "failover":
             return make_text_remedy(f"wait until {self.title} promotes a replica")
-        return super().remedy(verb, effect, **arguments)
+        return super().make_remedy(verb, effect, **arguments)
 
     @abstractmethod
     def members(self) -> list[ClusterMember]:
@@ -159,7 +160,7 @@ class ManagedCluster(Cluster):
         with self._operation("switchover"):
             primaries = [self.node(name) for name, role in self.roles().items() if role == "primary"]
             # Read the logical slots before the switchover, because the manager may delete them.
-            slots = {old: logical_slots.read_slot_names(old) for old in primaries}
+            slots = {old: logical_slots.read_logical_slot_names(old) for old in primaries}
             new = self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
         for old, old_slots in slots.items():
             logical_slots.warn_about_lost_slots(old_slots, old, self.node(new))
@@ -168,7 +169,7 @@ class ManagedCluster(Cluster):
     @abstractmethod
     def _switch_over(self, to: str, deadline_s: float) -> str: ...
 
-    def _require_network(self, verb: str) -> Network:
+    def _require_network(self, verb: str) -> SupportsNetworkFaults:
         if self.links is None:
             reason = f"cluster {self.name} cannot be {verb}: its nodes and {self.title} connect without relays"
             raise ClusterError(
@@ -232,7 +233,7 @@ class ManagedCluster(Cluster):
 
     # --- faults: starting and promoting servers is left to the manager ---------------------------------------------
 
-    def fault_target(self, fault: ManagedFault) -> Node:
+    def find_fault_target(self, fault: ManagedFault) -> Node:
         """Return the node that a fault targets: the primary, or the first replica. Raises ClusterError."""
         if fault.kind.to == "primary":
             return self.primary()
@@ -240,7 +241,7 @@ class ManagedCluster(Cluster):
             raise ClusterError(f"cluster {self.name} has no replica that responds")
         return replicas[0]
 
-    def inject(self, fault: ManagedFault, node: Node) -> SignalTiming:
+    def inject_fault(self, fault: ManagedFault, node: Node) -> SignalTiming:
         """Inject a fault into a node, and return the time of the injection.
 
         Raises BadInput if the cluster or its manager lacks a component that the fault needs; ClusterError.

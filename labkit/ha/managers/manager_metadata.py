@@ -11,7 +11,7 @@ from typing import Literal, get_args
 
 from labkit._internal import names
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.errors import BadInput
 
 DEFAULT_PRESET, FASTEST_PRESET = "default", "fastest"
@@ -51,7 +51,7 @@ class TimingPreset:
 
 
 @dataclass(frozen=True)
-class ManagerDeclaration:
+class ManagerMetadata:
     """The static description of an HA manager.
 
     Attributes:
@@ -75,11 +75,11 @@ class ManagerDeclaration:
     min_timings: Mapping[str, int] = field(default_factory=dict)
     majors: tuple[int, ...] = ()
     why_timings_invalid: Callable[[Mapping[str, int]], str] | None = None
-    why_sync_unsupported: Callable[[Replication, int], str] = lambda _mode, _replicas: ""
+    why_sync_unsupported: Callable[[SyncReplicationSetting, int], str] = lambda _mode, _replicas: ""
     missing_components: Mapping[Component, str] = field(default_factory=dict)
     can_grow: bool = False
 
-    def timings(self, preset: str = DEFAULT_PRESET, changed: Mapping[str, int] | None = None) -> dict[str, int]:
+    def resolve_timings(self, preset: str = DEFAULT_PRESET, changed: Mapping[str, int] | None = None) -> dict[str, int]:
         """Return a preset's timings with `changed` applied. Raises BadInput, listing every invalid value."""
         if preset not in self.presets:
             raise BadInput(f"preset: {self.title} has no {preset!r}; there are: {', '.join(self.presets)}")
@@ -192,7 +192,7 @@ def _build_pg_auto_failover_preset(
     )
 
 
-def _validate_pg_auto_failover_sync(mode: Replication, replicas: int) -> str:
+def _validate_pg_auto_failover_sync(mode: SyncReplicationSetting, replicas: int) -> str:
     """Return why pg_auto_failover does not support this synchronous replication setting; empty if it does.
 
     number_sync_standbys is the k of ANY k, and the monitor rejects a k that needs every replica.
@@ -249,7 +249,7 @@ _REPMGR_DEFAULT = _build_repmgr_preset(monitor_interval_secs=2, reconnect_attemp
 # repmgr also accepts reconnect_attempts=0, but that is no faster: the first attempt follows the failure immediately.
 _REPMGR_FASTEST = _build_repmgr_preset(monitor_interval_secs=1, reconnect_attempts=1, reconnect_interval=0)
 
-BUILTIN = ManagerDeclaration(
+BUILTIN = ManagerMetadata(
     "labkit",
     "labkit's own steps",
     "one watcher of all nodes",
@@ -262,7 +262,7 @@ BUILTIN = ManagerDeclaration(
     min_timings={"interval_ms": 5, "patience_ms": 100},
     missing_components={"agent": "the built-in manager has one watcher for all nodes"},
 )
-PATRONI = ManagerDeclaration(
+PATRONI = ManagerMetadata(
     "patroni",
     "Patroni",
     "etcd",
@@ -277,7 +277,7 @@ PATRONI = ManagerDeclaration(
     min_timings={"ttl": 20, "loop_wait": 1, "retry_timeout": 3},
     why_timings_invalid=_validate_patroni_timings,
 )
-PG_AUTO_FAILOVER = ManagerDeclaration(
+PG_AUTO_FAILOVER = ManagerMetadata(
     "pg_auto_failover",
     "pg_auto_failover",
     "a monitor",
@@ -293,7 +293,7 @@ PG_AUTO_FAILOVER = ManagerDeclaration(
     majors=(15,),
     why_sync_unsupported=_validate_pg_auto_failover_sync,
 )
-REPMGR = ManagerDeclaration(
+REPMGR = ManagerMetadata(
     "repmgr",
     "repmgr",
     "the database",
@@ -308,7 +308,7 @@ REPMGR = ManagerDeclaration(
     missing_components={"store": "repmgr keeps its state in the database itself"},
     can_grow=True,
 )
-EXTERNAL = ManagerDeclaration(
+EXTERNAL = ManagerMetadata(
     "external",
     "the servers' own manager",
     "unknown",

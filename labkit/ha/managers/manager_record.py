@@ -50,7 +50,7 @@ class ManagerRecord:
     @property
     def all_timings(self) -> dict[str, int]:
         """The preset's timings, with the overrides applied."""
-        return MANAGER_DECLARATIONS[self.manager].timings(self.preset, self.timings)
+        return MANAGER_DECLARATIONS[self.manager].resolve_timings(self.preset, self.timings)
 
 
 def read(name: str) -> ManagerRecord | None:

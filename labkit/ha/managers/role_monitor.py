@@ -20,7 +20,7 @@ from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.loadgen.routing.node_polling import poll_node
-from labkit.results.schema import PrimaryClaim
+from labkit.results.schema import ReportedPrimaryPeriod
 
 _POLL_INTERVAL_S = 0.05
 _CONNECT_TIMEOUT_S = 2
@@ -63,11 +63,13 @@ class RoleMonitor:
         """Return the nodes whose latest response says that they are primary."""
         return [name for name, is_primary in self._is_primary.items() if is_primary]
 
-    def list_claims(self) -> list[PrimaryClaim]:
+    def list_primary_periods(self) -> list[ReportedPrimaryPeriod]:
         """Return, in order, each period in which a node reported itself as primary, and when it first could commit."""
         claims = [(begin, end, name) for name, node_claims in self._claims.items() for begin, end in node_claims]
         return [
-            PrimaryClaim(node=name, from_ns=begin, to_ns=end, committed_ns=self._commit_times_ns.get((name, begin)))
+            ReportedPrimaryPeriod(
+                node=name, from_ns=begin, to_ns=end, committed_ns=self._commit_times_ns.get((name, begin))
+            )
             for begin, end, name in sorted(claims)
         ]
 

@@ -25,7 +25,7 @@ from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import progress_journal
-from labkit.ha.failover.cluster_operations import build_rejoin_remedy, check_all_reachable
+from labkit.ha.failover.entry_points import build_rejoin_remedy, check_all_reachable
 from labkit.ha.temporary.snapshot import BackgroundDeletionFolder, FolderSnapshot, SnapshotStore
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
@@ -47,7 +47,7 @@ class TemporaryNode(Node):
         passwords. The relay keeps its port all the time.
         """
         host, port = self.peer
-        return Url.of(conninfo_to_dict(super().url_for(user)) | {"host": host, "port": port})
+        return Url.from_libpq_keywords(conninfo_to_dict(super().url_for(user)) | {"host": host, "port": port})
 
     def kill(self) -> None:
         frozen_time.use_real_time()
@@ -160,13 +160,15 @@ class TemporaryCluster(Cluster):
 
     # --- helpers ----------------------------------------------------------------------------------------------------
 
-    def remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
+    def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
         """Return an error's suggested fix as a Python call, because the CLI refuses a cluster that a test is using."""
         call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
         return make_text_remedy(f"`{call}` {effect}".strip())
 
     def _build_primary_url(self, user: User) -> Url:
-        return Url.of(conninfo_to_dict(self.nodes[0].url_for(user)) | {"host": self.nodes[0].host, "port": self._port})
+        return Url.from_libpq_keywords(
+            conninfo_to_dict(self.nodes[0].url_for(user)) | {"host": self.nodes[0].host, "port": self._port}
+        )
 
     @contextlib.contextmanager
     def _operation_context(self) -> Iterator[None]:
@@ -187,7 +189,7 @@ def _snapshot_servers(cluster: Cluster, snapshots: SnapshotStore) -> None:
     # Stop the primary first, so that it sends its last WAL to the replicas.
     for server in servers:
         server.stop("fast")
-        server.state.log.unlink()
+        server.state.log_file.unlink()
     with _translate_disk_errors("copied"):
         snapshots.take([server.state.folder for server in servers], server_account.choose_server_account())
 
@@ -208,7 +210,7 @@ def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: Backgrou
     progress_journal.remove_failover_progress(cluster)
     for node in cluster.nodes:
         progress_journal.remove_rejoin_state(cluster, node.name)
-    with _translate_disk_errors("restored"), trash.open_batch() as discarded:
+    with _translate_disk_errors("restored"), trash.create_trash_subfolder() as discarded:
         snapshot.restore(discarded)
         _start_servers(cluster)
 

@@ -33,7 +33,7 @@ class BackgroundDeletionFolder:
         self._deleters: list[threading.Thread] = []
 
     @contextlib.contextmanager
-    def open_batch(self) -> Iterator[Path]:
+    def create_trash_subfolder(self) -> Iterator[Path]:
         """Yield a new folder to move files into. It is deleted in the background after the with-block."""
         folder = self._folder / str(next(self._numbers))
         folder.mkdir(mode=0o700, parents=True)
@@ -127,14 +127,14 @@ class SnapshotStore:
         except OSError:
             shutil.rmtree(location, ignore_errors=True)
             raise
-        self.keep_only(self._by_scope.keys() - {self.scope})
+        self.delete_except_scopes(self._by_scope.keys() - {self.scope})
         self._by_scope[self.scope] = snapshot
 
-    def keep_only(self, scopes: Collection[object]) -> bool:
+    def delete_except_scopes(self, scopes: Collection[object]) -> bool:
         """Delete the snapshots of all pytest scopes except `scopes`, and return whether any was deleted."""
         others = [scope for scope in self._by_scope if scope not in scopes]
         for scope in others:
-            with self._trash.open_batch() as discarded:
+            with self._trash.create_trash_subfolder() as discarded:
                 self._by_scope.pop(scope).location.rename(discarded / "snapshot")
         return bool(others)
 

@@ -66,7 +66,7 @@ class LogReader:
     entry_counts: Counter[str] = field(default_factory=Counter)
     """The number of entries of each kind."""
 
-    def read(self, file: Path) -> int:
+    def count_statements_in_file(self, file: Path) -> int:
         """Add the statement calls in a log file to `statements`, and return their number. Raises BadInput."""
         before = self.entry_counts[STATEMENTS]
         try:
@@ -81,7 +81,7 @@ class LogReader:
         return self.entry_counts[STATEMENTS] - before
 
     @property
-    def notes(self) -> list[str]:
+    def accuracy_warnings(self) -> list[str]:
         notes = [
             f"Warning: {name} is not in UTF-8, and {encoding} was guessed. If values look wrong, use --encoding."
             for name, encoding in self.guessed_encodings.items()

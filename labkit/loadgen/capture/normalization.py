@@ -74,7 +74,7 @@ class StatementTotals:
     """The reason why the statement cannot become a script, if that is already known."""
 
     @property
-    def text(self) -> str:
+    def normalized_sql(self) -> str:
         """The statement on one line, with $1, $2, … in place of its constants."""
         parameters = [f"${number}" for number in range(1, self.shape.count(PLACEHOLDER) + 1)]
         return " ".join(fill_placeholders(self.shape, parameters).split())

@@ -106,7 +106,7 @@ def find_referenced_tables(tree: _Node) -> list[tuple[str, str]]:
     return list(dict.fromkeys(tables))
 
 
-def filter_function_names(tree: _Node, words: Iterable[str]) -> list[str]:
+def select_function_names(tree: _Node, words: Iterable[str]) -> list[str]:
     """Return the `words` that are functions: either sqlglot knows them, or they are called in `tree`."""
     parser = Postgres.parser_class
     names = {*parser.FUNCTIONS, *parser.FUNCTION_PARSERS, *(call.name.upper() for call in tree.find_all(exp.Anonymous))}

@@ -17,7 +17,7 @@ from time import sleep
 from typing import Final
 
 from labkit._internal import files
-from labkit._internal.error_text import escape_controls
+from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import MIB, format_quantity, join_with_and
 from labkit._internal.progress import show_step_in_notebook
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, read_connection_strings
@@ -95,7 +95,7 @@ def parse_statement_verb(sql: str) -> str:
     return verb
 
 
-def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
+def find_reason_to_run_on_primary(sql: str, catalogue: ServerCatalogue | None) -> str:
     """Return why the statement must run on the primary, or "" for a plain read. Raises UnusableStatement."""
     verb, keywords, tree = parse_statement_verb(sql), _strip_to_keywords(sql), sql_analysis.parse_sql(sql)
     relations = sql_analysis.find_referenced_tables(tree) if tree else []
@@ -129,7 +129,7 @@ def find_write_reason(sql: str, catalogue: ServerCatalogue | None) -> str:
         for schema, table in sql_analysis.find_referenced_tables(parsed):
             if catalogue and catalogue.relation(schema, table).is_unlogged:
                 return f"{table} is unlogged, so a replica cannot read it"
-    functions = sql_analysis.filter_function_names(tree, _find_called_names(sql))
+    functions = sql_analysis.select_function_names(tree, _find_called_names(sql))
     unknown = [name for name in functions if not _READ_ONLY_FUNCTIONS.fullmatch(name)]
     if not catalogue and unknown:
         return f"it calls {unknown[0]}(), and no server was available to check its volatility"
@@ -217,7 +217,7 @@ class CaptureRequest:
     most: int = MAX_SCRIPTS
     values: int = 100
 
-    def resolve_servers(self) -> dict[str, str]:
+    def validate_and_get_conninfos(self) -> dict[str, str]:
         """Validate the capture's options, and return the connection strings by server name.
 
         A capture from log files uses only the first server. Raises BadInput, which lists every invalid option.
@@ -299,7 +299,7 @@ def capture_workload(request: CaptureRequest, servers: Mapping[str, str]) -> Cap
 def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCatalogue | None) -> tuple[str, list[str]]:
     """Read the logs. Return the database to capture (empty if the logs name none), and notes for the user."""
     with show_step_in_notebook("reading the log", about_s=5):
-        empty = [log for log in request.logs if not reader.read(log)]
+        empty = [log for log in request.logs if not reader.count_statements_in_file(log)]
     if len(empty) == len(request.logs):
         raise reader.make_no_statements_error(empty)
     calls: dict[str, int] = {}
@@ -308,9 +308,9 @@ def _read_logs(request: CaptureRequest, reader: LogReader, catalogue: ServerCata
     databases = [name for name in sorted(calls, key=lambda name: -calls[name]) if name]
     database = request.database or (catalogue.database if catalogue else "".join(databases[:1]))
     if databases and database not in databases:
-        choices = escape_controls(join_with_and(databases[:10]))
+        choices = escape_control_characters(join_with_and(databases[:10]))
         raise BadInput(f"the log has no statement of the database {database}; choose with --database among {choices}")
-    notes = reader.notes + [f"No statement was found in {log}." for log in empty]
+    notes = reader.accuracy_warnings + [f"No statement was found in {log}." for log in empty]
     if not databases:
         ignored = f"Warning: --database {request.database} had no effect. " if request.database else ""
         notes.append(
@@ -390,7 +390,11 @@ def _build_workload(
         LeftOutCalls(
             why,
             *_sum_calls_and_time(group),
-            tuple((statement.calls, _to_printable_line(statement.text)) for statement in group if statement.shape),
+            tuple(
+                (statement.calls, _to_printable_line(statement.normalized_sql))
+                for statement in group
+                if statement.shape
+            ),
         )
         for why, group in by_reason.items()
     ]
@@ -410,14 +414,14 @@ def _sum_calls_and_time(statements: Sequence[StatementTotals]) -> tuple[int, flo
 
 def _to_printable_line(text: str) -> str:
     """Return `text` as one printable line, so that it cannot break out of a script comment or control a terminal."""
-    return escape_controls(" ".join(text.split()), keep="")
+    return escape_control_characters(" ".join(text.split()), keep="")
 
 
 def _build_script(
     number: int, totals: StatementTotals, catalogue: ServerCatalogue | None, values: int, notes: list[str]
 ) -> CapturedScript:
     sql, _ = parameterize_statement(totals)
-    writes = find_write_reason(sql, catalogue)
+    writes = find_reason_to_run_on_primary(sql, catalogue)
     redacted = value_sampling.redact_secrets(totals, catalogue)
     body = ScriptBodyBuilder(redacted, catalogue, values).build()
     body.guesses += [] if redacted is totals else [value_sampling.REDACTION_NOTE]
@@ -445,7 +449,7 @@ def _build_script(
     except (BadInput, UnicodeError):
         raise UnusableStatement("the statement cannot be expressed as a pgbench script") from None
     guesses = tuple(map(_to_printable_line, body.guesses))
-    statement = _to_printable_line(totals.text)
+    statement = _to_printable_line(totals.normalized_sql)
     return CapturedScript(name, statement, totals.calls, totals.time_ms, _to_printable_line(writes), guesses, text)
 
 

@@ -10,20 +10,20 @@ import lazy_loader
 from labkit.loadgen.dataset.rows import DatasetSpec, UserNames, generate_copy_text, generate_ids, generate_names
 
 if TYPE_CHECKING:
-    from labkit.loadgen.dataset.seeding import find, remove, seed, warm_caches
+    from labkit.loadgen.dataset.seeding import drop_seeded_tables, find_seeded_users, seed, warm_caches
 else:  # imported lazily: code that only reads runs needs this package's locales, and may not have psycopg
     __getattr__, _, _ = lazy_loader.attach(
-        __name__, submod_attrs={"seeding": ["find", "remove", "seed", "warm_caches"]}
+        __name__, submod_attrs={"seeding": ["find_seeded_users", "drop_seeded_tables", "seed", "warm_caches"]}
     )
 
 __all__ = [
     "DatasetSpec",
     "UserNames",
-    "find",
+    "drop_seeded_tables",
+    "find_seeded_users",
     "generate_copy_text",
     "generate_ids",
     "generate_names",
-    "remove",
     "seed",
     "warm_caches",
 ]

@@ -81,7 +81,7 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: _ProgressFactory = Progr
             ) from error
 
 
-def find(node: Node) -> SeedingStats | None:
+def find_seeded_users(node: Node) -> SeedingStats | None:
     """Return the size and spec of the users table on `node`.
 
     Return None unless the table is fully seeded with the rows that the installed labkit, Faker and numpy generate.
@@ -183,7 +183,7 @@ def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:
             connection.execute("SELECT count(first_name) FROM users")
 
 
-def remove(cluster: Cluster) -> dict[str, bool]:
+def drop_seeded_tables(cluster: Cluster) -> dict[str, bool]:
     """Drop the tables that `seed` and the workload `insert` created, and no others.
 
     Return, for each of these tables that exists, whether it was dropped: False means that labkit did not create it.

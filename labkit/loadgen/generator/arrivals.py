@@ -108,7 +108,7 @@ class ClosedLoop:
     think_s: float = 0.0
     stages: tuple[Stage, ...] = ()
 
-    def schedule(self) -> RampSchedule:
+    def build_ramp_schedule(self) -> RampSchedule:
         return RampSchedule(self.users, self.stages)
 
     def split(self, n: int) -> list[ClosedLoop]:
@@ -139,7 +139,7 @@ class OpenLoop:
     stages: tuple[Stage, ...] = ()
     phase: float = 0.0
 
-    def schedule(self) -> RampSchedule:
+    def build_ramp_schedule(self) -> RampSchedule:
         return RampSchedule(self.rate, self.stages)
 
     def split(self, n: int) -> list[OpenLoop]:
@@ -155,7 +155,7 @@ class OpenLoop:
             for i in range(n)
         ]
 
-    def arrival_times(self, rng: np.random.Generator) -> Iterator[float]:
+    def generate_arrival_times(self, rng: np.random.Generator) -> Iterator[float]:
         """Yield ascending arrival times in seconds. The sequence ends only if the rate falls to 0 and stays there.
 
         Arrival k occurs when the integral of the rate reaches k (constant arrivals) or the k-th point of a unit-rate
@@ -165,7 +165,7 @@ class OpenLoop:
         unit_arrivals = self._generate_unit_rate_arrivals(rng)
         unit_arrival = next(unit_arrivals)
         integral = 0.0  # the integral of the rate up to the start of the segment
-        for t0, t1, v0, v1 in self.schedule().segments():
+        for t0, t1, v0, v1 in self.build_ramp_schedule().segments():
             is_endless = t1 == float("inf")
             area = (float("inf") if v0 > 0 else 0.0) if is_endless else (v0 + v1) / 2 * (t1 - t0)
             slope = 0.0 if is_endless else (v1 - v0) / (t1 - t0)

@@ -61,7 +61,7 @@ def build_block_spec(
     seed: int,
 ) -> LoadSpec:
     """Build the load specification for one block of a run. The load has no warm-up, and ends if the run is stopped."""
-    part, stop = run.tables.new("ops", block), layout.make_stop_file_path(run.path)
+    part, stop = run.tables.reserve_file_path("ops", block), layout.make_stop_file_path(run.path)
     return LoadSpec(
         load, targets, arrivals, duration_s, 0.0, timeout_s, seed, part, block, run.epoch_ns, stop_file=stop
     )
@@ -70,7 +70,7 @@ def build_block_spec(
 def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
     """Read the latencies of the successful requests that were scheduled in a block's measurement window."""
     latencies = [np.empty(0)]
-    for batch in run.batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
+    for batch in run.iter_table_batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
         latency_ns = batch["latency_ns"].to_numpy()
         is_included = (
             block.scheduled_mask(batch["start_ns"].to_numpy(), latency_ns) & (batch["outcome"] == "ok").to_numpy()
@@ -131,7 +131,7 @@ class BlockRunner:
         if planned.checked_share and uses_http(serving.targets):
             extra_table = "timings"
         seed = self.seed + cell.round  # all arms of a round get the same requests and arrival times
-        live = self.live if self.live and self.live.shows_each_second(planned.duration_s) else None
+        live = self.live if self.live and self.live.is_charted_per_second(planned.duration_s) else None
         spec = replace(
             build_block_spec(
                 run, block_number, load, serving.targets, planned.arrivals, planned.duration_s, self.timeout_s, seed
@@ -139,19 +139,19 @@ class BlockRunner:
             warmup_s=self.warmup_s,
             live_file=live.get_stats_path(block_number) if live else None,
             checked_share=planned.checked_share,
-            extra_table_file=run.tables.new(extra_table, block_number) if extra_table else None,
+            extra_table_file=run.tables.reserve_file_path(extra_table, block_number) if extra_table else None,
         )
         if self.stop_file is not None:
             spec = replace(spec, stop_file=self.stop_file)
         if isinstance(load, InsertWorkload):
             inserts = replace(load, first_key=block_number * _KEYS_PER_BLOCK)
-            spec = replace(spec, workload=inserts, ledger=layout.ledger_path(run.path, block_number))
+            spec = replace(spec, workload=inserts, ledger=layout.write_log_path(run.path, block_number))
         if isinstance(serving, RoutingStrategy):
             spec = serving.apply_routing(spec)
         files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
         if live:
             live.begin_block(cell, planned.arrivals, files)
-        length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.done
+        length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.completed_units
         extra = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
 
         def show_progress() -> None:
@@ -177,7 +177,7 @@ class BlockRunner:
         # Move the client's log of write transactions into the run's tables. After Ctrl-C this does not happen, and
         # the analysis reads the log file instead.
         if spec.ledger is not None:
-            client_write_log.move_ledger_to_table(spec.ledger, run, block_number)
+            client_write_log.move_write_log_to_table(spec.ledger, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)
         run.record_blocks(block)
         if self.live and not live:
@@ -191,7 +191,7 @@ def build_block_record(
     """Build a block record from a load and its shards' results. `extra` holds the experiment's own block fields."""
     merged = merge_shard_results(shards)
     if spec.policy != "round-robin":
-        cell = cell.changed(policy=spec.policy)
+        cell = cell.with_changes(policy=spec.policy)
     block_class = BLOCK_CLASSES.get(run.experiment, LoadBlock)
     block = (block_class if issubclass(block_class, LoadBlock) else LoadBlock)(
         block=spec.block,
@@ -203,7 +203,7 @@ def build_block_record(
         **extra,
     )
     if len(shards) > 1 or merged.clock_bound_ns:
-        block = block.changed(shards=[vars(shard) for shard in shards])
+        block = block.with_changes(shards=[vars(shard) for shard in shards])
     return block
 
 
@@ -218,7 +218,7 @@ def _compute_offered_load(spec: LoadSpec, result: LoadStats) -> OfferedLoad:
     end_s = (result.to_ns - result.from_ns) / 1e9
     if end_s <= begin_s:  # The load was interrupted during the warm-up.
         begin_s, end_s = 0.0, max(end_s, 1e-9)
-    mean = spec.arrivals.schedule().mean_between(begin_s, end_s)
+    mean = spec.arrivals.build_ramp_schedule().mean_between(begin_s, end_s)
     if isinstance(spec.arrivals, OpenLoop):
         return OfferedLoad(vus=None, offered_per_s=mean, arrival=spec.arrivals.kind)
     return OfferedLoad(vus=mean, think_s=spec.arrivals.think_s, offered_per_s=None)

@@ -20,7 +20,7 @@ from labkit.loadgen.generator.connections import ConnectionSlot, NodeConnectionP
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
 from labkit.loadgen.generator.socket_polling import Poller
-from labkit.loadgen.generator.spec import ClientSpec, LoadSpec
+from labkit.loadgen.generator.spec import LoadSpec, MultiHostClientSpec
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
@@ -44,7 +44,7 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
     """Build the connection pools of a load: one per target, or one for all `spec.clients`. Raises BadInput."""
     if spec.clients is None:
         node_pools = [
-            NodeConnectionPool(i, t.name, transport.create_connections(t), poller, spec.fails_fast)
+            NodeConnectionPool(i, t.name, transport.create_connections(t), poller, spec.fails_fast_if_node_down)
             for i, t in enumerate(spec.targets)
         ]
         if isinstance(spec.workload, ScriptWorkload) and isinstance(spec.arrivals, OpenLoop):
@@ -57,7 +57,7 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
         hosts = MultiHostSelector([[spec.clients.balancer_conninfo]], spec.clients.lifetime_s)
         servers = ServerIdentifier(spec.targets)
         writers = [ProxiedConnection(hosts, spec.workload, servers) for _ in range(spec.clients.connections)]
-        return [ClientPool(spec.clients, writers, poller)]
+        return [MultiHostClientPool(spec.clients, writers, poller)]
     if spec.clients.balancer_conninfo:
         hosts = BalancerHostSelector(spec.clients.balancer_conninfo, spec.targets)
     else:
@@ -69,7 +69,7 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
             passes, spec.clients.lifetime_s, in_order=spec.clients.target_session_attrs == "primary"
         )
     slots = transport.create_connections(Target(spec.clients.name, "", spec.clients.connections), hosts)
-    return [ClientPool(spec.clients, slots, poller)]
+    return [MultiHostClientPool(spec.clients, slots, poller)]
 
 
 class MultiHostSelector(HostSelector):
@@ -137,10 +137,10 @@ class _RotatingIdleList(list[ConnectionSlot]):
         return super().pop(max(len(self) - self._active, 0) if index is None else index)
 
 
-class ClientPool(NodeConnectionPool):
+class MultiHostClientPool(NodeConnectionPool):
     """The connections of independent clients. Each searches for a node, backs off and retries separately."""
 
-    def __init__(self, clients: ClientSpec, slots: Sequence[ConnectionSlot], poller: Poller) -> None:
+    def __init__(self, clients: MultiHostClientSpec, slots: Sequence[ConnectionSlot], poller: Poller) -> None:
         super().__init__(0, clients.name, slots, poller)
         self.idle = _FifoIdleList()
         # Clients that search for the primary may all connect at once. Other clients connect a few at a time.
@@ -152,7 +152,7 @@ class ClientPool(NodeConnectionPool):
     def open_due_connections(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
         """Reconnect the clients whose retry delay has passed. Return True if an attempt failed immediately."""
         failed = False
-        allowed = self._max_parallel_connects - sum(1 for _ in self.connecting)
+        allowed = self._max_parallel_connects - sum(1 for _ in self.connecting_slots)
         for slot in [slot for slot in self.down if self._retry_at_ns.get(slot, 0) <= now][: max(0, allowed)]:
             self.down.remove(slot)
             failed |= not self._start_connect(slot, now, by_fd)
@@ -161,5 +161,5 @@ class ClientPool(NodeConnectionPool):
     def _on_connect_failure(self, slot: ConnectionSlot, problem: str, by_fd: dict[int, ConnectionSlot]) -> bool:
         self.connect_error, self.index = problem, slot.node
         self._retry_at_ns[slot] = time.monotonic_ns() + random.randint(*_RETRY_DELAY_NS)
-        self.close(slot, by_fd)
+        self.close_connection(slot, by_fd)
         return False

@@ -142,7 +142,7 @@ class ConnectionSlot(ABC):
         """Examine a response that failed the quick check. Return the failure, or None if it is correct after all."""
 
     @abstractmethod
-    def finish(self) -> None:
+    def disconnect(self) -> None:
         """Close the connection, whatever state it is in."""
 
     def wait_for_cancellation(self, until: float) -> None:  # noqa: B027
@@ -175,17 +175,17 @@ class NodeConnectionPool:
         self._retry_ns = self._probe_ns = 0
 
     @property
-    def is_refusing(self) -> bool:
+    def is_node_unreachable(self) -> bool:
         """Whether requests fail immediately, because no connection is open and the last connection attempt failed."""
         return not self.open_count and self._failures > 0 and self._fails_fast
 
     @property
     def in_flight(self) -> int:
-        """The number of queued and running requests, or sys.maxsize if `is_refusing`, so that routing avoids it."""
-        return sys.maxsize if self.is_refusing else len(self.waiting) + self.open_count - len(self.idle)
+        """The number of queued and running requests, or sys.maxsize to make routing avoid an unreachable node."""
+        return sys.maxsize if self.is_node_unreachable else len(self.waiting) + self.open_count - len(self.idle)
 
     @property
-    def connecting(self) -> Iterator[ConnectionSlot]:
+    def connecting_slots(self) -> Iterator[ConnectionSlot]:
         return (slot for slot in self.slots if slot.state == OPENING)
 
     def open_due_connections(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
@@ -193,9 +193,9 @@ class NodeConnectionPool:
 
         An unreachable node is probed with one connection at a time, with exponential backoff and jitter.
         """
-        if not self.down or now < (self._probe_ns if self.is_refusing else self._retry_ns):
+        if not self.down or now < (self._probe_ns if self.is_node_unreachable else self._retry_ns):
             return False
-        opening = sum(1 for _ in self.connecting)
+        opening = sum(1 for _ in self.connecting_slots)
         allowed = (self.down[0].max_parallel_connects if self.open_count or not self._failures else 1) - opening
         failed = False
         for _ in range(min(allowed, len(self.down))):
@@ -210,7 +210,7 @@ class NodeConnectionPool:
         """
         if slot.state == IDLE:
             if not slot.is_alive():
-                self.close(slot, by_fd)
+                self.close_connection(slot, by_fd)
             return None
         try:
             mask = slot.poll_connect()
@@ -227,7 +227,7 @@ class NodeConnectionPool:
 
     def reconnect(self, slot: ConnectionSlot, now: int, by_fd: dict[int, ConnectionSlot]) -> None:
         """Reopen a connection that ended normally between two requests."""
-        self.close(slot, by_fd)
+        self.close_connection(slot, by_fd)
         if not self._failures:
             self._start_connect(self.down.pop(), now, by_fd)
 
@@ -239,7 +239,7 @@ class NodeConnectionPool:
         if self.open_count + len(self.down) == len(self.slots):
             return False
         failed = False
-        for slot in [slot for slot in self.connecting if now - slot.connect_started_ns > self.connect_timeout_ns]:
+        for slot in [slot for slot in self.connecting_slots if now - slot.connect_started_ns > self.connect_timeout_ns]:
             self._unregister_socket(slot, by_fd)  # Unregister the old socket now, because it may stay open for a while.
             try:
                 slot.try_next_host(f"no answer within {self.connect_timeout_ns / 1e9:g} s")
@@ -248,12 +248,12 @@ class NodeConnectionPool:
                 failed |= not self._on_connect_failure(slot, str(error), by_fd)
         return failed
 
-    def close(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> None:
+    def close_connection(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> None:
         """Close a connection and mark it as down, so that the pool reopens it later."""
         if slot.state in (IDLE, BUSY):
             self.open_count -= 1
         self._unregister_socket(slot, by_fd)
-        slot.finish()
+        slot.disconnect()
         if slot.state == IDLE:
             self.idle.remove(slot)
         slot.result = None
@@ -280,7 +280,7 @@ class NodeConnectionPool:
         self._failures += 1
         self._retry_ns = slot.connect_started_ns + int(backoff_ns * random.uniform(0.5, 1.0))
         self._probe_ns = min(self._retry_ns, slot.connect_started_ns + _MAX_PROBE_INTERVAL_NS)
-        self.close(slot, by_fd)
+        self.close_connection(slot, by_fd)
         return False
 
     def _register_socket(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot], mask: int) -> None:

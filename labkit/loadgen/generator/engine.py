@@ -37,7 +37,11 @@ from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.records import RequestRecorder, open_recorder
 from labkit.loadgen.generator.socket_polling import OUT, WAIT_GRANULARITY_NS, minimise_timer_slack
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.target_selection import RouteFile, add_latency_tracking, build_picker_factory
+from labkit.loadgen.generator.target_selection import (
+    RouteFileNodePicker,
+    add_latency_tracking,
+    build_node_picker_factory,
+)
 from labkit.loadgen.generator.transports import create_transport
 from labkit.loadgen.generator.write_log_writer import open_write_log
 from labkit.results.schema import LoadStats
@@ -77,17 +81,17 @@ class LoadEngine:
         self._spec, self._recorder, self._live_stats = spec, recorder, LiveStatsWriter(spec.live_file, recorder)
         self._by_fd: dict[int, ConnectionSlot] = {}
         self._transport = create_transport(spec)
-        self._poller = self._transport.poller()
+        self._poller = self._transport.provide_poller()
         self._names = [target.name for target in spec.targets]
         self._pools = build_connection_pools(spec, self._transport, self._poller)
-        make_picker = build_picker_factory(spec)
-        self._route = RouteFile(spec.route, self._pools, make_picker) if spec.route else None
+        make_picker = build_node_picker_factory(spec)
+        self._route = RouteFileNodePicker(spec.route, self._pools, make_picker) if spec.route else None
         self._pick = self._route.pick if self._route else make_picker(self._pools)
         if spec.policy == "latency-weighted":
             recorder.pack_into = add_latency_tracking(recorder.pack_into, self._pools)
         self._ledger = open_write_log(spec)
         rng = np.random.default_rng(spec.seed)
-        self._parameters, self._check = self._transport.requests(rng), self._transport.checker()
+        self._parameters, self._check = self._transport.generate_requests(rng), self._transport.make_result_checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
         self._timers: list[int] = []  # a heap of the times at which sleeping users send their next request
         self._refusing_pools: list[NodeConnectionPool] = []
@@ -101,9 +105,9 @@ class LoadEngine:
         self._arrivals: Iterator[float] = iter(())
         self._next_arrival_ns = 0  # The time of the next open-loop arrival, or 0 if there is none.
         self._users = 0
-        self._schedule = spec.arrivals.schedule()
+        self._schedule = spec.arrivals.build_ramp_schedule()
         if isinstance(spec.arrivals, OpenLoop):
-            self._arrivals = spec.arrivals.arrival_times(rng)
+            self._arrivals = spec.arrivals.generate_arrival_times(rng)
 
     # -- lifecycle --------------------------------------------------------------------------------------------
 
@@ -157,7 +161,7 @@ class LoadEngine:
     def close(self) -> None:
         slots, until = [slot for pool in self._pools for slot in pool.slots], time.monotonic() + CANCEL_TIMEOUT_S
         for slot in slots:
-            slot.pool.close(slot, self._by_fd)
+            slot.pool.close_connection(slot, self._by_fd)
         for slot in slots:
             slot.wait_for_cancellation(until)
         self._poller.close()
@@ -201,7 +205,7 @@ class LoadEngine:
         if plain and any(slot.bypasses_libpq for slot in by_fd.values()):
             wait = FastPath(
                 by_fd, pools, pick, self._parameters, check, recorder, epoch, send, self._send_queued_requests
-            ).wrap_wait(wait)
+            ).wrap_poller_wait(wait)
         now = clock()
         tick = now + _TICK_NS
         while now < until and not (drain and not self._outstanding) and (stopped or not self._stopped):
@@ -377,7 +381,7 @@ class LoadEngine:
         A pause would also lower the load on the nodes that are still healthy. So each request that does reach a node
         exempts a few refused requests from the pause, and users pause only while hardly any request gets through.
         """
-        sent = self._recorder.count - self._sqlstates[records.CANNOT_CONNECT]
+        sent = self._recorder.record_count - self._sqlstates[records.CANNOT_CONNECT]
         new_exemptions, self._last_sent_count = 2 * len(self._pools) * (sent - self._last_sent_count), sent
         self._backoff_exemptions = min(self._backoff_exemptions + new_exemptions, _MAX_REFUSALS_WITHOUT_BACKOFF)
         if self._backoff_exemptions:
@@ -405,7 +409,7 @@ class LoadEngine:
     def _drop_connection(self, slot: ConnectionSlot, sqlstate: str, text: str, now: int) -> None:
         """Close a broken or abandoned connection and fail its request. The outcome of a write is unknown."""
         self._problems.setdefault(sqlstate, f"{self._names[slot.node]}: {text.strip()}")
-        slot.pool.close(slot, self._by_fd)
+        slot.pool.close_connection(slot, self._by_fd)
         self._fail_request(slot, now, sqlstate, 0, records.UNKNOWN if self._spec.workload.writes else records.FAIL)
 
     def _abandon_request(self, slot: ConnectionSlot, sqlstate: str, now: int) -> None:
@@ -425,7 +429,7 @@ class LoadEngine:
             self._problems.setdefault(sqlstate, f"{self._names[node]}: {records.CLIENT_ERROR_MESSAGES[sqlstate]}")
         self._recorder.add(start - self._spec.epoch_ns, wait, now - start, rows, sqlstate, node, outcome, script)
         self._outstanding -= 1
-        is_refused = sqlstate == records.CANNOT_CONNECT and self._spec.fails_fast
+        is_refused = sqlstate == records.CANNOT_CONNECT and self._spec.fails_fast_if_node_down
         self._schedule_next_user_request(now, self._compute_refusal_backoff_ns() if is_refused else 0)
 
     def _apply_route_change(self, serving: Container[int], now: int) -> None:
@@ -461,7 +465,7 @@ class LoadEngine:
             connect_failed = pool.open_due_connections(now, self._by_fd)
             if connect_timed_out or connect_failed:
                 self._fail_queued_requests(pool, now)
-        self._refusing_pools = [pool for pool in self._pools if pool.is_refusing]
+        self._refusing_pools = [pool for pool in self._pools if pool.is_node_unreachable]
         if isinstance(self._spec.arrivals, ClosedLoop) and not drain and self._spec.arrivals.stages:
             self._add_users_up_to(self._get_scheduled_user_count(now), now)
         if is_slow_tick:

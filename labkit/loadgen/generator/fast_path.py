@@ -42,7 +42,7 @@ class FastPath:
     send: Callable[[ConnectionSlot, int, int, Any], None]
     send_queued: Callable[[NodeConnectionPool, int], None]
 
-    def wrap_wait(self, wait: Callable[[float, bool], Events]) -> Callable[..., Events]:
+    def wrap_poller_wait(self, wait: Callable[[float, bool], Events]) -> Callable[..., Events]:
         """Wrap a poller's `wait` so that it handles short, successful responses, and returns only the other events."""
         find, pools, pick, requests, recorder = self.by_fd.get, self.pools, self.pick, self.requests, self.recorder
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.record_size, recorder.limit
@@ -65,7 +65,7 @@ class FastPath:
                 prefix = statement.row_prefixes.get(len(data))
                 if prefix and data.startswith(prefix + key) and data.endswith(ONE_ROW_SUFFIX):
                     rows = 1
-                elif response.read(data) and self.check(response, request):
+                elif response.try_parse(data) and self.check(response, request):
                     rows = response.ntuples
                     if rows == 1:
                         statement.row_prefixes[len(data)] = response.get_row_prefix(key)

@@ -151,9 +151,9 @@ class GeneratorPool:
             self._initialise_on_workers(spec)
         if not self.is_local:
             # Remote workers cannot wait for each other at a barrier as local ones do, so give them a start time.
-            lead_ns = _REMOTE_START_DELAY_NS + _DELAY_PER_CONNECTION_NS * spec.connections
+            lead_ns = _REMOTE_START_DELAY_NS + _DELAY_PER_CONNECTION_NS * spec.total_connections
             spec = replace(spec, start_ns=max(spec.start_ns, time.monotonic_ns() + lead_ns))
-        return self.run(spec.split(self.shards), while_waiting, on_start)
+        return self.run_shards(spec.split(self.shards), while_waiting, on_start)
 
     def _initialise_on_workers(self, spec: LoadSpec) -> None:
         """Run the workload's lazy initialisation on every worker. A data set of a million users takes about 1 s."""
@@ -165,7 +165,7 @@ class GeneratorPool:
         for future in futures:
             future.result()
 
-    def run(
+    def run_shards(
         self,
         specs: Sequence[LoadSpec],
         while_waiting: Callable[[], None] = lambda: None,
@@ -349,7 +349,7 @@ def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple
             spec, part=part, epoch_ns=spec.epoch_ns + clock.offset_ns, start_ns=spec.start_ns + clock.offset_ns
         )
         origin = {"host": platform.node(), "clock_offset_ns": clock.offset_ns, "clock_bound_ns": clock.bound_ns}
-        return run_load(local_spec).changed(**origin), part.read_bytes()
+        return run_load(local_spec).with_changes(**origin), part.read_bytes()
 
 
 def _strip_local_paths(spec: LoadSpec) -> LoadSpec:
@@ -426,9 +426,9 @@ def _wait_at_barrier() -> int:
 def _initialise_workload(workload: Workload, over_http: bool, nonce: int) -> None:
     del nonce  # The nonce only keeps an executor from caching the result.
     if over_http and isinstance(workload, HttpWorkload):
-        workload.json_checker()
-    next(workload.requests(np.random.default_rng(0)))
-    workload.checker()
+        workload.make_json_checker()
+    next(workload.generate_requests(np.random.default_rng(0)))
+    workload.make_result_checker()
     _wait_at_barrier()
 
 

@@ -31,7 +31,7 @@ from labkit.loadgen.generator.records import RowBuffer
 from labkit.loadgen.generator.socket_polling import OUT, Poller, create_poller
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.workloads.base import HttpRequest, HttpResponse, HttpWorkload
-from labkit.results.parquet import PartWriter
+from labkit.results.parquet import ParquetFileWriter
 
 _RECV_BYTES = 1 << 16
 # Before reusing a connection that has been idle this long, do a cheap check that the server has not closed it.
@@ -51,12 +51,12 @@ class HttpTransport:
     """
 
     def __init__(self, spec: LoadSpec, workload: HttpWorkload) -> None:
-        self.requests, self.checker = workload.http_requests, workload.http_checker
+        self.generate_requests, self.make_result_checker = workload.generate_http_requests, workload.make_http_checker
         sampled = np.random.default_rng([spec.seed, 1]).random(_SAMPLE_CYCLE_LENGTH) < spec.checked_share
         self.is_next_sampled: Callable[[], bool] = itertools.cycle(sampled.tolist()).__next__
         """Return whether to verify the next response's JSON body. Only a random sample of responses is verified."""
-        self.check = workload.http_checker()
-        self.check_json = workload.json_checker() if spec.checked_share else None
+        self.check = workload.make_http_checker()
+        self.check_json = workload.make_json_checker() if spec.checked_share else None
         self.timings = (
             TimingRecorder(spec.extra_table_file, spec.block, spec.epoch_ns) if spec.extra_table_file else None
         )
@@ -84,7 +84,7 @@ class HttpTransport:
         suffix = f" HTTP/1.1\r\nHost: {url.netloc}\r\n\r\n".encode()
         return [HttpConnection(self, family, address, prefix, suffix) for _ in range(target.connections)]
 
-    def poller(self) -> Poller:
+    def provide_poller(self) -> Poller:
         return create_poller()
 
     def close(self) -> None:
@@ -101,7 +101,7 @@ class TimingRecorder:
     """
 
     def __init__(self, part: Path, block: int, epoch_ns: int) -> None:
-        self._writer = PartWriter(part, "timings")
+        self._writer = ParquetFileWriter(part, "timings")
         self._rows, self._epoch_ns = RowBuffer(self._writer, block, dict.fromkeys(_TIMING_COLUMNS, "i8")), epoch_ns
 
     def record(self, headers: dict[bytes, bytes], start: int, sent: int, now: int) -> None:
@@ -207,7 +207,7 @@ class HttpConnection(ConnectionSlot):
             return False
         return False
 
-    def finish(self) -> None:
+    def disconnect(self) -> None:
         if self._socket is not None:
             self._socket.close()
         self._socket = None

@@ -80,18 +80,18 @@ class _PausableEngine(LoadEngine):
         fastest part of the warm-up, because the connections are still cold at first.
         """
         length_s = max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_SLICES
-        busy_connections = min(self._user_count, self._spec.connections)
+        busy_connections = min(self._user_count, self._spec.total_connections)
         service_s, until = math.inf, time.monotonic() + 2 * length_s * _WARMUP_SLICES
         for _ in range(_WARMUP_SLICES):
             failures_before = self._sqlstates.total()
-            responses, seconds = self.take_turn(length_s)
+            responses, seconds = self.run_time_slice(length_s)
             completed = responses + self._sqlstates.total() - failures_before
             service_s = min(service_s, busy_connections * seconds / max(completed, 1))
             if time.monotonic() > until:  # Stop early if slow requests have prolonged the warm-up.
                 break
         return service_s
 
-    def take_turn(self, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
+    def run_time_slice(self, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
         """Run the load for one time slice, wait for the last responses, and return (correct responses, seconds).
 
         If `lead_in_s` is set, the load first runs for that long without being measured. The wait for the last responses
@@ -115,7 +115,7 @@ class _PausableEngine(LoadEngine):
         nodes = (name for target in self._spec.targets for name in target.behind or (target.name,))
         return ArmTimeSlices(
             nodes=list(dict.fromkeys(nodes)),
-            connections=self._spec.connections,
+            connections=self._spec.total_connections,
             responses=[int(batch[:, 0].sum()) for batch in batches],
             seconds=[float(batch[:, 1].sum()) for batch in batches],
             sqlstates=dict(self._sqlstates),
@@ -123,7 +123,7 @@ class _PausableEngine(LoadEngine):
         )
 
     def _count_successes(self) -> int:
-        return self._recorder.count - self._sqlstates.total()
+        return self._recorder.record_count - self._sqlstates.total()
 
     def _resume_load(self, now: int) -> None:
         self._users = self._outstanding = sum(self._queued)
@@ -162,7 +162,7 @@ def run_interleaved_loads(spec: InterleavedSpec) -> InterleavedResult:
         service_s = max(engine.warm_up() for engine in engines.values())
         slice_s, lead_in_s = max(MIN_TIME_SLICE_S, _REQUESTS_PER_TURN * service_s), 0.0
         if slice_s > min(MAX_TIME_SLICE_S, spec.duration_s / BATCHES_PER_ARM):
-            return result.changed(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
+            return result.with_changes(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
         if spec.node_cpus is not None:
             # An idle server has its full CPU quota left, which would inflate its throughput at the start of a slice.
             # So each slice begins with one unmeasured quota period. The measured part lasts a whole number of periods,
@@ -172,9 +172,9 @@ def run_interleaved_loads(spec: InterleavedSpec) -> InterleavedResult:
         rng, until = random.Random(spec.seed), time.monotonic() + spec.duration_s * len(engines)
         while True:
             for arm in rng.sample(list(engines), len(engines)):
-                slices[arm].append(engines[arm].take_turn(slice_s, lead_in_s))
+                slices[arm].append(engines[arm].run_time_slice(slice_s, lead_in_s))
             if any(engine.is_stopped for engine in engines.values()):
-                return result.changed(skipped="the run was interrupted")
+                return result.with_changes(skipped="the run was interrupted")
             if time.monotonic() >= until:
                 arms = {arm: engine.result(slices[arm]) for arm, engine in engines.items()}
                 return InterleavedResult(workload=spec.workload, node_cpus=spec.node_cpus, turn_s=slice_s, arms=arms)

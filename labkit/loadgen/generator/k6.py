@@ -106,7 +106,7 @@ def _choose_script(spec: LoadSpec) -> tuple[str, dict[str, object]]:
 def _sample_url_paths(spec: LoadSpec) -> list[str]:
     """Return a sample of the URL paths that labkit's own generator would request."""
     assert isinstance(spec.workload, HttpWorkload)
-    requests = spec.workload.http_requests(np.random.default_rng(spec.seed))
+    requests = spec.workload.generate_http_requests(np.random.default_rng(spec.seed))
     return [request[0].decode() for request in itertools.islice(requests, _PATH_SAMPLE_SIZE)]
 
 
@@ -222,9 +222,9 @@ def _monitor_k6(process: _K6Process, spec: LoadSpec, summary: Path) -> LoadStats
     reported = summaries.read_k6_summary(summary, "phase:measured", (to_ns - warmup_end_ns) / 1e9)
     if reported.errors:
         problem = process.first_error or "k6 counts responses with a status other than 200 as failed"
-        result = result.changed(
+        result = result.with_changes(
             sqlstates={SQLSTATE_UNEXPLAINED: reported.errors}, problems={SQLSTATE_UNEXPLAINED: problem}
         )
-    return result.changed(
+    return result.with_changes(
         reported=reported, measured=reported.requests, requests=summaries.read_k6_summary(summary).requests
     )

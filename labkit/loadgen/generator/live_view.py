@@ -75,7 +75,7 @@ class LiveView:
         self._handle: Any = None
         self._short_blocks: list[LoadBlock] = []
 
-    def shows_each_second(self, duration_s: float) -> bool:
+    def is_charted_per_second(self, duration_s: float) -> bool:
         """Return whether a block of this length is charted second by second, rather than as a single bar."""
         return duration_s >= _MIN_BLOCK_S
 

@@ -43,8 +43,8 @@ class PostgresTransport:
         self._workload, self._expected_keys = workload, get_expected_keys_function(workload)
         self._prepared = PreparedStatement(STATEMENT_NAME, [BINARY_FORMAT] * len(workload.types), BINARY_FORMAT)
 
-    def requests(self, rng: np.random.Generator) -> Iterator[Sequence[Any]]:
-        requests, keys = self._workload.requests(rng), self._expected_keys
+    def generate_requests(self, rng: np.random.Generator) -> Iterator[Sequence[Any]]:
+        requests, keys = self._workload.generate_requests(rng), self._expected_keys
         return requests if keys is None else encode_in_batches(requests, lambda batch: self._encode_batch(batch, keys))
 
     def _encode_batch(self, batch: list[Parameters], keys: ExpectedKeysFunction) -> Iterable[EncodedRequest]:
@@ -53,15 +53,15 @@ class PostgresTransport:
             batch, batch, itertools.repeat(0), itertools.repeat(prepared), prepared.encode_messages(batch), keys(batch)
         )
 
-    def checker(self) -> Callable[[Any, Any], bool]:
-        check = self._workload.checker()
+    def make_result_checker(self) -> Callable[[Any, Any], bool]:
+        check = self._workload.make_result_checker()
         return check if self._expected_keys is None else lambda result, request: check(result, request[0])
 
     def create_connections(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
         selector = hosts or HostSelector(target.conninfo)
         return [PostgresConnection(selector, self._workload) for _ in range(target.connections)]
 
-    def poller(self) -> Poller:
+    def provide_poller(self) -> Poller:
         return create_poller()
 
     def close(self) -> None:
@@ -144,7 +144,7 @@ class PostgresConnection(ConnectionSlot):
 
     def try_next_host(self, problem: str) -> None:
         self._connect_errors.append(problem.strip())
-        self.finish()
+        self.disconnect()
         self._connect_to_next_host()
 
     def _connect_to_next_host(self) -> None:
@@ -158,7 +158,7 @@ class PostgresConnection(ConnectionSlot):
                 return
             except CONNECTION_ERRORS as error:
                 self._connect_errors.append(str(error).strip())
-                self.finish()
+                self.disconnect()
         raise OperationalError("; ".join(self._connect_errors))
 
     def _connect(self, conninfo: str) -> None:
@@ -218,7 +218,7 @@ class PostgresConnection(ConnectionSlot):
         self._bind_request_calls(self._pgconn)
         if self._unencrypted:
             self._direct_socket = DirectSocket(self, self._pgconn)
-            self.send, self.consume = self._direct_socket.send, self._direct_socket.consume
+            self.send, self.consume = self._direct_socket.send, self._direct_socket.read_response
         return 0
 
     def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
@@ -268,7 +268,7 @@ class PostgresConnection(ConnectionSlot):
         text = message.decode(errors="replace") if message else _decode_error_message(result)
         return RequestFailure(sqlstate, text, connection_lost=severity != b"ERROR" or not self._is_usable)
 
-    def finish(self) -> None:
+    def disconnect(self) -> None:
         pgconn, self._pgconn = self._pgconn, None
         direct_socket, self._direct_socket = self._direct_socket, None
         if direct_socket is not None:

@@ -12,7 +12,7 @@ import numpy as np
 
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
-from labkit.results.parquet import PartWriter
+from labkit.results.parquet import ParquetFileWriter
 from labkit.results.schema import CANNOT_CONNECT as CANNOT_CONNECT
 from labkit.results.schema import OUTCOMES
 from labkit.results.schema import SQLSTATE_DROPPED as SQLSTATE_DROPPED
@@ -72,12 +72,12 @@ class RequestRecorder:
 
     def __init__(
         self,
-        writer: PartWriter | None,
+        writer: ParquetFileWriter | None,
         block: int,
         nodes: Sequence[str],
         *,
         keep_fresh: bool = False,
-        scripts: tuple[PartWriter, Sequence[str]] | None = None,
+        scripts: tuple[ParquetFileWriter, Sequence[str]] | None = None,
     ) -> None:
         """Create the buffer. Without a `writer`, the records are discarded.
 
@@ -101,7 +101,7 @@ class RequestRecorder:
         self.busy_ns = 0
 
     @property
-    def count(self) -> int:
+    def record_count(self) -> int:
         """The number of records so far, flushed or not."""
         return self.flushed_rows + self.offset // self.record_size
 
@@ -173,7 +173,9 @@ class RowBuffer:
     column's list of strings.
     """
 
-    def __init__(self, writer: PartWriter, block: int, columns: Mapping[str, str], **categories: Sequence[str]) -> None:
+    def __init__(
+        self, writer: ParquetFileWriter, block: int, columns: Mapping[str, str], **categories: Sequence[str]
+    ) -> None:
         self._writer, self._block, self._categories, self.rows = writer, block, categories, 0
         self._types = {name: np.dtype(dtype) for name, dtype in columns.items()}
         packed = (
@@ -221,10 +223,10 @@ def disable_garbage_collection() -> Iterator[None]:
 def open_recorder(spec: LoadSpec) -> Iterator[RequestRecorder]:
     """Yield the recorder of a load, and flush and close its Parquet files on exit."""
     with contextlib.ExitStack() as stack:
-        writer, scripts = stack.enter_context(PartWriter(spec.part, "ops")), None
+        writer, scripts = stack.enter_context(ParquetFileWriter(spec.part, "ops")), None
         if spec.extra_table_file is not None and isinstance(spec.workload, ScriptWorkload):
             names = ["", *(script.name for script in spec.workload.scripts)]
-            scripts = stack.enter_context(PartWriter(spec.extra_table_file, "scripts")), names
+            scripts = stack.enter_context(ParquetFileWriter(spec.extra_table_file, "scripts")), names
         nodes = [target.name for target in spec.targets]
         recorder = RequestRecorder(writer, spec.block, nodes, keep_fresh=spec.live_file is not None, scripts=scripts)
         try:

@@ -52,7 +52,7 @@ class ScriptTransport:
             self._connection_class = single_statement_scripts.SingleStatementConnection
         self._statements = list_setup_statements(workload)
 
-    def poller(self) -> Poller:
+    def provide_poller(self) -> Poller:
         return self._sleep_poller
 
     def create_connections(self, target: Target, hosts: HostSelector | None = None) -> list[ScriptConnection]:
@@ -64,7 +64,7 @@ class ScriptTransport:
         self._slots[target.name] = slots
         return slots
 
-    def requests(self, rng: np.random.Generator) -> Iterator[tuple[Any, ...]]:
+    def generate_requests(self, rng: np.random.Generator) -> Iterator[tuple[Any, ...]]:
         """Return an endless iterator of requests.
 
         If the scripts' values are sampled in advance, each request holds its encoded statement and can go to any
@@ -72,7 +72,7 @@ class ScriptTransport:
         way a connection to a replica never runs a script that writes.
         """
         if self._presampled:
-            return encode_in_batches(self._presampled.requests(rng), single_statement_scripts.encode_requests)
+            return encode_in_batches(self._presampled.generate_requests(rng), single_statement_scripts.encode_requests)
         compiled = compile_scripts(self._workload, Random(int(rng.integers(2**62))))
         for name, slots in self._slots.items():
             next_script = map(compiled.__getitem__, self._workload.sample_script_indexes(rng, name)).__next__
@@ -80,7 +80,7 @@ class ScriptTransport:
                 slot.next_script = next_script
         return itertools.repeat(())
 
-    def checker(self) -> Callable[[Any, Any], bool]:
+    def make_result_checker(self) -> Callable[[Any, Any], bool]:
         """Return the function with which `LoadEngine` checks a result.
 
         It checks only single-statement scripts. Longer scripts check each statement's result themselves.

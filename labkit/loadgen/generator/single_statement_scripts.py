@@ -108,7 +108,7 @@ class PresampledLookups:
     workload: ScriptWorkload
     variable_ranges: Sequence[Mapping[str, tuple[int, int]]]
 
-    def requests(self, rng: np.random.Generator) -> Iterator[LookupRequest]:
+    def generate_requests(self, rng: np.random.Generator) -> Iterator[LookupRequest]:
         """Yield requests forever, choosing among the scripts by their weights."""
         streams = [self._generate_script_requests(i, rng) for i in range(len(self.variable_ranges))]
         if len(streams) == 1:

@@ -24,7 +24,7 @@ from labkit.results.schema import LoadStats
 
 
 @dataclass(frozen=True)
-class ClientSpec:
+class MultiHostClientSpec:
     """Application-style clients: each connection finds a node itself, and may find another when it reconnects.
 
     This mimics libpq with all hosts in one connection string and load_balance_hosts=random.
@@ -86,13 +86,13 @@ class LoadSpec:
     ledger: Path | None = None
     policy: Policy = "round-robin"
     route: Path | None = None
-    clients: ClientSpec | None = None
+    clients: MultiHostClientSpec | None = None
     checked_share: float = 0.05
     extra_table_file: Path | None = None
     ledger_transactions: int | None = None
 
     @property
-    def fails_fast(self) -> bool:
+    def fails_fast_if_node_down(self) -> bool:
         """Whether a request fails at once, instead of waiting, if its node refuses connections.
 
         This is false for loads that can move to another node: those with `clients`, and write loads with a `route`
@@ -101,7 +101,7 @@ class LoadSpec:
         return self.clients is None and not (self.route and self.workload.writes)
 
     @property
-    def connections(self) -> int:
+    def total_connections(self) -> int:
         """The number of connections to all targets together."""
         return sum(target.connections for target in self.targets) + (self.clients.connections if self.clients else 0)
 

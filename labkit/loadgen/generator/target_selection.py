@@ -14,7 +14,7 @@ from labkit.loadgen.routing.policies import NodePicker, make_node_picker, update
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 
-class RouteFile:
+class RouteFileNodePicker:
     """Reads the route file, which names the nodes that currently serve a load."""
 
     def __init__(
@@ -50,7 +50,7 @@ def write_route_file(path: Path, *names: str) -> None:
     files.write_atomically(path, "\n".join(names) + "\n", durable=False)
 
 
-def build_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPool]], NodePicker]:
+def build_node_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPool]], NodePicker]:
     """Return a function that takes connection pools and builds a picker, which chooses the pool for each request.
 
     The picker follows the load's routing policy, and is seeded for reproducibility. If the workload has a `writer`

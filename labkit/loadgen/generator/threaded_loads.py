@@ -68,7 +68,7 @@ class EndlessLoad:
 
 
 @dataclass(frozen=True)
-class ConcurrentLoads:
+class ConcurrentLoadsSpec:
     """Loads that run at the same time. `started_file` is created when they start. Create `stop_file` to end them."""
 
     specs: Sequence[LoadSpec]
@@ -76,7 +76,7 @@ class ConcurrentLoads:
     stop_file: Path | None
 
 
-def run_concurrent_loads(loads: ConcurrentLoads) -> list[LoadStats]:
+def run_concurrent_loads(loads: ConcurrentLoadsSpec) -> list[LoadStats]:
     """Run each load in its own thread, and start all of them once the last one has connected.
 
     The loads connect one after another, because simultaneous logins would exceed the connect timeout. The threads share

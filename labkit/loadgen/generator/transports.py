@@ -30,17 +30,17 @@ class Transport(typing.Protocol):
         """
         ...
 
-    def poller(self) -> Poller:
+    def provide_poller(self) -> Poller:
         """Return the poller for this transport's sockets."""
         ...
 
     @property
-    def requests(self) -> Callable[[np.random.Generator], Iterator[Sequence[Any]]]:
+    def generate_requests(self) -> Callable[[np.random.Generator], Iterator[Sequence[Any]]]:
         """A function that returns an endless iterator of requests, in the form that a connection's `send` takes."""
         ...
 
     @property
-    def checker(self) -> Callable[[], Callable[[Any, Any], bool]]:
+    def make_result_checker(self) -> Callable[[], Callable[[Any, Any], bool]]:
         """A factory for the function that checks whether a response to a request is correct."""
         ...
 

@@ -126,7 +126,7 @@ class SimpleResponseParser:
         self._data, self.status = b"", int(pq.ExecStatus.TUPLES_OK)
         self._first_row_offset = self.nfields = self.ntuples = 0
 
-    def read(self, data: bytes) -> bool:
+    def try_parse(self, data: bytes) -> bool:
         """Parse `data`, and return whether it is exactly one short, successful response with no open transaction.
 
         The parser follows the messages' length fields. It cannot search for the bytes that end a response, because a
@@ -194,7 +194,7 @@ class DirectSocket:
         self._pgconn.send_query_prepared(statement.name, values, statement.formats, statement.result_format)
         return self._pgconn.flush()
 
-    def consume(self) -> SimpleResponseParser | None:
+    def read_response(self) -> SimpleResponseParser | None:
         """Read and return a short, complete response. Pass any other input to libpq, and return None.
 
         Raises OperationalError, OSError.
@@ -207,7 +207,7 @@ class DirectSocket:
             data, slot.unread = slot.unread or os.read(self._fd, MAX_READ_BYTES), b""
         except OSError:
             data = b""  # libpq will report the error
-        if self._response.read(data):
+        if self._response.try_parse(data):
             slot.is_bypassing_libpq = False
             return self._response
         slot.parameters[3].libpq_countdown = _LIBPQ_FALLBACK_REQUESTS

@@ -20,8 +20,8 @@ from labkit.loadgen.generator.block_runner import build_block_spec
 from labkit.loadgen.generator.engine import run_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.proxied_writers import UNKNOWN_SERVER
-from labkit.loadgen.generator.spec import ClientSpec, LoadSpec, Target
-from labkit.loadgen.workloads.append_rows import AppendRows, InsertWorkload
+from labkit.loadgen.generator.spec import LoadSpec, MultiHostClientSpec, Target
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload, InsertWorkload
 from labkit.results import client_write_log, layout
 from labkit.results.schema import LoadStats
 from labkit.results.store import Run
@@ -42,7 +42,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
         """The node that the writers are routed to, or None if they find the primary themselves."""
         self.unfinished_transactions = 0
         """The number of transactions whose outcome was never logged, because the load generator was killed."""
-        self._ledger = layout.ledger_path(run.path, spec.block)
+        self._ledger = layout.write_log_path(run.path, spec.block)
 
     def route_to(self, node: Node) -> None:
         super().route_to(node)
@@ -68,14 +68,14 @@ class WriteLoad(BackgroundJob[LoadStats]):
     def _on_stopped(self) -> None:
         if self.route is not None:
             self.route.unlink()
-        self.unfinished_transactions = client_write_log.move_ledger_to_table(self._ledger, self.run, self.spec.block)
+        self.unfinished_transactions = client_write_log.move_write_log_to_table(self._ledger, self.run, self.spec.block)
 
 
-def recreate_append_table(cluster: Cluster, workload: AppendRows, deadline_s: float = 30.0) -> None:
+def recreate_append_table(cluster: Cluster, workload: AppendRowsWorkload, deadline_s: float = 30.0) -> None:
     """Create the workload's empty table, and wait until every replica has it. Raises ClusterError, WaitTimeout."""
     with cluster.primary().session() as connection, connection.transaction():
         table_ownership.check_replaceable(connection, workload.table)
-        for statement in workload.schema:
+        for statement in workload.create_table_statements:
             connection.execute(statement)
         table_ownership.mark_as_created_by_labkit(connection, workload.table, "rows of a write load")
     cluster.wait_for_catchup(deadline_s)
@@ -88,7 +88,7 @@ def ensure_insert_table(primary: Node, workload: InsertWorkload) -> str:
         connection.execute("SET LOCAL synchronous_commit = local")
         table_ownership.check_replaceable(connection, workload.table)
         if table_ownership.is_created_by_labkit(connection, workload.table) is None:
-            for statement in workload.schema:
+            for statement in workload.create_table_statements:
                 connection.execute(statement)
             table_ownership.mark_as_created_by_labkit(connection, workload.table, "rows of the workload insert")
         return sql.read_system_identifier(connection)
@@ -98,9 +98,9 @@ def start_writers(
     cluster: Cluster,
     run: Run,
     generators: GeneratorPool,
-    workload: AppendRows,
+    workload: AppendRowsWorkload,
     *,
-    writers: int | ClientSpec = 10,
+    writers: int | MultiHostClientSpec = 10,
     think_s: float = 0.0,
     timeout_s: float = 30.0,
     seed: int = 0,
@@ -110,22 +110,23 @@ def start_writers(
     """Start a closed-loop write load, in which each writer sleeps `think_s` after each response.
 
     If `writers` is a number, labkit routes that many writers to the primary. They connect to every running node at the
-    start, so that rerouting needs no new connections. If `writers` is a `ClientSpec`, each of its connections is a
-    writer that searches all nodes for the primary. The load ends on `stop` or after `duration_s`. Raises ClusterError.
+    start, so that rerouting needs no new connections. If `writers` is a `MultiHostClientSpec`, each of its connections
+    is a writer that searches all nodes for the primary. The load ends on `stop` or after `duration_s`. Raises
+    ClusterError.
     """
     clients = route_file = serving = None
-    if isinstance(writers, ClientSpec):
+    if isinstance(writers, MultiHostClientSpec):
         clients, writers = writers, writers.connections
         targets = tuple(
             Target(node.name, node.own_conninfo("app", options=SHOW_WARNINGS_OPTION), 0) for node in cluster.nodes
         )
         targets += (UNKNOWN_SERVER,) * bool(clients.balancer_conninfo)
     else:
-        serving, route_file = cluster.primary().name, layout.writer_route_path(run.path, block)
+        serving, route_file = cluster.primary().name, layout.writer_target_file_path(run.path, block)
         nodes = [node for node in cluster.nodes if node.control.running()]
         targets = tuple(Target(node.name, node.own_conninfo("app"), writers) for node in nodes)
         route_file.parent.mkdir(exist_ok=True)
         target_selection.write_route_file(route_file, serving)
     spec = build_block_spec(run, block, workload, targets, ClosedLoop(writers, think_s), duration_s, timeout_s, seed)
-    spec = replace(spec, ledger=layout.ledger_path(run.path, block), route=route_file, clients=clients)
+    spec = replace(spec, ledger=layout.write_log_path(run.path, block), route=route_file, clients=clients)
     return WriteLoad(run, generators, spec, serving)

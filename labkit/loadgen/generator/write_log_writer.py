@@ -10,8 +10,8 @@ from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import ConnectionSlot
 from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.workloads.append_rows import AppendRows
-from labkit.results.client_write_log import FAIL, OK, UNKNOWN, WARNED, Ledger
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
+from labkit.results.client_write_log import FAIL, OK, UNKNOWN, WARNED, WriteLogFile
 
 _OUTCOMES = {records.OK: OK, records.FAIL: FAIL, records.UNKNOWN: UNKNOWN}
 
@@ -19,7 +19,7 @@ _OUTCOMES = {records.OK: OK, records.FAIL: FAIL, records.UNKNOWN: UNKNOWN}
 class WriteLogWriter:
     """Logs each write transaction of a load on the client: first the intent to send it, then its outcome."""
 
-    def __init__(self, ledger: Ledger, rows: int) -> None:
+    def __init__(self, ledger: WriteLogFile, rows: int) -> None:
         self._ledger, self._rows = ledger, rows
 
     def record_intent(self, slot: ConnectionSlot, now: int) -> None:
@@ -66,9 +66,9 @@ def open_write_log(spec: LoadSpec) -> WriteLogWriter | None:
     """Open the client-side log of a load's write transactions, or return None if it has none. Raises BadInput."""
     if spec.ledger is None:
         return None
-    if not isinstance(spec.workload, AppendRows):
+    if not isinstance(spec.workload, AppendRowsWorkload):
         raise BadInput(f"a ledger needs rows with client-generated keys; workload {spec.workload.name} has none")
-    ledger = Ledger(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
+    ledger = WriteLogFile(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
     writer_class = ProxiedWriteLogWriter if spec.clients and spec.clients.balancer_conninfo else WriteLogWriter
     return writer_class(ledger, spec.workload.rows_per_tx)
 

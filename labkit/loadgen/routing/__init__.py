@@ -41,10 +41,10 @@ class ServingNodes:
     @property
     def targets(self) -> tuple[Target, ...]:
         return tuple(
-            Target(node.name, self.conninfo(node), connections) for node, connections in self.connections_by_node
+            Target(node.name, self.build_conninfo(node), connections) for node, connections in self.connections_by_node
         )
 
-    def conninfo(self, node: Node) -> str:
+    def build_conninfo(self, node: Node) -> str:
         """Return the connection string that the load uses for `node`."""
         return node.own_conninfo("app", **({"options": self.settings} if self.settings else {}))
 
@@ -69,7 +69,7 @@ class ServiceEndpoint:
 def resolve_arm(arm: Arm, cluster: Cluster, connections: int, policy: Policy = "round-robin") -> ServingNodes:
     """Resolve an arm to nodes and a connection count, using the nodes' current roles. Raises BadInput."""
     replicas = len(cluster.replicas()) if arm.more_connections else 0
-    return ServingNodes(select_nodes_for_arm(arm, cluster), arm.connections(connections, replicas), policy)
+    return ServingNodes(select_nodes_for_arm(arm, cluster), arm.count_connections(connections, replicas), policy)
 
 
 def select_nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
@@ -77,7 +77,7 @@ def select_nodes_for_arm(arm: Arm, cluster: Cluster) -> list[Node]:
     replicas = cluster.replicas() if arm.replicas or arm.more_connections else []
     if not replicas and arm.min_replicas:
         cluster.primary()  # This call raises a more accurate error if no server responds at all.
-        remedy = cluster.remedy("up", "adds them", replicas=arm.min_replicas)
+        remedy = cluster.make_remedy("up", "adds them", replicas=arm.min_replicas)
         raise BadInput(f"arm {arm}: cluster {cluster.name} has no replica", remedy=remedy)
     if len(replicas) < arm.min_replicas:
         raise BadInput(

@@ -35,11 +35,11 @@ class Arm(str):
             return 0 if self.primary else 1
         return self.replicas
 
-    def nodes(self, replicas: int) -> int:
+    def count_nodes(self, replicas: int) -> int:
         """Return how many nodes serve reads in a cluster with `replicas` replicas."""
         return self.primary + (replicas if self.replicas == "all" else self.replicas)
 
-    def connections(self, requested: int, replicas: int) -> int:
+    def count_connections(self, requested: int, replicas: int) -> int:
         """Return the arm's total connection count, given the requested count and the cluster's replica count."""
         return requested * replicas if self.more_connections else requested
 

@@ -10,7 +10,7 @@ from psycopg.conninfo import make_conninfo
 
 from labkit.clusters.node import SCRAM, Node
 from labkit.loadgen.generator.connections import CONNECT_TIMEOUT_NS
-from labkit.loadgen.generator.spec import ClientSpec, LoadSpec
+from labkit.loadgen.generator.spec import LoadSpec, MultiHostClientSpec
 from labkit.loadgen.generator.targets import Target
 from labkit.loadgen.routing import ServingNodes
 
@@ -33,7 +33,7 @@ class PerConnectionRouting:
     """A load target where each connection is assigned a node when it is opened, by libpq's rules or by a balancer."""
 
     nodes: Sequence[Node]
-    clients: ClientSpec
+    clients: MultiHostClientSpec
 
     @property
     def targets(self) -> tuple[Target, ...]:
@@ -48,13 +48,15 @@ def route_to_replicas_via_libpq(
 ) -> PerConnectionRouting:
     """Route each connection like libpq with load_balance_hosts=random and target_session_attrs=prefer-standby."""
     return PerConnectionRouting(
-        replicas, ClientSpec(connections, lifetime_s, _CONNECT_TIMEOUT_S, "prefer-standby", name="replicas")
+        replicas, MultiHostClientSpec(connections, lifetime_s, _CONNECT_TIMEOUT_S, "prefer-standby", name="replicas")
     )
 
 
 def route_to_primary_via_libpq(nodes: Sequence[Node], connections: int) -> PerConnectionRouting:
     """Route each connection like libpq with target_session_attrs=read-write and all nodes as hosts."""
-    return PerConnectionRouting(nodes, ClientSpec(connections, UNLIMITED_LIFETIME_S, _CONNECT_TIMEOUT_S, "read-write"))
+    return PerConnectionRouting(
+        nodes, MultiHostClientSpec(connections, UNLIMITED_LIFETIME_S, _CONNECT_TIMEOUT_S, "read-write")
+    )
 
 
 def route_via_balancer(balancer: str, conninfo: str, nodes: Sequence[Node], connections: int) -> PerConnectionRouting:
@@ -62,5 +64,7 @@ def route_via_balancer(balancer: str, conninfo: str, nodes: Sequence[Node], conn
     conninfo = make_conninfo(conninfo, require_auth=SCRAM)
     return PerConnectionRouting(
         nodes,
-        ClientSpec(connections, UNLIMITED_LIFETIME_S, _CONNECT_TIMEOUT_S, balancer_conninfo=conninfo, name=balancer),
+        MultiHostClientSpec(
+            connections, UNLIMITED_LIFETIME_S, _CONNECT_TIMEOUT_S, balancer_conninfo=conninfo, name=balancer
+        ),
     )

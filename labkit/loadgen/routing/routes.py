@@ -13,7 +13,7 @@ from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 
 @dataclass(frozen=True)
-class ReadRoute:
+class ReadRoutingMethod:
     """One method of distributing reads among the replicas.
 
     With `policy`, the load generator picks a replica for each request. Otherwise a replica is chosen for each
@@ -35,18 +35,18 @@ class ReadRoute:
         return self.watched or (self.balancer is not None and BALANCERS[self.balancer].health_checks != "none")
 
 
-def _make_policy_route(policy: names.Policy, *, watched: bool) -> ReadRoute:
-    return ReadRoute(names.health_checked_route_name(policy) if watched else policy, policy, watched)
+def _make_policy_route(policy: names.Policy, *, watched: bool) -> ReadRoutingMethod:
+    return ReadRoutingMethod(names.health_checked_route_name(policy) if watched else policy, policy, watched)
 
 
-def _make_balancer_route(balancer: str, mode: str) -> ReadRoute:
-    return ReadRoute(f"{balancer}-{mode}", balancer=balancer, mode=mode)
+def _make_balancer_route(balancer: str, mode: str) -> ReadRoutingMethod:
+    return ReadRoutingMethod(f"{balancer}-{mode}", balancer=balancer, mode=mode)
 
 
 _ALL_ROUTES = (
     *(_make_policy_route(policy, watched=False) for policy in get_args(names.Policy)),
     *(_make_policy_route(policy, watched=True) for policy in get_args(names.Policy)),
-    ReadRoute(names.LIBPQ),
+    ReadRoutingMethod(names.LIBPQ),
     *(_make_balancer_route(name, mode) for name, balancer in BALANCERS.items() for mode in balancer.routes),
 )
 ROUTES = {route.name: route for route in _ALL_ROUTES}

@@ -4,7 +4,7 @@
 database driver and this package, because its resource use is measured and it must run in a minimal container image.
 """
 
-from labkit.loadgen.service.process import Service, run_service
-from labkit.loadgen.service.spec import ServedNode, ServiceSpec
+from labkit.loadgen.service.process import RunningService, run_service
+from labkit.loadgen.service.spec import BackendNode, ServiceSpec
 
-__all__ = ["ServedNode", "Service", "ServiceSpec", "run_service"]
+__all__ = ["BackendNode", "RunningService", "ServiceSpec", "run_service"]

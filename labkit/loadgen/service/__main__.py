@@ -28,7 +28,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, LabkitError
 from labkit.loadgen.service.app import list_prepared_statements, make_app
 from labkit.loadgen.service.client_limits import make_http_protocol_with_limits
-from labkit.loadgen.service.metrics import Metrics
+from labkit.loadgen.service.metrics import ServiceMetrics
 from labkit.loadgen.service.node_pools import NodePools
 from labkit.loadgen.service.spec import ServiceSpec
 
@@ -72,7 +72,7 @@ def main() -> int:
 
 
 async def _serve_requests(spec: ServiceSpec, listener: socket.socket, status_out: TextIO, *, with_parent: bool) -> None:
-    metrics = Metrics()
+    metrics = ServiceMetrics()
     nodes = NodePools(spec, list_prepared_statements(), metrics)
     if with_parent:
         await nodes.open()

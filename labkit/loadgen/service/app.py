@@ -20,7 +20,7 @@ from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.routing import Route, Router
 
 from labkit.loadgen.service import openapi
-from labkit.loadgen.service.metrics import Metrics
+from labkit.loadgen.service.metrics import ServiceMetrics
 from labkit.loadgen.service.node_pools import NodePools
 from labkit.loadgen.service.pool import NodeUnavailable
 from labkit.loadgen.service.timing import TIMING_SCOPE_KEY, TimedEndpoint
@@ -39,7 +39,7 @@ def list_prepared_statements() -> list[str]:
     return [_build_workload_sql(name) for name in SERVICE_ENDPOINTS]
 
 
-def make_app(nodes: NodePools, metrics: Metrics) -> Router:
+def make_app(nodes: NodePools, metrics: ServiceMetrics) -> Router:
     """Build the ASGI application on top of open node pools."""
     document = openapi.build_openapi_document()
     page = openapi.render_docs_page(document)
@@ -108,7 +108,7 @@ def _make_read_handler(nodes: NodePools, statement: str, endpoint: HttpEndpoint)
     async def serve_single_row(request: Request) -> Response:
         params = {**request.query_params, **request.path_params} if has_query else request.path_params
         values = vars(validate(params)).values()
-        rows = await nodes.read(statement, *endpoint.arguments(*values), timing=request.scope[TIMING_SCOPE_KEY])
+        rows = await nodes.fetch_rows(statement, *endpoint.arguments(*values), timing=request.scope[TIMING_SCOPE_KEY])
         if not rows:
             key = " ".join(params[name] for name in endpoint.parameters)
             return _build_json_error(404, f"there is no {endpoint.row.__name__.lower()} {key}")
@@ -116,7 +116,7 @@ def _make_read_handler(nodes: NodePools, statement: str, endpoint: HttpEndpoint)
 
     async def serve_row_list(request: Request) -> Response:
         *values, limit = vars(validate({**request.query_params, **request.path_params})).values()
-        rows = await nodes.read(
+        rows = await nodes.fetch_rows(
             statement, *endpoint.arguments(*values), limit + 1, timing=request.scope[TIMING_SCOPE_KEY]
         )
         headers = {"X-Limit": str(limit), "X-Truncated": "true" if len(rows) > limit else "false"}

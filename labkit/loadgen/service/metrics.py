@@ -54,7 +54,7 @@ class PerNodeHistogram(Collector):
         yield family
 
 
-class Metrics:
+class ServiceMetrics:
     """The metrics of one service. Each instance has its own registry, so that several can share a process."""
 
     def __init__(self) -> None:

@@ -19,9 +19,9 @@ from labkit.errors import ClusterError
 from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
 from labkit.loadgen.routing.policies import NodePicker, make_node_picker
 from labkit.loadgen.service.asyncpg_connect import connect
-from labkit.loadgen.service.metrics import Metrics
+from labkit.loadgen.service.metrics import ServiceMetrics
 from labkit.loadgen.service.pool import CONNECT_ERRORS, AsyncpgNodePool, NodeUnavailable, PoolExhausted
-from labkit.loadgen.service.spec import ServedNode, ServiceSpec
+from labkit.loadgen.service.spec import BackendNode, ServiceSpec
 from labkit.loadgen.service.timing import RequestTiming
 
 _TRANSIENT_ERRORS = (
@@ -38,7 +38,7 @@ _LSN_POLL_INTERVAL_S, _LSN_TIMEOUT_S = 0.3, 3.0
 class NodePools:
     """One connection pool per node, and the policy that picks among the available nodes."""
 
-    def __init__(self, spec: ServiceSpec, statements: Sequence[str], metrics: Metrics) -> None:
+    def __init__(self, spec: ServiceSpec, statements: Sequence[str], metrics: ServiceMetrics) -> None:
         self._spec, self._statements, self._metrics = spec, statements, metrics
         self.pools: list[AsyncpgNodePool] = []
         self._available: list[AsyncpgNodePool] = []
@@ -78,7 +78,7 @@ class NodePools:
         await asyncio.gather(*self._monitor_tasks, return_exceptions=True)
         await asyncio.gather(*(pool.close() for pool in self.pools))
 
-    async def read(self, statement: str, *arguments: object, timing: RequestTiming) -> list[Any]:
+    async def fetch_rows(self, statement: str, *arguments: object, timing: RequestTiming) -> list[Any]:
         """Run a statement on the node that the policy picks, and return the rows.
 
         If that node is unavailable, retry once, on another node if there is one. Raises NodeUnavailable.
@@ -92,7 +92,7 @@ class NodePools:
                 raise
             return await second.fetch(statement, *arguments, timing=timing)
 
-    async def _monitor_once_resolved(self, node: ServedNode) -> None:
+    async def _monitor_once_resolved(self, node: BackendNode) -> None:
         host = str(conninfo_to_dict(node.conninfo).get("host") or "localhost")
         while not await _is_host_resolvable(host):
             await asyncio.sleep(_DNS_RETRY_S)
@@ -120,7 +120,7 @@ class NodePools:
         if lagging_before != [other for other in self.pools if other.lag_reason]:
             self._refresh_available_pools()
 
-    def _create_pool(self, node: ServedNode) -> AsyncpgNodePool:
+    def _create_pool(self, node: BackendNode) -> AsyncpgNodePool:
         return AsyncpgNodePool(node, self._statements, self._spec, self._metrics, self._refresh_available_pools)
 
     def _pick_pool(self, avoid: AsyncpgNodePool | None = None) -> AsyncpgNodePool:

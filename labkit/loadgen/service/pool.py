@@ -15,8 +15,8 @@ import asyncpg
 
 from labkit.loadgen.routing.policies import update_ewma
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
-from labkit.loadgen.service.metrics import Metrics
-from labkit.loadgen.service.spec import ServedNode, ServiceSpec
+from labkit.loadgen.service.metrics import ServiceMetrics
+from labkit.loadgen.service.spec import BackendNode, ServiceSpec
 from labkit.loadgen.service.timing import RequestTiming
 
 logger = logging.getLogger("labkit.service")
@@ -103,10 +103,10 @@ class AsyncpgNodePool:
 
     def __init__(
         self,
-        node: ServedNode,
+        node: BackendNode,
         statements: Sequence[str],
         spec: ServiceSpec,
-        metrics: Metrics,
+        metrics: ServiceMetrics,
         on_change: Callable[[], None],
     ) -> None:
         self.name, self.down_reason, self.in_flight, self.latency_ns = node.name, "not connected yet", 0, 0.0

@@ -20,7 +20,7 @@ _STOP_TIMEOUT_S = 15.0
 
 
 @dataclass(frozen=True)
-class Service:
+class RunningService:
     """A running service process that listens at `url`."""
 
     url: str
@@ -32,7 +32,7 @@ class Service:
 
 
 @contextlib.contextmanager
-def run_service(spec: ServiceSpec, log: Path | None = None) -> Iterator[Service]:
+def run_service(spec: ServiceSpec, log: Path | None = None) -> Iterator[RunningService]:
     """Start the service and yield it once it is ready. It stops after the with-block, or when this process dies.
 
     Its output goes to `log`, or to standard error if that is None. Raises BadInput if the port cannot be used. Raises
@@ -56,7 +56,7 @@ def run_service(spec: ServiceSpec, log: Path | None = None) -> Iterator[Service]
         status = _read_status(process.stdout, log)
         if "error" in status:
             raise LabkitError.from_dict(status["error"])
-        yield Service(str(status["url"]), process)
+        yield RunningService(str(status["url"]), process)
         if process.poll():
             raise ClusterError(f"the service crashed with exit code {process.returncode}", log_tail=_read_log_tail(log))
 

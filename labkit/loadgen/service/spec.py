@@ -13,7 +13,7 @@ NO_AUTH_WARNING = (
 
 
 @dataclass(frozen=True)
-class ServedNode:
+class BackendNode:
     """A database server behind the service. `conninfo` is a libpq string that may hold a password, so repr omits it."""
 
     name: str
@@ -39,7 +39,7 @@ class ServiceSpec:
         client_timeout_s: how long a client may take to send a request's headers, and to read a response.
     """
 
-    nodes: tuple[ServedNode, ...]
+    nodes: tuple[BackendNode, ...]
     policy: names.Policy = "round-robin"
     host: str = "127.0.0.1"
     port: int = 0
@@ -58,4 +58,4 @@ class ServiceSpec:
     def from_json(cls, text: str) -> ServiceSpec:
         """Parse a spec from JSON. Raises ValueError or TypeError if the text is not a valid spec."""
         fields = json.loads(text)
-        return cls(**(fields | {"nodes": tuple(ServedNode(**node) for node in fields["nodes"])}))
+        return cls(**(fields | {"nodes": tuple(BackendNode(**node) for node in fields["nodes"])}))

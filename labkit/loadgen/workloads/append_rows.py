@@ -12,7 +12,7 @@ from labkit.loadgen.workloads.base import INT8_OID, TEXT_OID, Parameters, Result
 
 
 @dataclass(frozen=True)
-class AppendRows:
+class AppendRowsWorkload:
     """A workload that inserts `rows_per_tx` rows per transaction, with consecutive keys that are never reused.
 
     The table deliberately has no unique index, so that a row that was written twice can be detected.
@@ -27,7 +27,7 @@ class AppendRows:
     types: ClassVar[tuple[int, ...]] = (INT8_OID, TEXT_OID)
 
     @property
-    def schema(self) -> list[str]:
+    def create_table_statements(self) -> list[str]:
         """The statements that recreate the table, empty."""
         return [
             f"DROP TABLE IF EXISTS {self.table}",
@@ -41,18 +41,18 @@ class AppendRows:
         last = self.rows_per_tx - 1
         return f"INSERT INTO {self.table} (key, payload) SELECT $1 + i, $2 FROM generate_series(0, {last}) AS i"
 
-    def requests(self, rng: Rng) -> Iterator[Parameters]:
+    def generate_requests(self, rng: Rng) -> Iterator[Parameters]:
         payload = rng.bytes(self.payload_bytes).hex()[: self.payload_bytes].encode()
         for key in itertools.count(self.first_key, self.rows_per_tx):
             yield [key.to_bytes(8, "big"), payload]
 
-    def checker(self) -> ResultCheck:
+    def make_result_checker(self) -> ResultCheck:
         expected_rows = self.rows_per_tx
         return lambda result, _parameters: result.command_tuples == expected_rows
 
 
 @dataclass(frozen=True)
-class InsertWorkload(AppendRows):
+class InsertWorkload(AppendRowsWorkload):
     """The workload `insert`. All load tests share one table, whose column `load` names the run that wrote each row."""
 
     table: str = "labkit_inserts"
@@ -60,7 +60,7 @@ class InsertWorkload(AppendRows):
     name: ClassVar[str] = names.INSERT
 
     @property
-    def schema(self) -> list[str]:
+    def create_table_statements(self) -> list[str]:
         return [f"CREATE TABLE {self.table} (load text NOT NULL, key bigint NOT NULL, payload text NOT NULL)"]
 
     @property

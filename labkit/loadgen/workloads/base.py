@@ -60,28 +60,28 @@ class Workload(Protocol):
         """The parameters' type OIDs; all are sent in binary format."""
         ...
 
-    def requests(self, rng: Rng) -> Iterator[Parameters]:
+    def generate_requests(self, rng: Rng) -> Iterator[Parameters]:
         """Yield one list of parameters per request, forever."""
         ...
 
-    def checker(self) -> ResultCheck:
+    def make_result_checker(self) -> ResultCheck:
         """Return a function that checks whether a result (in binary format) is correct for its parameters."""
         ...
 
 
 def get_expected_keys_function(workload: Workload) -> ExpectedKeysFunction | None:
-    """Return the workload's optional `keys` method, or None. The method lets the generator check results faster.
+    """Return the workload's optional `list_expected_keys` method, which speeds up result checks, or None.
 
-    `keys` takes a batch of requests. For each, it returns the expected value of the result's first column, such as a
-    user's id. A read workload may define `keys` only if:
+    `list_expected_keys` takes a batch of requests. For each, it returns the expected value of the result's first
+    column, such as a user's id. A read workload may define `list_expected_keys` only if:
 
     - all these values have the same length;
     - a single row with the expected first column is always a correct result;
     - its checker uses only `ntuples` and `get_value`.
 
-    An inherited `keys` is ignored, because the subclass may have a stricter checker.
+    An inherited `list_expected_keys` is ignored, because the subclass may have a stricter checker.
     """
-    return getattr(workload, "keys", None) if "keys" in vars(type(workload)) else None
+    return getattr(workload, "list_expected_keys", None) if "list_expected_keys" in vars(type(workload)) else None
 
 
 class HttpResponse:
@@ -109,15 +109,15 @@ JsonCheck = Callable[[Any, HttpRequest], bool]
 class HttpWorkload(Protocol):
     """A workload that can also be sent to the HTTP service, with the same requests in the same order."""
 
-    def http_requests(self, rng: Rng) -> Iterator[HttpRequest]:
+    def generate_http_requests(self, rng: Rng) -> Iterator[HttpRequest]:
         """Yield HTTP requests forever."""
         ...
 
-    def http_checker(self) -> HttpCheck:
+    def make_http_checker(self) -> HttpCheck:
         """Return a function that checks a response's raw body. It runs on every response, so it must not parse JSON."""
         ...
 
-    def json_checker(self) -> JsonCheck:
+    def make_json_checker(self) -> JsonCheck:
         """Return a function that checks a response's parsed JSON thoroughly. It runs only on a sample of responses."""
         ...
 
@@ -161,8 +161,8 @@ class ReadWorkload:
     k6_script: ClassVar[str] = "paths.js"
     """The k6 script, in configs/k6. The default one picks random URLs from the workload's first 10,000 requests."""
 
-    def requests(self, rng: Rng) -> Iterator[Parameters]:
+    def generate_requests(self, rng: Rng) -> Iterator[Parameters]:
         raise NotImplementedError
 
-    def checker(self) -> ResultCheck:
+    def make_result_checker(self) -> ResultCheck:
         raise NotImplementedError

@@ -13,7 +13,7 @@ _PATH = b"/user/get/"
 _UUID_TEMPLATE = b"........-....-....-....-............"
 
 
-class GetUser(base.ReadWorkload):
+class GetUserWorkload(base.ReadWorkload):
     """A workload that reads one random existing user by id."""
 
     name = names.GET_USER
@@ -23,20 +23,20 @@ class GetUser(base.ReadWorkload):
     # The default k6 script uses a fixed list of URLs, whose few rows would stay cached. This one picks from all users.
     k6_script = "get_user.js"
 
-    def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
+    def generate_requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
         while True:
             yield from [[user] for user in self.data.ids_of(rng.integers(0, self.data.users, base.BATCH_SIZE))]
 
-    def checker(self) -> base.ResultCheck:
+    def make_result_checker(self) -> base.ResultCheck:
         def is_correct(result: base.Result, parameters: base.Parameters) -> bool:
             return result.ntuples == 1 and result.get_value(0, 0) == parameters[0]
 
         return is_correct
 
-    def keys(self, requests: list[base.Parameters]) -> list[bytes]:
+    def list_expected_keys(self, requests: list[base.Parameters]) -> list[bytes]:
         return [user for (user,) in requests]
 
-    def http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
+    def generate_http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
         """Yield (path, user number) forever."""
         width = len(_PATH + _UUID_TEMPLATE)
         paths = bytearray((_PATH + _UUID_TEMPLATE) * base.BATCH_SIZE)
@@ -50,7 +50,7 @@ class GetUser(base.ReadWorkload):
             for at, user in zip(range(0, len(text), width), numbers, strict=True):
                 yield text[at : at + width], user
 
-    def http_checker(self) -> base.HttpCheck:
+    def make_http_checker(self) -> base.HttpCheck:
         id_offset = len(_PATH)
 
         def is_correct(response: base.HttpResponse, request: base.HttpRequest) -> bool:
@@ -59,7 +59,7 @@ class GetUser(base.ReadWorkload):
 
         return is_correct
 
-    def json_checker(self) -> base.JsonCheck:
+    def make_json_checker(self) -> base.JsonCheck:
         user_names = self.data.names
 
         def is_correct(user: Any, request: base.HttpRequest) -> bool:
@@ -73,7 +73,7 @@ class GetUser(base.ReadWorkload):
         return is_correct
 
 
-class GetUserByNumber(base.ReadWorkload):
+class GetUserByNumberWorkload(base.ReadWorkload):
     """A workload that reads one random existing user, whose id the server computes from the user's number.
 
     The benchmarks use it to compare with pgbench, which can send a random number but not a random uuid.
@@ -86,11 +86,11 @@ class GetUserByNumber(base.ReadWorkload):
     def statement(self) -> str:  # type: ignore[override]
         return f"SELECT {base.USER_COLUMNS} FROM users WHERE id = md5('{self.data.seed}:' || $1)::uuid"
 
-    def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
+    def generate_requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
         while True:
             yield from [[b"%d" % i] for i in rng.integers(0, self.data.users, base.BATCH_SIZE).tolist()]
 
-    def checker(self) -> base.ResultCheck:
+    def make_result_checker(self) -> base.ResultCheck:
         ids = self.data.ids
 
         def is_correct(result: base.Result, parameters: base.Parameters) -> bool:
@@ -99,8 +99,8 @@ class GetUserByNumber(base.ReadWorkload):
 
         return is_correct
 
-    def keys(self, requests: list[base.Parameters]) -> list[bytes]:
+    def list_expected_keys(self, requests: list[base.Parameters]) -> list[bytes]:
         return self.data.ids_of([int(number) for (number,) in requests])
 
 
-OFFERED = GetUser
+OFFERED = GetUserWorkload

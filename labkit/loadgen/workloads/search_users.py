@@ -13,7 +13,7 @@ from labkit.loadgen.workloads import base
 _PREFIX_LENGTH = 4
 
 
-class SearchUsers(base.ReadWorkload):
+class SearchUsersWorkload(base.ReadWorkload):
     """A workload that selects all users whose first and second names begin with two given prefixes.
 
     A search that should find rows uses the first four characters of both names of a random user. A search that should
@@ -31,7 +31,7 @@ class SearchUsers(base.ReadWorkload):
         arguments=lambda first, last: (_build_like_pattern(first), _build_like_pattern(last)),
     )
 
-    def requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
+    def generate_requests(self, rng: base.Rng) -> Iterator[base.Parameters]:
         return self._generate_prefix_pairs(rng, _encode_like_pattern)
 
     def _generate_prefix_pairs(self, rng: base.Rng, encode: Callable[[str], bytes]) -> Iterator[list[bytes]]:
@@ -62,7 +62,7 @@ class SearchUsers(base.ReadWorkload):
                 else:
                     yield [missing_firsts[i], missing_seconds[j]]
 
-    def checker(self) -> base.ResultCheck:
+    def make_result_checker(self) -> base.ResultCheck:
         seconds = set(self.data.names.second_pool)
         existing = {_encode_like_pattern(name[:_PREFIX_LENGTH]): name[:_PREFIX_LENGTH].encode() for name in seconds}
         first_column, second_column = 1, 2
@@ -80,12 +80,12 @@ class SearchUsers(base.ReadWorkload):
 
         return is_correct
 
-    def http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
+    def generate_http_requests(self, rng: base.Rng) -> Iterator[base.HttpRequest]:
         """Yield (path, first prefix, second prefix) forever; the prefixes are URL-encoded."""
         for first, second in self._generate_prefix_pairs(rng, _url_encode):
             yield b"/user/search?first_name=%b&last_name=%b" % (first, second), first, second
 
-    def http_checker(self) -> base.HttpCheck:
+    def make_http_checker(self) -> base.HttpCheck:
         existing = {_url_encode(name[:_PREFIX_LENGTH]) for name in self.data.names.second_pool}
 
         def is_correct(response: base.HttpResponse, request: base.HttpRequest) -> bool:
@@ -95,7 +95,7 @@ class SearchUsers(base.ReadWorkload):
 
         return is_correct
 
-    def json_checker(self) -> base.JsonCheck:
+    def make_json_checker(self) -> base.JsonCheck:
         def is_correct(users: Any, request: base.HttpRequest) -> bool:
             first, second = (unquote_to_bytes(prefix).decode() for prefix in request[1:])
             return isinstance(users, list) and all(
@@ -126,4 +126,4 @@ def _extract_prefix_from_pattern(pattern: bytes) -> bytes:
     return re.sub(rb"\\(.)", rb"\1", pattern[:-1], flags=re.DOTALL)
 
 
-OFFERED = SearchUsers
+OFFERED = SearchUsersWorkload

@@ -16,12 +16,12 @@ from labkit._internal.names import (
     PRIMARY_ONLY_MORE_CONNECTIONS,
     REPLICAS,
     Policy,
-    direct_arm_name,
     multiprocess_arm_name,
+    service_bypass_arm_name,
 )
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import ASYNC, LEVELS, REMOTE_LEVELS
-from labkit.results.schema import Block, Comparison, LoadBlock, QuorumCommitBlock, RouteBlock, SettingDifference
+from labkit.results.schema import ArmComparison, Block, LoadBlock, QuorumCommitBlock, RouteBlock, SettingDifference
 
 Setting = str | float | None | tuple[str | float | None, ...]
 Settings = Mapping[str, Setting]
@@ -40,7 +40,7 @@ ROUND_ROBIN: Policy = "round-robin"  # the default policy; a load generator also
 _RELATIVE_TOLERANCE = 0.01  # loads within 1 % count as equal, because a ramped load's mean users and rate vary
 
 
-def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Comparison]:
+def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[ArmComparison]:
     """Return a run's comparisons in the order of its arms; none if the experiment compares no arms."""
     if commit_blocks := [block for block in blocks if isinstance(block, QuorumCommitBlock)]:
         return _list_commit_level_comparisons(commit_blocks)
@@ -53,7 +53,7 @@ def list_comparisons(experiment: str, blocks: Sequence[Block]) -> list[Compariso
         "routing": [(ROUND_ROBIN, arm) for arm in settings if arm != ROUND_ROBIN],
     }.get(experiment)
     if pairs is None:
-        return compare_read_arms(settings)
+        return pair_read_arms_with_baselines(settings)
     return [_compare_arms(settings, arm, against) for against, arm in pairs if {arm, against} <= settings.keys()]
 
 
@@ -63,7 +63,10 @@ def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:
     The arms of a pair differ in one thing: whether replicas serve the reads, whether requests go through the HTTP
     service, the service's process count, or its routing policy.
     """
-    primary_arms, replica_arms = (PRIMARY_ONLY, direct_arm_name(PRIMARY_ONLY)), (REPLICAS, direct_arm_name(REPLICAS))
+    primary_arms, replica_arms = (
+        (PRIMARY_ONLY, service_bypass_arm_name(PRIMARY_ONLY)),
+        (REPLICAS, service_bypass_arm_name(REPLICAS)),
+    )
     policies = [name for name in get_args(Policy) if name in settings and name != ROUND_ROBIN]
     processes = [
         (PRIMARY_ONLY, multiprocess_arm_name(PRIMARY_ONLY)),
@@ -78,7 +81,7 @@ def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:
     ]
 
 
-def compare_read_arms(settings: SettingsByArm) -> list[Comparison]:
+def pair_read_arms_with_baselines(settings: SettingsByArm) -> list[ArmComparison]:
     """Choose a baseline for each arm of a read experiment, and return the resulting comparisons.
 
     The arms are ordered: primary only, primary with more connections, then the others as given. For each arm, the
@@ -124,10 +127,10 @@ def _get_routing_settings(block: LoadBlock) -> dict[str, Setting]:
     return {NODES: ", ".join(block.nodes), ACCESS_PATH_LABEL: access_path, POLICY: block.policy or ROUND_ROBIN}
 
 
-def _compare_arms(settings: SettingsByArm, arm: str, against: str) -> Comparison:
+def _compare_arms(settings: SettingsByArm, arm: str, against: str) -> ArmComparison:
     candidate, baseline = settings[arm], settings[against]
     pairs = [(baseline[position], candidate[position]) for position in candidate if position in baseline]
-    return Comparison(arm=arm, against=against, differs=_find_differences(pairs))
+    return ArmComparison(arm=arm, against=against, differs=_find_differences(pairs))
 
 
 def _find_differences(pairs: Sequence[tuple[Settings, Settings]]) -> list[SettingDifference]:
@@ -165,7 +168,7 @@ def _format_setting(value: Setting) -> str:
     return "no limit" if value is None else value
 
 
-def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[Comparison]:
+def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[ArmComparison]:
     """Compare each synchronous_commit level with the next lower level that was measured in the same replication mode.
 
     The lowest level of a synchronous mode, such as ANY 1, is compared with async/local.
@@ -180,7 +183,7 @@ def _list_commit_level_comparisons(blocks: Sequence[QuorumCommitBlock]) -> list[
     for mode in dict.fromkeys(block.mode for block in blocks if block.mode != ASYNC):
         steps += itertools.pairwise([*async_settings[-1:], *((mode, level) for level in levels_by_mode[mode])])
     candidates = [
-        Comparison(arm="/".join(after), against="/".join(before), differs=_find_commit_differences(before, after))
+        ArmComparison(arm="/".join(after), against="/".join(before), differs=_find_commit_differences(before, after))
         for before, after in steps
     ]
     # Drop pairs that differ in both the replication mode and synchronous_commit. Such pairs occur if the run did not

@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.results import client_write_log
 from labkit.results.layout import View
 from labkit.results.schema import SQLSTATE_LABKIT_KILLED, ManagedFailoverBlock, TrialBlock, Verdict
@@ -40,8 +41,9 @@ Keys = np.ndarray[Any, np.dtype[np.int64]]
 DEFECT_CLASSES = ("lost", "contradicted", "duplicated", "unexpected")
 
 
+@deprecation.accept_legacy_members(acknowledged="acknowledged_count")
 @dataclass(frozen=True)
-class Audit:
+class DataLossAudit:
     """An audit's result: the verdict, its reason, and the sorted keys of the rows in each class (kept, lost, …)."""
 
     verdict: Verdict
@@ -66,7 +68,7 @@ class Audit:
         return {name: len(getattr(self, name)) if self.was_read else None for name in ROW_CLASSES}
 
     @property
-    def acknowledged(self) -> int | None:
+    def acknowledged_count(self) -> int | None:
         """The number of acknowledged rows; None if nothing was read back."""
         return len(self.kept) + len(self.lost) if self.was_read else None
 
@@ -74,7 +76,7 @@ class Audit:
 ROW_CLASSES = ("kept", "lost", "recovered", "gone", "contradicted", "refused", "duplicated", "unexpected")
 
 
-def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None) -> Audit:
+def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None = None) -> DataLossAudit:
     """Check that every write that was acknowledged to the client is still in the database.
 
     `writes` is the client's log, with the columns key, rows, outcome and done_ns. `present` holds the keys that were
@@ -93,18 +95,20 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
     classes: dict[str, Any] = classify_keys(acknowledged, failed, unknown, present)
     if len(reused := attempted[occurrences > 1]):
         keys = format_quantity(len(reused), "key")
-        return Audit("unknown", f"the ledger is wrong: it holds {keys} more than once, as {reused[0]}", **classes)
+        return DataLossAudit(
+            "unknown", f"the ledger is wrong: it holds {keys} more than once, as {reused[0]}", **classes
+        )
     if late_count:
         rows_were = format_quantity(late_count, "row was", "rows were")
-        return Audit("unknown", f"{rows_were} acknowledged after the rows were read back", **classes)
+        return DataLossAudit("unknown", f"{rows_were} acknowledged after the rows were read back", **classes)
     if defects := [f"{len(classes[name]):,} {name}" for name in DEFECT_CLASSES if len(classes[name])]:
-        return Audit("false", ", ".join(defects), **classes)
+        return DataLossAudit("false", ", ".join(defects), **classes)
     if not len(acknowledged):
-        return Audit("unknown", "no row was acknowledged, so none could be lost", **classes)
+        return DataLossAudit("unknown", "no row was acknowledged, so none could be lost", **classes)
     reason = "the one acknowledged row is there"
     if len(acknowledged) > 1:
         reason = f"all {format_quantity(len(acknowledged), 'acknowledged row')} are there"
-    return Audit("true", reason, **classes)
+    return DataLossAudit("true", reason, **classes)
 
 
 def classify_keys(acknowledged: Keys, failed: Keys, unknown: Keys, present: Keys) -> dict[str, Keys]:
@@ -132,13 +136,13 @@ def _sort_unique_keys(keys: Keys) -> Keys:
     return np.unique(keys, return_counts=True)[0]
 
 
-def make_unknown_audit(reason: str) -> Audit:
+def make_unknown_audit(reason: str) -> DataLossAudit:
     """Return an audit with the verdict `unknown`, for a trial whose rows were not read back from the server."""
     empty_classes: dict[str, Any] = dict.fromkeys(ROW_CLASSES, np.empty(0, dtype=np.int64))
-    return Audit("unknown", reason, **empty_classes, was_read=False)
+    return DataLossAudit("unknown", reason, **empty_classes, was_read=False)
 
 
-def audit_run(run: Run, block: int | None = None) -> Audit:
+def audit_run(run: Run, block: int | None = None) -> DataLossAudit:
     """Repeat the audit of a recorded run, or of one block, against the rows saved from the new primary.
 
     Raises RunUnreadable if the run has no write log, and RunDamaged if that log or the saved rows were modified.
@@ -162,7 +166,7 @@ def count_transactions_without_outcome(run: Run) -> int:
 
 def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | None:
     """Return the keys read back from one node (`view`: promoted, other or old); None if they were not read."""
-    if not run.has("survivors", block, view):
+    if not run.has_table("survivors", block, view):
         return None
     survivors = run.table("survivors", ["view", "key"], block, view)
     in_view = survivors[survivors["view"] == view]
@@ -171,7 +175,7 @@ def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | 
     return in_view["key"].to_numpy(dtype=np.int64) if was_read or len(in_view) else None
 
 
-def tabulate_lost_rows(run: Run, audit: Audit, block: int | None = None) -> pd.DataFrame:
+def tabulate_lost_rows(run: Run, audit: DataLossAudit, block: int | None = None) -> pd.DataFrame:
     """Return one row per lost key: key, node, and intent_ms and acknowledged_ms since the start of the run.
 
     If the failed primary's own rows were read, the frame also has xid, commit_lsn and commit_utc.
@@ -190,7 +194,7 @@ def tabulate_lost_rows(run: Run, audit: Audit, block: int | None = None) -> pd.D
         }
     )
     lost = rows[rows["key"].isin(audit.lost)].drop_duplicates("key")
-    if run.has("ghosts", block):
+    if run.has_table("ghosts", block):
         unreplicated = run.table("ghosts", block=block)
         lost = lost.merge(unreplicated.drop(columns="block"), on="key", how="left")
     return lost.sort_values("key", ignore_index=True)
@@ -206,7 +210,7 @@ def count_lost_after_fault(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> i
     return int(np.isin(lost, collect_distinct_keys(late_writes)).sum())
 
 
-def is_loss_allowed(audit: Audit, replication: Replication) -> bool:
+def is_loss_allowed(audit: DataLossAudit, replication: SyncReplicationSetting) -> bool:
     """Return whether lost rows are the audit's only finding, and the replication setting permits data loss."""
     defects = [name for name in DEFECT_CLASSES if len(getattr(audit, name))]
     return audit.verdict == "false" and defects == ["lost"] and not replication.guaranteed_replicas

@@ -13,7 +13,7 @@ from labkit.results.store import Run
 _MAX_NAMED = 4
 
 
-def find_problems(run: Run) -> list[str]:
+def find_missing_or_damaged_data(run: Run) -> list[str]:
     """Return a phrase for each missing or damaged part of a run; empty if the run is intact."""
     messages = []
     if run.state == "running":
@@ -22,17 +22,17 @@ def find_problems(run: Run) -> list[str]:
         reason = f"the run did not finish: {explain_incomplete(run)}"
         messages.append("; ".join([reason, *_describe_interrupted_blocks(run)]))
     missing = Counter(run.record.planned or {}) - Counter(
-        block.conditions_key for block in run.blocks if block.has_results
+        block.comparison_group_key for block in run.blocks if block.has_results
     )
     if missing:
         messages.append(_describe_missing_blocks(run, missing))
     elif messages and run.record.planned is None:
         messages[0] += f"; it has {format_quantity(sum(_is_finished(block) for block in run.blocks), 'finished block')}"
-    if run.state != "running" and (unfinished := run.tables.list_unfinished_parts()):
+    if run.state != "running" and (unfinished := run.tables.list_unfinished_files()):
         names = ", ".join(part.relative_to(run.path).as_posix() for part in unfinished)
         messages.append(f"the files of an unfinished block are not listed in run.json, and are not read: {names}")
     damaged = [error.reason for error in run.find_damaged_files()]
-    if run.events_are_torn and not any(layout.EVENTS in reason for reason in damaged):
+    if run.is_last_event_truncated and not any(layout.EVENTS in reason for reason in damaged):
         messages.append("events.jsonl ends in the middle of a line: its last event is lost")
     return messages + damaged
 
@@ -65,7 +65,7 @@ def _is_finished(block: Block) -> bool:
 def _describe_interrupted_blocks(run: Run) -> list[str]:
     """Describe the blocks that were interrupted but still have results."""
     return [
-        f"a block of {block.conditions_key} was cut short after {format_measurement(block.measured_s)} s, "
+        f"a block of {block.comparison_group_key} was cut short after {format_measurement(block.measured_s)} s, "
         "and its figures cover that time"
         for block in run.blocks
         if isinstance(block, LoadBlock) and block.has_results and block.interrupted

@@ -42,13 +42,13 @@ from labkit.results.schema import (
     ConsistencyBlock,
     ConsistencyResult,
     ExampleOperation,
+    NodeAvailabilityInterval,
     ReadsAfterWrite,
-    ServingSpan,
 )
 from labkit.results.store import Run
 
 PAUSE_NS = 250_000_000
-"""A node's `ServingSpan` ends when it serves nothing for longer than this. Users notice a stall of this length."""
+"""A node counts as unavailable when it serves nothing for longer than this. Users notice a stall of this length."""
 _BUCKET_BOUNDS_MS = [
     round(step * 10.0**power, 9) for power in range(-2, 6) for step in (1, 1.25, 1.6, 2, 2.5, 3.15, 4, 5, 6.3, 8)
 ]
@@ -75,7 +75,7 @@ def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotCon
     read.
     """
     first_conflict = np.full(len(versions), -1, np.int64)
-    for chain in split_into_chains(versions, node):
+    for chain in split_into_ordered_snapshot_chains(versions, node):
         columns = np.ascontiguousarray(versions[chain].T)
         older_until, newer_from = np.full(len(versions), len(chain)), np.zeros(len(versions), np.int64)
         for column, snapshot_versions in zip(columns, versions.T, strict=True):
@@ -91,7 +91,7 @@ def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotCon
     return SnapshotConflicts(snapshots, first_conflict[snapshots])
 
 
-def split_into_chains(versions: Versions, node: Int64Array) -> Iterator[Int64Array]:
+def split_into_ordered_snapshot_chains(versions: Versions, node: Int64Array) -> Iterator[Int64Array]:
     """Split the snapshots into chains, and yield each chain as an array of indices, oldest snapshot first.
 
     Every snapshot of a chain contains all the writes of the earlier ones. There is one chain per node, unless a node
@@ -139,7 +139,7 @@ def check_block_consistency(
     Raises RunUnreadable if the run has no `sessions` table. If it has no `snapshots` table, long forks are not checked.
     """
     sessions = run.table("sessions", block=number)
-    snapshots = run.table("snapshots", block=number) if run.has("snapshots", number) else None
+    snapshots = run.table("snapshots", block=number) if run.has_table("snapshots", number) else None
     return check_row_consistency(
         sessions,
         snapshots,
@@ -170,7 +170,9 @@ def check_row_consistency(
         _summarize_anomaly("older-than-before", session_guarantees.find_non_monotonic_reads(ops), ops, node),
         _summarize_anomaly("reply-before-original", session_guarantees.find_causality_violations(ops), ops, node),
         # A stale read counts as an anomaly only if it exceeds `bound_ms`, but the histograms cover all stale reads.
-        _summarize_anomaly("unseen-write", beyond_bound, ops, node).changed(**_compute_staleness_fields(all_stale)),
+        _summarize_anomaly("unseen-write", beyond_bound, ops, node).with_changes(
+            **_compute_staleness_fields(all_stale)
+        ),
         _summarize_long_forks(snapshots, ops, node),
     ]
     return ConsistencyResult(
@@ -238,14 +240,16 @@ def _compute_performance_fields(
 
 def _find_uninterrupted_spans(
     ops: SessionOperations, node: pd.Series[Any], rows: Int64Array, what: Literal["reads", "commits"]
-) -> Sequence[ServingSpan]:
+) -> Sequence[NodeAvailabilityInterval]:
     """Return the spans in which each node served operations without a long pause."""
     spans = []
     for name, indices in node.iloc[rows].groupby(node.iloc[rows], observed=True).indices.items():
         end_times = np.sort(ops.end_ns[rows[indices]])
         for span in np.split(end_times, np.flatnonzero(np.diff(end_times) > PAUSE_NS) + 1):
             spans.append(
-                ServingSpan(node=str(name), what=what, from_ns=int(span[0]), to_ns=int(span[-1]), operations=len(span))
+                NodeAvailabilityInterval(
+                    node=str(name), what=what, from_ns=int(span[0]), to_ns=int(span[-1]), operations=len(span)
+                )
             )
     return spans
 
@@ -266,7 +270,9 @@ def _summarize_anomaly(
         reply = ops.find_write(ops.key[first], ops.version[first])
         original = ops.find_write(ops.key[read], ops.reply_to[reply[0]]) if reply else []
         rows |= {*reply, *original}
-    return summary.changed(witness=[operation.as_json() for operation in _build_example_operations(rows, ops, node)])
+    return summary.with_changes(
+        witness=[operation.as_json() for operation in _build_example_operations(rows, ops, node)]
+    )
 
 
 def _compute_staleness_fields(missed: StaleReads) -> dict[str, Any]:
@@ -337,4 +343,4 @@ def _summarize_long_forks(
         for snapshot in pair
     ]
     example = [*_build_example_operations(commits, ops, node), *reads]
-    return summary.changed(witness=[operation.as_json() for operation in example])
+    return summary.with_changes(witness=[operation.as_json() for operation in example])

@@ -158,7 +158,7 @@ def compute_average_usage(weighted_usages: Sequence[tuple[HostCpu, float]]) -> H
     return HostCpu(cores=weighted_usages[0][0].cores, servers=servers, **parts)
 
 
-def find_disturbed_blocks(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
+def find_blocks_with_cpu_interference(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, bool | None]:
     """Return, by block number, whether other programs took enough CPU to disturb the block; None if unknown.
 
     The kernel counts CPU time in clock ticks, which are too coarse for a short block. So a block of less than a second
@@ -171,12 +171,14 @@ def find_disturbed_blocks(usages: Sequence[tuple[Block, HostCpu]]) -> dict[int, 
         if isinstance(block, LoadBlock) and block.intervention:
             key = block.workload, block.arm
         elif block.measured_s < _MIN_DURATION_S:
-            key = block.conditions_key
+            key = block.comparison_group_key
         groups.setdefault(key, []).append((block, usage))
     by_block: dict[int, bool | None] = {}
     for group in groups.values():
         weighted = [(usage, block.measured_s) for block, usage in group]
         average = group[0][1] if len(group) == 1 else compute_average_usage(weighted)
         for block, _ in group:
-            by_block[block.block] = average.is_disturbed_and_saturated if block.is_wait_bound else average.disturbed
+            by_block[block.block] = (
+                average.has_interference_and_is_saturated if block.is_timeout_bound else average.has_interference
+            )
     return by_block

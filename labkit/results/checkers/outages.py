@@ -86,18 +86,18 @@ def compute_longest_outage(writes: pd.DataFrame, fault_ns: int, to_ns: int) -> O
     after = ack_times[ack_times > fault_ns]
     if not len(ack_times) or not len(after):
         last = int(ack_times[-1]) if len(ack_times) else None
-        return outage.changed(last_before_ns=last, first_after_ns=None, rto_ms=None)
+        return outage.with_changes(last_before_ns=last, first_after_ns=None, rto_ms=None)
     # The first gap starts at the last acknowledgement before the fault, if there was one.
     times = ack_times[max(len(ack_times) - len(after) - 1, 0) :]
     gaps = np.diff(times)
     longest = int(gaps.argmax()) if len(gaps) else -1
     final_gap_ns = to_ns - int(ack_times[-1])
     if final_gap_ns > PAUSE_NS and (longest < 0 or final_gap_ns > gaps[longest]):
-        return outage.changed(last_before_ns=int(ack_times[-1]), first_after_ns=None, rto_ms=None)
+        return outage.with_changes(last_before_ns=int(ack_times[-1]), first_after_ns=None, rto_ms=None)
     if longest < 0:
-        return outage.changed(last_before_ns=None, first_after_ns=int(ack_times[0]), rto_ms=None)
+        return outage.with_changes(last_before_ns=None, first_after_ns=int(ack_times[0]), rto_ms=None)
     last, first = int(times[longest]), int(times[longest + 1])
-    return outage.changed(last_before_ns=last, first_after_ns=first, rto_ms=(first - last) / 1e6)
+    return outage.with_changes(last_before_ns=last, first_after_ns=first, rto_ms=(first - last) / 1e6)
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from labkit._internal import deprecation
 from labkit.results.schema.base import StoredModel
 
 BetterDirection = Literal["more", "less"]
@@ -55,6 +56,7 @@ class FollowUp(StoredModel):
     command: str = ""  # the labkit command that would answer the question, if the report does not
 
 
+@deprecation.accept_legacy_members(doubt="main_warning", tag="short_warning")
 class Answer(StoredModel):
     """The conclusion of a run. It states only what the 95 % confidence intervals support.
 
@@ -82,7 +84,9 @@ class Answer(StoredModel):
     problems: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        warnings = [f"Not valid: {problem}." for problem in self.problems] + [f"! {self.doubt}."] * bool(self.doubt)
+        warnings = [f"Not valid: {problem}." for problem in self.problems] + [f"! {self.main_warning}."] * bool(
+            self.main_warning
+        )
         return "\n".join([f"{self.question}  ({self.setup})" if self.setup else self.question, self.heading, *warnings])
 
     @property
@@ -91,11 +95,11 @@ class Answer(StoredModel):
         return f"{self.says} {self.adds}".strip()
 
     @property
-    def doubt(self) -> str:
+    def main_warning(self) -> str:
         """The most serious warning; empty if there is none."""
         return self.doubts[0].phrase if self.doubts else ""
 
     @property
-    def tag(self) -> str:
+    def short_warning(self) -> str:
         """The short warning that the list of runs shows next to the run's conclusion."""
         return "not valid" if self.problems else self.doubts[0].tag if self.doubts else ""

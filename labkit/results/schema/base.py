@@ -7,7 +7,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
 
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal import deprecation
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.errors import BadInput
 
 SCHEMA_VERSION = 1
@@ -42,9 +43,9 @@ WRITE_OUTCOMES = ("ok", "ok-with-warning", "fail", "unknown")
 
 
 def _validate_replication_mode(text: str) -> str:
-    """Return the mode. Raise ValueError unless it is spelled as `Replication` prints it, such as `ANY 1`."""
+    """Return the mode. Raise ValueError unless it is spelled as `SyncReplicationSetting` prints it, such as `ANY 1`."""
     try:
-        canonical = str(Replication.parse(text))
+        canonical = str(SyncReplicationSetting.parse(text))
     except BadInput as error:
         raise ValueError(error.reason) from error
     if canonical != text:
@@ -65,6 +66,7 @@ SQLSTATE_UNEXPLAINED = (
 CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 
 
+@deprecation.accept_legacy_members(changed="with_changes")
 class StoredModel(BaseModel, Mapping[str, Any]):
     """An immutable piece of a run's stored data. It keeps unknown fields that a newer labkit has added.
 
@@ -73,7 +75,7 @@ class StoredModel(BaseModel, Mapping[str, Any]):
 
     model_config = ConfigDict(frozen=True, extra="allow", ser_json_inf_nan="constants")
 
-    def changed(self, **changes: Any) -> Self:
+    def with_changes(self, **changes: Any) -> Self:
         """Return a validated copy with some fields replaced. Raises pydantic.ValidationError."""
         return self.__class__.model_validate(self.as_json() | changes)
 

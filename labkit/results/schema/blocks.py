@@ -9,8 +9,9 @@ from typing import Any, Literal, Self
 
 from pydantic import Field, model_validator
 
+from labkit._internal import deprecation
 from labkit._internal.names import Policy
-from labkit._internal.sync_replication_setting import Replication, SyncCommitLevel
+from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.results.layout import View
 from labkit.results.schema.base import ReplicationMode, StoredModel, Verdict
 
@@ -19,6 +20,7 @@ SIGNIFICANT_CPU_SHARE = 0.1
 It is *saturated* if less than this share is idle."""
 
 
+@deprecation.accept_legacy_members(disturbed="has_interference")
 class HostCpu(StoredModel):
     """The CPU usage of the machine that executed a run, in cores. The parts add up to `cores`; None means unknown."""
 
@@ -34,17 +36,17 @@ class HostCpu(StoredModel):
     speed: float | None = None  # runs of a fixed test computation per CPU second; None: not known
 
     @property
-    def disturbed(self) -> bool | None:
+    def has_interference(self) -> bool | None:
         """Whether other programs and the hypervisor took more than 10 % of the cores; None if unknown."""
         return None if self.others is None else self.external_cores > SIGNIFICANT_CPU_SHARE * self.cores
 
     @property
-    def is_disturbed_and_saturated(self) -> bool | None:
+    def has_interference_and_is_saturated(self) -> bool | None:
         """Whether other programs and the hypervisor took over 10 % of the cores and under 10 % were idle.
 
         None if unknown.
         """
-        return None if self.disturbed is None else self.disturbed and self.is_saturated
+        return None if self.has_interference is None else self.has_interference and self.is_saturated
 
     @property
     def external_cores(self) -> float:
@@ -76,7 +78,7 @@ class Block(StoredModel):
         return (to_ns - from_ns) / 1e9
 
     @property
-    def conditions_key(self) -> str:
+    def comparison_group_key(self) -> str:
         """The conditions that this block measures, as a string such as "ANY 1/on kill".
 
         Repeated rounds or trials have the same string. It is the block's key in `planned` in run.json.
@@ -84,7 +86,7 @@ class Block(StoredModel):
         return ""
 
     @property
-    def is_wait_bound(self) -> bool:
+    def is_timeout_bound(self) -> bool:
         """Whether the result depends on timeouts rather than on CPU speed.
 
         Other programs can affect such a block's result only if the CPU is saturated.
@@ -208,7 +210,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return self.warm_until_ns, self.to_ns
 
     @property
-    def interval_widening_factor(self) -> float:
+    def ci_widening_factor(self) -> float:
         """The factor by which to widen a confidence interval computed from this block; see `widened_by`."""
         return self.widened_by
 
@@ -269,7 +271,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return not (self.intervention or self.replaced)
 
     @property
-    def conditions_key(self) -> str:
+    def comparison_group_key(self) -> str:
         return self.name
 
     @property
@@ -297,7 +299,7 @@ class StreamingReplicationBlock(Block):
         return self.warm_until_ns, self.to_ns
 
     @property
-    def conditions_key(self) -> str:
+    def comparison_group_key(self) -> str:
         return self.arm
 
 
@@ -328,8 +330,8 @@ class ReplicationFields(StoredModel):
     level: SyncCommitLevel  # synchronous_commit
 
     @property
-    def replication(self) -> Replication:
-        return Replication.parse(self.mode, self.level)
+    def replication(self) -> SyncReplicationSetting:
+        return SyncReplicationSetting.parse(self.mode, self.level)
 
 
 class QuorumCommitBlock(Block, ReplicationFields, WriteStats):
@@ -346,7 +348,7 @@ class QuorumCommitBlock(Block, ReplicationFields, WriteStats):
         return self.from_ns if self.warm_until_ns is None else self.warm_until_ns, self.to_ns
 
     @property
-    def conditions_key(self) -> str:
+    def comparison_group_key(self) -> str:
         return f"{self.mode}/{self.level}"
 
 
@@ -452,7 +454,7 @@ class TrialBlock(AuditedBlock):
     rejoined: str | None = None  # how the old primary became a replica: "pg_rewind", "pg_basebackup" or "a copy"
 
     @property
-    def conditions_key(self) -> str:
+    def comparison_group_key(self) -> str:
         return f"{self.mode}/{self.level} {self.fault}"
 
 
@@ -488,7 +490,7 @@ class PromotionAttemptBlock(Block, PromotionAttempt):
         return self
 
     @property
-    def conditions_key(self) -> str:
+    def comparison_group_key(self) -> str:
         return self.cause
 
     @property

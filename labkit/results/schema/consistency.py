@@ -54,7 +54,7 @@ class ReadsAfterWrite(StoredModel):
     both_p99_ms: float | None = None
 
 
-class ServingSpan(StoredModel):
+class NodeAvailabilityInterval(StoredModel):
     """A time span in which a node served reads or acknowledged commits without a long pause."""
 
     node: str
@@ -81,10 +81,10 @@ class ConsistencyResult(StoredModel):
     # The reads that directly follow a session's own write, including the warm-up. Empty if there were none, or if the
     # run did not record them.
     first_reads: list[ReadsAfterWrite] = []
-    served: list[ServingSpan]  # when each node served reads and commits, including during the warm-up
+    served: list[NodeAvailabilityInterval]  # when each node served reads and commits, including during the warm-up
 
 
-class Disturbance(StoredModel):
+class FaultInterval(StoredModel):
     """A fault that a scenario injected into a node, with its start and end."""
 
     cause: str  # a label for charts, such as "replay held by a query"
@@ -116,7 +116,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
     from_ns: int  # the start of the load
     warm_until_ns: int
     to_ns: int  # the end of the load
-    disturbances: list[Disturbance] = []
+    disturbances: list[FaultInterval] = []
     gone: list[str] = []  # servers that became unresponsive or restarted, for a reason other than the scenario
     sqlstates: dict[str, int] = {}  # operations that did not succeed, by SQLSTATE
     problems: dict[str, str] = {}  # the first error message for each SQLSTATE
@@ -142,7 +142,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
         return self.first_reads[0].both_p99_ms if len(self.first_reads) == 1 else None
 
     @property
-    def conditions_key(self) -> str:
+    def comparison_group_key(self) -> str:
         return f"{self.policy} {self.scenario}"
 
     @property

@@ -161,7 +161,7 @@ class TrialSetupFailed(TrialEvent):
 # --- measuring-honestly -------------------------------------------------------------------------------------------
 
 
-class Stall(Event):
+class ServerStalled(Event):
     """A server was stalled for a span of time."""
 
     kind: str = "stall"
@@ -300,7 +300,7 @@ StopReason = Literal["within_percent", "time_limit_s", "rounds"]
 """Why a run stopped measuring: it reached the target precision, the time limit or the maximum number of rounds."""
 
 
-class RoundsEnded(Event):
+class StoppingRuleReached(Event):
     """The run has measured its last round. `why` names the limit that was reached."""
 
     kind: str = "rounds_ended"
@@ -329,7 +329,7 @@ class ExplainSkipped(Event):
     is_conflict: bool = False  # a recovery conflict cancelled every execution on the replica
 
 
-class ServersCompared(Event):
+class CacheAndCpuCompared(Event):
     """The cache use and CPU speed of the primary and of the replica on which statements were explained."""
 
     kind: str = "servers_compared"

@@ -51,7 +51,7 @@ class SkippedCase(StoredModel):
     reason: str
 
 
-class PrimaryClaim(StoredModel):
+class ReportedPrimaryPeriod(StoredModel):
     """A time span in which a node reported itself as primary: it responded, and was not in recovery."""
 
     node: str
@@ -93,17 +93,17 @@ class ManagedFailoverBlock(AuditedBlock):
     postgresql: str  # the PostgreSQL version
     healed_ns: int | None = None  # when the fault was removed: a paused agent resumed, or a link restored
     phases: list[PhaseReached] = []
-    claims: list[PrimaryClaim] = []
+    claims: list[ReportedPrimaryPeriod] = []
     acknowledged: list[AcknowledgementSpan] = []
     split_brain: SplitBrain | None = None  # None: two nodes never acknowledged rows at the same time
     false_failover: bool | None = None  # another node became primary although the old one could serve; None: not known
     by_itself: bool | None = None  # whether the old primary rejoined without labkit's help; None: not checked
 
     @property
-    def is_wait_bound(self) -> bool:
+    def is_timeout_bound(self) -> bool:
         """Always true: the result depends on the manager's timeouts rather than on CPU speed."""
         return True
 
     @property
-    def conditions_key(self) -> str:
+    def comparison_group_key(self) -> str:
         return f"{self.manager} {self.preset} {self.fault} {self.mode}/{self.level}"

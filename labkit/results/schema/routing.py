@@ -5,7 +5,7 @@ A *route* is a way of spreading reads over the replicas: a client-side policy, l
 
 from __future__ import annotations
 
-from labkit._internal import names
+from labkit._internal import deprecation, names
 from labkit.results.schema.base import StoredModel
 from labkit.results.schema.blocks import LoadBlock
 
@@ -31,6 +31,7 @@ class FaultImpact(StoredModel):
     even_s: float | None  # how long the recovered node took to get half its fair share of reads; None: it never did
 
 
+@deprecation.accept_legacy_members(kind="fault_label")
 class RouteBlock(LoadBlock):
     """One load on one route. In a trial, all routes are loaded at the same time and experience the same fault.
 
@@ -44,7 +45,7 @@ class RouteBlock(LoadBlock):
     through: FaultImpact | None = None  # trials only: the fault's impact on this route
 
     @property
-    def kind(self) -> str:
+    def fault_label(self) -> str:
         """The fault's name, with a suffix for writes: failover, failover-writes. Empty in normal operation."""
         return (self.trouble or "") + WRITES_SUFFIX * (self.workload == names.APPEND_ROWS)
 
@@ -54,10 +55,10 @@ class RouteBlock(LoadBlock):
         return self.trouble is None and super().counts_in_results
 
     @property
-    def is_wait_bound(self) -> bool:
+    def is_timeout_bound(self) -> bool:
         """True for fault trials, whose results depend on detection timeouts rather than on CPU speed."""
         return self.trouble is not None
 
     @property
-    def conditions_key(self) -> str:
-        return self.name if self.trouble is None else f"{self.kind}, {self.arm}"
+    def comparison_group_key(self) -> str:
+        return self.name if self.trouble is None else f"{self.fault_label}, {self.arm}"

@@ -31,7 +31,7 @@ Scalar = bool | int | float | str | None
 B = TypeVar("B", bound=Block)
 
 
-class Epoch(StoredModel):
+class RunStartTime(StoredModel):
     """The start time of a run, from which all its timestamps are counted."""
 
     utc: str  # ISO 8601
@@ -45,7 +45,7 @@ class Epoch(StoredModel):
         return utc
 
 
-class Git(StoredModel):
+class GitCheckout(StoredModel):
     """The Git checkout that a run was executed from."""
 
     commit: str
@@ -62,14 +62,14 @@ class Host(StoredModel):
     os: str
 
 
-class Postgresql(StoredModel):
+class PostgresqlInstallation(StoredModel):
     """The PostgreSQL version and binaries of the servers."""
 
     version: str
     binaries: str | None = None
 
 
-class Server(StoredModel):
+class ServerRoleAndSettings(StoredModel):
     """A server's role and settings at the start of the run."""
 
     name: str
@@ -193,7 +193,7 @@ class SettingDifference(StoredModel):
         return f"{self.thing}: {self.before} → {self.after}"
 
 
-class Comparison(StoredModel):
+class ArmComparison(StoredModel):
     """Two arms that are compared, and what differs between them. If several things differ, the cause is unknown."""
 
     arm: str
@@ -222,27 +222,27 @@ class RunRecord(StoredModel, Generic[B]):
     experiment: str
     status: Status
     problem: str | None = None  # why the run failed
-    epoch: Epoch
+    epoch: RunStartTime
     parameters: dict[str, Scalar]  # all parameters, including defaults
     label: str = ""  # the user's name for the run; repeats of one measurement share it
     note: str = ""  # the user's free-text note
     blocks: list[B] = []
-    # `Block.conditions_key` -> planned number of blocks. None if the run decides as it goes, or recorded no plan.
+    # `Block.comparison_group_key` -> planned number of blocks. None if the run decides as it goes, or recorded no plan.
     planned: dict[str, int] | None = None
     digests: dict[str, str] | None = None  # Parquet file -> its digest; None: the run predates digests
     events: AppendOnlyFileDigest | None = None  # the digest of events.jsonl; None: the run predates digests
     scripts: dict[str, str] = {}  # script name -> digest of its text, which is saved among the logs
     seal: str | None = None  # the digest of the rest of run.json; None: the run predates digests
     versions: dict[str, str] = {}  # package or library -> version
-    git: Git | None = None  # None outside a checkout
+    git: GitCheckout | None = None  # None outside a checkout
     host: Host | None = None
     provider: str | None = None
     cluster: str | None = None
-    postgresql: Postgresql | None = None
-    nodes: list[Server] = []
+    postgresql: PostgresqlInstallation | None = None
+    nodes: list[ServerRoleAndSettings] = []
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
     dataset: SeedingStats | None = None
-    comparisons: list[Comparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
+    comparisons: list[ArmComparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
     # Measurements that alternate between the arms in short time slices. They give the throughput differences.
     interleaved: list[InterleavedResult] = []
     replication: list[ReplicationStatRow] = []  # pg_stat_replication before the load
@@ -281,15 +281,15 @@ class UpdatableRunFields(TypedDict, total=False):
     planned: Mapping[str, int]
     scripts: Mapping[str, str]
     versions: Mapping[str, str]
-    git: Git | None
+    git: GitCheckout | None
     host: Host
     provider: str
     cluster: str
-    postgresql: Postgresql
-    nodes: Sequence[Server]
+    postgresql: PostgresqlInstallation
+    nodes: Sequence[ServerRoleAndSettings]
     configured: Mapping[str, ServerConfiguration]
     dataset: SeedingStats
-    comparisons: Sequence[Comparison]
+    comparisons: Sequence[ArmComparison]
     interleaved: Sequence[InterleavedResult]
     replication: Sequence[ReplicationStatRow]
     replication_after: Sequence[ReplicationStatRow]

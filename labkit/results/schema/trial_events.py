@@ -10,7 +10,7 @@ from typing import ClassVar
 
 from labkit._internal.lsn import format_lsn
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.sync_replication_setting import ASYNC, Replication, SyncCommitLevel
+from labkit._internal.sync_replication_setting import ASYNC, SyncCommitLevel, SyncReplicationSetting
 from labkit.results.schema.base import VERDICT_DESCRIPTIONS, ReplicationMode, Verdict
 from labkit.results.schema.blocks import CandidateRow, SurvivingNodeState
 from labkit.results.schema.events import TrialEvent
@@ -339,7 +339,7 @@ def _describe_sync_setting(settings: Mapping[str, str]) -> str:
     if not settings:
         return ""
     names, level = settings["synchronous_standby_names"], settings["synchronous_commit"]
-    waits = Replication.from_setting(names, level).guaranteed_replicas
+    waits = SyncReplicationSetting.from_standby_names(names, level).guaranteed_replicas
     return f": commits wait for {names}, synchronous_commit = {level}" if waits else ": commits wait for no replica"
 
 

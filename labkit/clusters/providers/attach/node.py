@@ -118,7 +118,7 @@ class _AttachedControl:
     def log_tail(self, lines: int = 20) -> str:  # noqa: ARG002
         return ""
 
-    def describe(self) -> Mapping[str, str | int | None]:
+    def describe_location(self) -> Mapping[str, str | int | None]:
         return {}
 
 

@@ -117,7 +117,7 @@ class AttachProvider:
         """Return the attached cluster, reachable or not; None if $LABKIT_ATTACH is not set."""
         return self._inspect_servers(name)[0] if os.environ.get(ATTACH_VARIABLE) else None
 
-    def names(self) -> list[str]:
+    def list_cluster_names(self) -> list[str]:
         return ["attached"] if os.environ.get(ATTACH_VARIABLE) else []
 
     def down(self, name: str, *, purge: bool = False) -> None:
@@ -267,14 +267,14 @@ class AttachedCluster(Cluster):
     problems: Sequence[str] = ()
 
     @property
-    def stopped(self) -> ClusterError:
+    def stopped_error(self) -> ClusterError:
         return ClusterError("; ".join(self.problems))
 
-    def check_owned(self, verb: str) -> None:
+    def check_may_be_changed(self, verb: str) -> None:
         """Raise ClusterError: labkit does not change the roles of attached servers."""
         refuse_operation(f"cluster {self.name}", verb)
 
-    def detached_replicas(self) -> dict[str, ClusterError]:
+    def find_non_replicating_nodes(self) -> dict[str, ClusterError]:
         """Return an empty dict: labkit does not check which upstream or WAL archive an attached replica uses."""
         return {}
 

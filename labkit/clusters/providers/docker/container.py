@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from labkit._internal import files
+from labkit._internal import deprecation, files
 from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
@@ -28,6 +28,16 @@ _POSTGRES_UID = 999  # user and group of the server in the official image
 _SIGKILLED = 137  # 128 + SIGKILL
 
 
+@deprecation.accept_legacy_members(
+    describe="describe_location",
+    usage="read_resource_usage",
+    not_measured="unmeasured_metrics",
+    data="data_directory_path",
+    copy_to="copy_data_directory_to",
+    clear="delete_data_directory",
+    network="network_name",
+    discard_data="stop_and_mark_for_rebuild",
+)
 class ContainerServer:
     """The controller of one PostgreSQL server that runs in a container of docker-compose.yaml.
 
@@ -38,7 +48,8 @@ class ContainerServer:
     def __init__(self, source: Engine, cluster: str, name: str) -> None:
         self._engine, self.cluster, self.name = source, cluster, name
         self._stats = stats.StatsStream(
-            lambda: self._engine.stats(self.container()), lambda: self._engine.stream_stats(self.container())
+            lambda: self._engine.read_container_stats(self.container()),
+            lambda: self._engine.stream_stats(self.container()),
         )
         self._cpu_limit: float | None = None
         self._cpu_limit_container_id = ""
@@ -53,14 +64,14 @@ class ContainerServer:
         return dt.datetime.fromisoformat(self.container().attrs["State"]["FinishedAt"]).timestamp()
 
     @property
-    def network(self) -> str:
+    def network_name(self) -> str:
         return f"labkit-{self.cluster}_cluster"
 
     # --- NodeControl ----------------------------------------------------------------------------------------------
 
     def running(self) -> bool:
         """Return whether the container is running or paused."""
-        container = self._engine.find(self.cluster, self.name)
+        container = self._engine.find_container(self.cluster, self.name)
         return container is not None and container.status in ("running", "paused")
 
     def start(self) -> None:
@@ -89,15 +100,15 @@ class ContainerServer:
 
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the container's log, preceded by the cause of its exit if it was killed."""
-        container = self._engine.find(self.cluster, self.name)
+        container = self._engine.find_container(self.cluster, self.name)
         if container is None:
             return ""
         with engine.translate_errors(self.name):
             text = container.logs(tail=lines).decode("utf-8", "replace")
         return "\n".join([*_describe_kill(container), *text.splitlines()])
 
-    def describe(self) -> Mapping[str, str | int | None]:
-        container = self._engine.find(self.cluster, self.name)
+    def describe_location(self) -> Mapping[str, str | int | None]:
+        container = self._engine.find_container(self.cluster, self.name)
         return {
             "container": container.name if container else None,
             "pid": container.attrs["State"]["Pid"] or None if container else None,
@@ -152,14 +163,14 @@ class ContainerServer:
 
     def isolate(self) -> None:
         """Disconnect the node from the other nodes and from clients; the server keeps running. Raises ClusterError."""
-        self._engine.disconnect(self._require_running_container(), self.network)
+        self._engine.disconnect_from_network(self._require_running_container(), self.network_name)
 
     def is_isolated(self) -> bool:
-        return self.network not in engine.read_container_networks(self.container())
+        return self.network_name not in engine.read_container_networks(self.container())
 
     def rejoin_network(self) -> None:
         """Undo `isolate`. Raises ClusterError."""
-        self._engine.connect(self.container(), self.network, [self.name, "nodes"])
+        self._engine.connect_to_network(self.container(), self.network_name, [self.name, "nodes"])
 
     def set_cpu_limit(self, cpus: float | None) -> None:
         """Limit the node to `cpus` CPUs; None allows all CPUs of the Docker host. Raises ClusterError."""
@@ -178,17 +189,19 @@ class ContainerServer:
     # --- SupportsUsageMetrics -------------------------------------------------------------------------------------
 
     @property
-    def not_measured(self) -> Mapping[str, str]:
+    def unmeasured_metrics(self) -> Mapping[str, str]:
         if self.running() and stats.sum_block_io_bytes(self._stats.newest_reading(), "write") is None:
             return {"read_bytes": stats.NO_BLOCK_IO_REASON, "written_bytes": stats.NO_BLOCK_IO_REASON}
         return {}
 
-    def usage(self) -> ResourceUsage:
+    def read_resource_usage(self) -> ResourceUsage:
         """Return the container's resource usage since its start. Raises ClusterError if it is not running."""
         return self._read_usage(self._stats.get_newest_reading_with_time)
 
-    def usage_now(self) -> ResourceUsage:
-        return self._read_usage(self._stats.read_now) if self._engine.has_stats_on_demand else self.usage()
+    def read_fresh_resource_usage(self) -> ResourceUsage:
+        return (
+            self._read_usage(self._stats.read_now) if self._engine.has_stats_on_demand else self.read_resource_usage()
+        )
 
     def _read_usage(self, read: Callable[[], tuple[stats.StatsReading, int]]) -> ResourceUsage:
         try:
@@ -215,7 +228,7 @@ class ContainerServer:
     # --- SupportsOfflineFileAccess --------------------------------------------------------------------------------
 
     @property
-    def data(self) -> str:
+    def data_directory_path(self) -> str:
         return DATA_DIRECTORY
 
     def write_file(self, name: str, text: str, *, append: bool = False) -> None:
@@ -261,14 +274,14 @@ class ContainerServer:
         """
         if not password:
             return engine.execute_in_sidecar(self.container(), [name, *arguments])
-        return engine.execute_in_sidecar(self.container(), [name, *arguments], self.network, PGPASSWORD=password)
+        return engine.execute_in_sidecar(self.container(), [name, *arguments], self.network_name, PGPASSWORD=password)
 
     def read_setting(self, name: str) -> str:
         """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
         # -D is enough, because the container's entrypoint, node.sh, puts postgresql.conf into the data directory.
         return self.run_program("postgres", "-D", DATA_DIRECTORY, "-C", name).strip()
 
-    def copy_to(self, folder: Path) -> None:
+    def copy_data_directory_to(self, folder: Path) -> None:
         """Copy the data directory out of the container, into a new folder that the current user owns.
 
         Raises BadInput if the folder exists, and ClusterError.
@@ -277,7 +290,7 @@ class ContainerServer:
             engine.copy_from_container(self.container(), f"{DATA_DIRECTORY}/.", target)
             (target / "postmaster.pid").unlink(missing_ok=True)  # the file could keep the copy from starting
 
-    def clear(self) -> None:
+    def delete_data_directory(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
             raise ClusterError(
@@ -291,7 +304,7 @@ class ContainerServer:
     def owner_uid(self) -> int:
         return _POSTGRES_UID
 
-    def run_as_root(self, script: str) -> None:
+    def run_shell_script(self, script: str) -> None:
         """Run a shell script as root in the data directory, even if the server is down. Raises ClusterError."""
         engine.execute_as_root(self.container(), DATA_DIRECTORY, script)
 
@@ -323,7 +336,7 @@ class ContainerServer:
         except ClusterError as error:
             raise ClusterError("the server rejects its settings", node=self.name, log_tail=str(error)) from error
 
-    def discard_data(self) -> None:
+    def stop_and_mark_for_rebuild(self) -> None:
         """Stop the node, and make its next start replace its data by a base backup of the primary."""
         self.stop("immediate")
         engine.write_file(self.container(), VOLUME_MOUNT_POINT, REBUILD_FILE, "")

@@ -81,7 +81,7 @@ class Engine:
         self._container_ids.update({(cluster, node): str(container.id) for node, container in by_node.items()})
         return dict(sorted(by_node.items(), key=lambda item: int(item[0].removeprefix("pg"))))
 
-    def find(self, cluster: str, node: str) -> Container | None:
+    def find_container(self, cluster: str, node: str) -> Container | None:
         """Inspect a node's container; None if it has none. The ID is cached, because listing is slow."""
         if container_id := self._container_ids.get((cluster, node)):
             # On NotFound, list the containers again: this one may have been recreated with a new ID.
@@ -91,7 +91,7 @@ class Engine:
 
     def container(self, cluster: str, node: str) -> Container:
         """Return a node's container. Raises ClusterError if it has been removed."""
-        container = self.find(cluster, node)
+        container = self.find_container(cluster, node)
         if container is None:
             raise ClusterError(
                 "its container is gone: it was removed",
@@ -113,7 +113,7 @@ class Engine:
             volumes = self._client.volumes.list(filters={"label": f"{CLUSTER_LABEL}={cluster}"})
         return sorted(str(volume.name) for volume in volumes)
 
-    def remove(self, container: Container, volume: str) -> None:
+    def remove_container_and_volume(self, container: Container, volume: str) -> None:
         """Remove a container, running or not, and the volume with its data."""
         with translate_errors():
             container.remove(force=True)
@@ -173,19 +173,19 @@ class Engine:
             if not response.ok:
                 raise APIError(response.text, response=response, explanation=response.json().get("message"))
 
-    def disconnect(self, container: Container, network: str) -> None:
+    def disconnect_from_network(self, container: Container, network: str) -> None:
         """Disconnect a container from a network, if it is connected."""
         with translate_errors():
             if network in read_container_networks(container):
                 self._client.networks.get(network).disconnect(container)
 
-    def connect(self, container: Container, network: str, aliases: list[str]) -> None:
+    def connect_to_network(self, container: Container, network: str, aliases: list[str]) -> None:
         """Connect a container to a network under these aliases, unless it is already connected."""
         with translate_errors():
             if network not in read_container_networks(container):
                 self._client.networks.get(network).connect(container, aliases=aliases)
 
-    def stats(self, container: Container) -> dict[str, Any]:
+    def read_container_stats(self, container: Container) -> dict[str, Any]:
         """Return one reading of a container's statistics, without waiting for a second sample."""
         with translate_errors():
             reading: dict[str, Any] = self._client.api.stats(str(container.id), stream=False, one_shot=True)

@@ -73,7 +73,7 @@ class ComposeProvider:
         engine = Engine()
         return self._build_cluster(engine, name) if engine.containers(name) else None
 
-    def names(self) -> list[str]:
+    def list_cluster_names(self) -> list[str]:
         """Return the sorted names of the clusters that have containers or volumes."""
         return Engine().list_cluster_names()
 
@@ -97,7 +97,7 @@ class ComposeProvider:
 
     # --- replicas -------------------------------------------------------------------------------------------------
 
-    def rebuild(self, name: str, node: str) -> None:
+    def rebuild_replica(self, name: str, node: str) -> None:
         """Rebuild a node as a replica, replacing its data by a base backup of the current primary.
 
         Raises ClusterError if the node is the primary, or if there is no primary.
@@ -107,7 +107,7 @@ class ComposeProvider:
             cluster = self._build_cluster(engine, name)
             target = cluster.node(node)
             primary = cluster.find_rebuild_source(node)
-            _get_container_server(target).discard_data()
+            _get_container_server(target).stop_and_mark_for_rebuild()
             target.control.start()
             target.wait_ready(READY_DEADLINE_S)
             Cluster(name, self.name, [primary, target], binaries="", version="").wait_streaming(READY_DEADLINE_S)
@@ -120,7 +120,9 @@ class ComposeProvider:
             primary = cluster.primary()
             replicas = [node for node in cluster.nodes if node is not primary]
             for node in replicas:
-                engine.remove(_get_container_server(node).container(), f"labkit-{name}_{node.name}")
+                engine.remove_container_and_volume(
+                    _get_container_server(node).container(), f"labkit-{name}_{node.name}"
+                )
             with primary.session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)

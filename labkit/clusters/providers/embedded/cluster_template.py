@@ -32,7 +32,7 @@ class ClusterTemplate:
         self.replicas, self._recorded = replicas, recorded
         self._folder = state.get_cluster_folder(paths.clusters_folder(), name)
 
-    def copy(self, clusters: Path, name: str, replicas: int | None = None) -> None:
+    def create_clone(self, clusters: Path, name: str, replicas: int | None = None) -> None:
         """Create the cluster `name` in the folder `clusters` as a clone, on new ports. It may have fewer `replicas`."""
         node_count = 1 + (self.replicas if replicas is None else replicas)
         kept, left_out = self._recorded.nodes[:node_count], self._recorded.nodes[node_count:]
@@ -47,15 +47,15 @@ class ClusterTemplate:
         ports = local_ports.find_free_ports(len(kept), 0, [])
         nodes = [NodeState(n.name, port, servers / n.name, ready=True) for n, port in zip(kept, ports, strict=True)]
         for node in nodes:
-            node.log.unlink()
+            node.log_file.unlink()
         for replica in nodes[1:]:
-            settings = replica.data / "postgresql.auto.conf"
+            settings = replica.data_directory / "postgresql.auto.conf"
             text = settings.read_text(encoding="utf-8")
             assert f"port={kept[0].port}" in text
             text = text.replace(f"port={kept[0].port}", f"port={nodes[0].port}")
             settings.write_text(text.replace(str(self._recorded.servers), str(servers)), encoding="utf-8")
         for omitted in left_out:
-            shutil.rmtree(nodes[0].data / "pg_replslot" / omitted.name)
+            shutil.rmtree(nodes[0].data_directory / "pg_replslot" / omitted.name)
         shutil.copy2(self._folder / "passwords.json", cluster_folder / "passwords.json")
         state.write_cluster_state(clusters, replace(self._recorded, name=name, servers=servers, nodes=nodes))
 
@@ -67,11 +67,11 @@ class TemplateCloner:
         self.template_name = spare
         self._template: ClusterTemplate | None = None
 
-    def up(self, name: str, replicas: int) -> Cluster:
+    def start_clone(self, name: str, replicas: int) -> Cluster:
         """Bring up a new clone with `replicas` replicas. Raises as `Provider.up` does."""
         provider = EmbeddedProvider()
         if self._template is None or self._template.replicas != replicas:
             provider.down(self.template_name, purge=True)
             self._template = ClusterTemplate(self.template_name, replicas)
-        self._template.copy(paths.clusters_folder(), name)
+        self._template.create_clone(paths.clusters_folder(), name)
         return provider.up(ClusterSpec(name, replicas))

@@ -58,7 +58,7 @@ def run_initdb(
         write_secret(password_file, password, account)
         command = [
             binaries.program_path("initdb"),
-            f"--pgdata={node.data}",
+            f"--pgdata={node.data_directory}",
             f"--username={admin}",
             f"--pwfile={password_file}",
             "--auth=scram-sha-256",
@@ -102,7 +102,7 @@ def run_pg_basebackup(
         )
         command = [
             binaries.program_path("pg_basebackup"),
-            f"--pgdata={node.data}",
+            f"--pgdata={node.data_directory}",
             f"--dbname={source}",
             "--write-recovery-conf",
             f"--slot={node.name}",
@@ -127,7 +127,7 @@ def start_program(
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        **account.process_options,
+        **account.subprocess_user_options,
     )
 
 
@@ -157,7 +157,7 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, binaries: Post
     if ready and not any(node.has_data for node in ready):
         raise ClusterError("its data directory is gone or damaged", node=ready[0].name, remedy=recreate)
     for node in (node for node in ready if node.has_data):
-        major = (node.data / "PG_VERSION").read_text(encoding="utf-8").strip()
+        major = (node.data_directory / "PG_VERSION").read_text(encoding="utf-8").strip()
         if major != str(binaries.major):
             remedies = [
                 make_env_variable_remedy("LABKIT_PG_BIN", f"the folder of PostgreSQL {major}'s programs"),
@@ -184,21 +184,23 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
     primary.control.start()
     primary.wait_ready(deadline_s, database="postgres")
     with primary.session(dbname="postgres") as connection:
-        sql.create_roles(connection, DATABASE, passwords)
+        sql.create_database_and_roles(connection, DATABASE, passwords)
     with primary.session() as connection:
         sql.grant_default_privileges(connection)
         # Start a new WAL segment. A replica streams the current segment from its beginning, so it would otherwise
         # receive WAL that its copy of the data directory already contains.
         connection.execute("SELECT pg_switch_wal()")
     primary.control.stop("fast")
-    get_embedded_server(primary).state.log.unlink()  # a new cluster's log should not show this shutdown
+    get_embedded_server(primary).state.log_file.unlink()  # a new cluster's log should not show this shutdown
 
 
 def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account: ServerAccount) -> None:
     """Copy the data directory of a stopped server into all `nodes` in parallel. Raises ClusterError."""
     for node in nodes:
         create_private_node_folder(node.folder, account)
-    commands = [(node, [*processes.COPY_COMMAND, str(stopped.data), str(node.data)]) for node in nodes]
+    commands = [
+        (node, [*processes.COPY_COMMAND, str(stopped.data_directory), str(node.data_directory)]) for node in nodes
+    ]
     wait_for_programs([(node.name, start_program(command, account, node.folder)) for node, command in commands])
 
 
@@ -237,7 +239,11 @@ def fsync_in_background(nodes: Sequence[NodeState]) -> Iterator[None]:
     The files were created without fsync, and PostgreSQL syncs only those that it changes. The kernel would otherwise
     write the rest to disk later, during the first measurement.
     """
-    paths = [path for node in nodes for path in (*node.data.rglob("*"), node.data, node.folder, node.folder.parent)]
+    paths = [
+        path
+        for node in nodes
+        for path in (*node.data_directory.rglob("*"), node.data_directory, node.folder, node.folder.parent)
+    ]
     pool = ThreadPoolExecutor(_FSYNC_THREADS, "labkit-sync")
     try:
         futures = [pool.submit(_fsync_paths, paths[i : i + 64]) for i in range(0, len(paths), 64)]

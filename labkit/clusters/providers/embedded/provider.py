@@ -78,7 +78,7 @@ class EmbeddedProvider:
             return None
         return self._build_cluster(recorded, [node for node in recorded.nodes if node.ready])
 
-    def names(self) -> list[str]:
+    def list_cluster_names(self) -> list[str]:
         """Return the sorted names of the existing clusters."""
         return sorted(file.parent.name for file in paths.clusters_folder().glob("*/cluster.json"))
 
@@ -93,7 +93,7 @@ class EmbeddedProvider:
                     raise
                 recorded = None
             for node in recorded.nodes if recorded else ():
-                cpu_quota.remove_quota(node.data)
+                cpu_quota.remove_quota(node.data_directory)
             if recorded is None:
                 if purge:
                     self._remove_unrecorded_cluster(name)
@@ -108,7 +108,7 @@ class EmbeddedProvider:
 
     # --- replicas -------------------------------------------------------------------------------------------------
 
-    def rebuild(self, name: str, node: str) -> None:
+    def rebuild_replica(self, name: str, node: str) -> None:
         """Rebuild a node as a replica, replacing its data by a base backup of the current primary.
 
         Raises ClusterError if the node is the only primary, or if there is no primary that can be backed up.
@@ -126,7 +126,7 @@ class EmbeddedProvider:
             # Delete the node's data, but keep `ready` set in cluster.json. If the rebuild were interrupted with `ready`
             # cleared, the next `up` would delete the node, which by then may be streaming and hold the only copy of a
             # commit.
-            target.clear()
+            target.delete_data_directory()
             pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target.state])
             self._add_replicas(recorded, pair, [target.state], postgres, account)
             state.write_cluster_state(paths.clusters_folder(), recorded)
@@ -183,7 +183,7 @@ class EmbeddedProvider:
             state.write_cluster_state(clusters, recorded)
             # Remove any earlier cluster of this name that has lost its cluster.json.
             server_account_files.kill_processes_and_delete_folder(servers)
-            passwords = state.make_passwords(clusters, spec.name, list(ROLE_NAMES.values()))
+            passwords = state.generate_and_save_passwords(clusters, spec.name, list(ROLE_NAMES.values()))
             admin = ROLE_NAMES["admin"]
             creation.run_initdb(recorded.nodes[0], postgres, account, admin, passwords[admin], sync=False)
             initial_state = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
@@ -231,7 +231,7 @@ class EmbeddedProvider:
                             connection, replica.build_replication_settings(primary)
                         )
             else:
-                host, port = primary.upstream
+                host, port = primary.replication_address
                 creation.run_pg_basebackup(nodes, port, *login, postgres, account, host, sync=recorded.uses_fsync)
             for node in nodes:
                 cluster.node(node.name).control.start()
@@ -271,7 +271,9 @@ class EmbeddedProvider:
         cluster = self._build_cluster(recorded, recorded.nodes)
         startup_checks.start_all_nodes(cluster, READY_DEADLINE_S, without_data)
         if postgres.major >= 16 and (
-            outdated := [node.name for node in recorded.nodes if processes.was_started_without_require_auth(node.data)]
+            outdated := [
+                node.name for node in recorded.nodes if processes.was_started_without_require_auth(node.data_directory)
+            ]
         ):
             with contextlib.redirect_stdout(sys.stderr):
                 print_notice(

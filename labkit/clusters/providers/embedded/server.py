@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from labkit._internal import files, paths
+from labkit._internal import deprecation, files, paths
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
@@ -40,6 +40,13 @@ _EXTRA_HBA_FILE = "more_hba.conf"
 _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 
 
+@deprecation.accept_legacy_members(
+    describe="describe_location",
+    usage="read_resource_usage",
+    data="data_directory_path",
+    copy_to="copy_data_directory_to",
+    clear="delete_data_directory",
+)
 class EmbeddedServer:
     """The controller of one PostgreSQL server that runs as a local process.
 
@@ -47,7 +54,7 @@ class EmbeddedServer:
     SupportsFileDamage.
     """
 
-    not_measured: Mapping[str, str] = resource_usage.UNMEASURED_METRIC_REASONS
+    unmeasured_metrics: Mapping[str, str] = resource_usage.UNMEASURED_METRIC_REASONS
     can_change_port = True
     """Whether `labkit up` may move the server to another port. False if an HA manager has stored the port."""
 
@@ -57,12 +64,12 @@ class EmbeddedServer:
 
     @property
     def data_directory(self) -> Path:
-        return self.state.data
+        return self.state.data_directory
 
     @property
     def starts_as_primary(self) -> bool:
         """Whether the server's files would make it start as a primary. For a running server, use `Node.role`."""
-        return not any((self.state.data / name).exists() for name in ("standby.signal", _BACKUP_LABEL))
+        return not any((self.state.data_directory / name).exists() for name in ("standby.signal", _BACKUP_LABEL))
 
     @property
     def socket_folder(self) -> str | None:
@@ -79,7 +86,7 @@ class EmbeddedServer:
 
     def pid(self) -> int | None:
         """Return the postmaster's pid; None if it is not running."""
-        process = processes.find_postmaster(self.state.data)
+        process = processes.find_postmaster(self.state.data_directory)
         return process.pid if process else None
 
     def running(self) -> bool:
@@ -91,13 +98,13 @@ class EmbeddedServer:
         A running server is left alone, and a paused one is resumed. Raises ClusterError if the port is taken or the
         settings are rejected.
         """
-        postmaster = processes.find_postmaster(self.state.data)
+        postmaster = processes.find_postmaster(self.state.data_directory)
         if postmaster is not None:
             if postmaster.status() == psutil.STATUS_STOPPED:
                 self.resume()
             return
         self._remove_crash_leftovers()
-        if (self.state.data / _BACKUP_LABEL).exists():
+        if (self.state.data_directory / _BACKUP_LABEL).exists():
             self.write_file("standby.signal", "")
         try:
             check_port_free(self.state.name, self.state.port)
@@ -106,15 +113,15 @@ class EmbeddedServer:
                 error.remedies = (Remedy("up", "moves it to another port with its data", name="NAME"), *error.remedies)
             raise
         self.write_settings()
-        pid = processes.launch_detached(self._command(), self.account, self.state.log, self.state.folder)
+        pid = processes.launch_detached(self._command(), self.account, self.state.log_file, self.state.folder)
         # Wait for postmaster.pid, which appears shortly after the process: until then `running` returns False.
         deadline = time.monotonic() + 30.0
-        while processes.read_postmaster_pid(self.state.data) != pid:
+        while processes.read_postmaster_pid(self.state.data_directory) != pid:
             processes.reap_children()
             if not psutil.pid_exists(pid) or time.monotonic() > deadline:
                 raise ClusterError("the server did not start", node=self.state.name, log_tail=self.log_tail())
             time.sleep(0.002)
-        if quota := cpu_quota.find_quota(self.state.data):
+        if quota := cpu_quota.find_quota(self.state.data_directory):
             quota.enforce(pid)
 
     def write_settings(self) -> None:
@@ -144,7 +151,7 @@ class EmbeddedServer:
 
     def change_upstream_port(self, old_port: int, new_port: int) -> None:
         """Replace `old_port` by `new_port` in this server's primary_conninfo, whether or not it is running."""
-        file = self.state.data / "postgresql.auto.conf"
+        file = self.state.data_directory / "postgresql.auto.conf"
         before = file.read_text(encoding="utf-8") if file.exists() else ""
         after = re.sub(rf"(?m)^(primary_conninfo\b.*\bport='*){old_port}\b", rf"\g<1>{new_port}", before)
         if after != before:
@@ -154,7 +161,7 @@ class EmbeddedServer:
 
     def reload(self) -> None:
         """Send SIGHUP to the server, if it runs."""
-        if postmaster := processes.find_postmaster(self.state.data):
+        if postmaster := processes.find_postmaster(self.state.data_directory):
             processes.signal_all([postmaster], signal.SIGHUP)
 
     def _command(self) -> list[str]:
@@ -168,11 +175,11 @@ class EmbeddedServer:
             "cluster_name": self.state.name,
         }
         arguments = [word for name, value in options.items() for word in ("-c", f"{name}={value}")]
-        return [str(self.binaries / "postgres"), "-D", str(self.state.data), *arguments]
+        return [str(self.binaries / "postgres"), "-D", str(self.state.data_directory), *arguments]
 
     def stop(self, mode: StopMode = "fast") -> None:
         """Stop the server and wait until it has exited. Raises WaitTimeout."""
-        process = processes.find_postmaster(self.state.data)
+        process = processes.find_postmaster(self.state.data_directory)
         if process is None:
             return
         members = processes.list_process_tree(process)
@@ -193,12 +200,12 @@ class EmbeddedServer:
         else:
             members, timing = processes.signal_tree(process, signal.SIGKILL)
         processes.wait_for_exit(members, 10.0, self.state.name)
-        shared_memory.release_server_segments(self.state.data)
+        shared_memory.release_server_segments(self.state.data_directory)
         return timing
 
     def kill_orphaned_backends(self) -> bool:
         """Kill backends that outlived their postmaster; return whether there were any. Raises WaitTimeout."""
-        data = self.state.data
+        data = self.state.data_directory
         shared_memory.release_server_segments(data)  # frees the memory if all backends have already exited
         return not self.running() and shared_memory.is_segment_in_use(data) and processes.kill_processes_in_folder(data)
 
@@ -208,7 +215,7 @@ class EmbeddedServer:
 
     def is_paused(self) -> bool:
         with contextlib.suppress(psutil.NoSuchProcess):
-            process = processes.find_postmaster(self.state.data)
+            process = processes.find_postmaster(self.state.data_directory)
             return process is not None and process.status() == psutil.STATUS_STOPPED
         return False
 
@@ -216,14 +223,14 @@ class EmbeddedServer:
         """Send SIGCONT to all server processes. Raises ClusterError if the server is not running."""
         processes.signal_all(processes.list_process_tree(self._require_postmaster())[::-1], signal.SIGCONT)
 
-    def describe(self) -> Mapping[str, str | int | None]:
-        return {"pid": self.pid(), "data_directory": str(self.state.data), "log": str(self.state.log)}
+    def describe_location(self) -> Mapping[str, str | int | None]:
+        return {"pid": self.pid(), "data_directory": str(self.state.data_directory), "log": str(self.state.log_file)}
 
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the server log; empty if there are none."""
-        return files.read_tail(self.state.log, lines)
+        return files.read_tail(self.state.log_file, lines)
 
-    def usage(self) -> ResourceUsage:
+    def read_resource_usage(self) -> ResourceUsage:
         """Return the resource usage of the server's processes so far. Raises ClusterError if it is not running."""
         # Reuse the meter: finding the postmaster again for every reading would double the cost.
         if self._meter is None or not self._meter.process.is_running():
@@ -233,7 +240,7 @@ class EmbeddedServer:
         except psutil.NoSuchProcess:
             self._meter = None
             raise self._make_not_running_error() from None
-        if (quota := cpu_quota.find_quota(self.state.data)) and quota.is_enforced:
+        if (quota := cpu_quota.find_quota(self.state.data_directory)) and quota.is_enforced:
             return dataclasses.replace(usage, cpu_limit=quota.cpus, throttled_s=quota.throttled_s)
         return usage
 
@@ -241,28 +248,28 @@ class EmbeddedServer:
         """Set a CPU quota that lasts as long as this Python process; None lifts it. Raises ClusterError."""
         cores = psutil.cpu_count() or 1
         if cpus is None:
-            cpu_quota.remove_quota(self.state.data)
+            cpu_quota.remove_quota(self.state.data_directory)
         elif MIN_CPUS <= cpus <= cores:
-            cpu_quota.apply_quota(self.state.data, self.pid(), cpus)
+            cpu_quota.apply_quota(self.state.data_directory, self.pid(), cpus)
         else:
             reason = f"the node cannot be limited to {cpus:g} CPUs: use {MIN_CPUS} to {cores}"
             raise ClusterError(reason, node=self.state.name)
 
     def cpu_limit(self) -> float | None:
-        quota = cpu_quota.find_quota(self.state.data)
+        quota = cpu_quota.find_quota(self.state.data_directory)
         return quota.cpus if quota and quota.cpus < (psutil.cpu_count() or 1) else None
 
     def disk_usage(self) -> Mapping[str, int]:
-        return resource_usage.measure_disk_usage(self.state.data)
+        return resource_usage.measure_disk_usage(self.state.data_directory)
 
     # --- SupportsOfflineFileAccess --------------------------------------------------------------------------------
 
     @property
-    def data(self) -> str:
-        return str(self.state.data)
+    def data_directory_path(self) -> str:
+        return str(self.state.data_directory)
 
     def write_file(self, name: str, text: str, *, append: bool = False) -> None:
-        path = self.state.data / name
+        path = self.state.data_directory / name
         try:
             with path.open("a" if append else "w", encoding="utf-8") as file:
                 file.write(text)
@@ -271,7 +278,7 @@ class EmbeddedServer:
             raise ClusterError(f"{path} cannot be written ({error.strerror})", node=self.state.name) from error
 
     def remove_file(self, name: str) -> None:
-        path = self.state.data / name
+        path = self.state.data_directory / name
         try:
             path.unlink(missing_ok=True)
         except OSError as error:
@@ -279,19 +286,21 @@ class EmbeddedServer:
 
     def list_files(self, folder: str) -> list[str]:
         try:
-            return [path.name for path in (self.state.data / folder).iterdir()]
+            return [path.name for path in (self.state.data_directory / folder).iterdir()]
         except OSError as error:
-            raise ClusterError(f"{self.state.data / folder}: {error.strerror}", node=self.state.name) from error
+            raise ClusterError(
+                f"{self.state.data_directory / folder}: {error.strerror}", node=self.state.name
+            ) from error
 
     def read_file(self, name: str, offset: int, length: int) -> bytes:
         try:
-            with (self.state.data / name).open("rb") as file:
+            with (self.state.data_directory / name).open("rb") as file:
                 file.seek(offset)
                 return file.read(length)
         except FileNotFoundError:
             return b""
         except OSError as error:
-            raise ClusterError(f"{self.state.data / name}: {error.strerror}", node=self.state.name) from error
+            raise ClusterError(f"{self.state.data_directory / name}: {error.strerror}", node=self.state.name) from error
 
     def has_program(self, program: str) -> bool:
         """Return whether this PostgreSQL build includes `program`; some builds have only the server."""
@@ -304,7 +313,7 @@ class EmbeddedServer:
     def take_base_backup(self, primary: sql.Connection, settings: Mapping[str, str]) -> None:
         """Take a base backup without pg_basebackup. Raises ClusterError."""
         try:
-            low_level_backup.take_base_backup(primary, self.state.data, self.account, settings)
+            low_level_backup.take_base_backup(primary, self.state.data_directory, self.account, settings)
         except OSError as error:
             raise ClusterError(f"the primary cannot be copied: {error}", node=self.state.name) from error
 
@@ -332,25 +341,25 @@ class EmbeddedServer:
         """Return the command-line arguments with which `postgres` finds this server's settings."""
         return self._command()[1:]
 
-    def copy_to(self, folder: Path) -> None:
+    def copy_data_directory_to(self, folder: Path) -> None:
         """Copy the data directory, preserving owner and modes. Raises BadInput if `folder` exists, and ClusterError."""
         with files.create_folder_atomically(folder, f"a copy of {self.state.name}") as target:
-            command = ["cp", "-Rp", f"{self.state.data}/.", str(target)]
+            command = ["cp", "-Rp", f"{self.state.data_directory}/.", str(target)]
             result = subprocess.run(command, capture_output=True, text=True, check=False)
             if result.returncode:
                 reason = f"its data cannot be copied: {result.stderr.strip().splitlines()[-1]}"
                 raise ClusterError(reason, node=self.state.name)
             (target / "postmaster.pid").unlink(missing_ok=True)  # the file could keep the copy from starting
 
-    def clear(self) -> None:
+    def delete_data_directory(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
         if self.running():
             remedy = make_text_remedy("stop it before its data is deleted")
             raise ClusterError("the server is running", node=self.state.name, remedy=remedy)
         # A killed labkit process may have left a program, such as pg_basebackup, running in the node's folder.
         processes.kill_processes_in_folder(self.state.folder)
-        if self.state.data.exists():
-            shutil.rmtree(self.state.data)
+        if self.state.data_directory.exists():
+            shutil.rmtree(self.state.data_directory)
 
     # --- SupportsFileDamage ---------------------------------------------------------------------------------------
 
@@ -358,18 +367,20 @@ class EmbeddedServer:
     def owner_uid(self) -> int:
         return self.account.uid
 
-    def run_as_root(self, script: str) -> None:
+    def run_shell_script(self, script: str) -> None:
         """Run a shell script in the data directory. Raises ClusterError if it fails.
 
         The script runs as the user who started labkit, which need not be root. Only the Docker provider uses root.
         """
         command = ["/bin/sh", "-ec", script]
-        result = subprocess.run(command, cwd=self.state.data, capture_output=True, text=True, check=False, timeout=20)
+        result = subprocess.run(
+            command, cwd=self.state.data_directory, capture_output=True, text=True, check=False, timeout=20
+        )
         if result.returncode:
             raise ClusterError(result.stderr.strip() or f"exit {result.returncode}", node=self.state.name)
 
     def _require_postmaster(self) -> psutil.Process:
-        process = processes.find_postmaster(self.state.data)
+        process = processes.find_postmaster(self.state.data_directory)
         if process is None:
             raise self._make_not_running_error()
         return process
@@ -379,9 +390,9 @@ class EmbeddedServer:
 
     def _remove_crash_leftovers(self) -> None:
         """Kill a crashed server's leftover processes, and remove the pid and socket files that would block a start."""
-        pid_file = self.state.data / "postmaster.pid"
+        pid_file = self.state.data_directory / "postmaster.pid"
         if pid_file.exists():
-            processes.kill_processes_in_folder(self.state.data)
+            processes.kill_processes_in_folder(self.state.data_directory)
             pid_file.unlink(missing_ok=True)
         # Remove the socket and its lock file. If the pid in that file has been reused, PostgreSQL refuses to start.
         for socket_file in self.state.folder.glob(".s.PGSQL.*"):

@@ -27,12 +27,12 @@ class NodeState:
     ready: bool = False
 
     @property
-    def data(self) -> Path:
+    def data_directory(self) -> Path:
         return self.folder / "data"
 
     @property
     def has_data(self) -> bool:
-        return (self.data / "PG_VERSION").is_file()
+        return (self.data_directory / "PG_VERSION").is_file()
 
     @property
     def passfile(self) -> Path:
@@ -40,7 +40,7 @@ class NodeState:
         return self.folder / "pgpass"
 
     @property
-    def log(self) -> Path:
+    def log_file(self) -> Path:
         return self.folder / "postgresql.log"
 
 
@@ -115,7 +115,9 @@ def read_passwords(clusters: Path, name: str) -> dict[str, str]:
         raise _make_unreadable_error(file, error) from error
 
 
-def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[str, str] = {}) -> dict[str, str]:
+def generate_and_save_passwords(
+    clusters: Path, name: str, roles: list[str], known: Mapping[str, str] = {}
+) -> dict[str, str]:
     """Generate a password for each of `roles` that has none in `known`. Return the known and the new passwords.
 
     They are stored in passwords.json, which only the current user can read.
@@ -130,7 +132,7 @@ def make_passwords(clusters: Path, name: str, roles: list[str], known: Mapping[s
 
 def add_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str]:
     """Add passwords for the `roles` that have none, and return all. Raises ClusterError if the file is damaged."""
-    return make_passwords(clusters, name, roles, read_passwords(clusters, name))
+    return generate_and_save_passwords(clusters, name, roles, read_passwords(clusters, name))
 
 
 def _make_unreadable_error(file: Path, error: Exception) -> ClusterError:

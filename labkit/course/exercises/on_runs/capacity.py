@@ -10,34 +10,34 @@ from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.course.exercises.on_runs.grading import (
     RecordedRunExercise,
-    Worksheet,
+    RunResultsTable,
     build_choice_check,
     build_missing_data_error,
     build_number_check,
     parse_number,
     tolerance_bounds,
 )
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.results.store import Run
 
 _LATENCY_PARTS = ("query", "connection")
 
 
-def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_sustainable_rate(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
     answered, rate = parse_number(answer[0]), run.record.found_per_s
     if rate is None:
         raise build_missing_data_error(
             run, "a rate that met the latency limit", "with a higher `p99_limit_ms` may find one"
         )
     return [
-        RubricPoint(
+        CriterionResult(
             "most trials at this rate met the limit",
             answered <= rate * 1.001,
             "At this rate no trial met the latency limit, or most trials missed it.",
             "this run does not show that this rate meets the limit",
         ),
-        RubricPoint(
+        CriterionResult(
             "no higher rate is known to meet the limit",
             answered >= rate * 0.9,
             "A higher rate also met the limit, in most of its trials.",
@@ -62,19 +62,19 @@ def _find_dominant_latency_parts(run: Run) -> set[str]:
     return {name for name, fraction in (("query", share), ("connection", 1 - share)) if fraction > 0.4}
 
 
-def _check_plateau(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_plateau(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
     answered, levels = parse_number(answer[0]), sweep.compute_stats_by_user_count(run)
     rates = levels[levels["arm"] == levels["arm"].iloc[0]].set_index("vus")["requests_per_s"]
     share_of_best = np.interp(answered, rates.index.to_numpy(dtype=float), (rates / rates.max()).to_numpy())
     sufficient_levels = rates[(rates.index < answered) & (rates >= 0.95 * rates.max())]
     return [
-        RubricPoint(
+        CriterionResult(
             "throughput is not clearly lower than with more users",
             bool(answered >= rates.index.min() and share_of_best >= 0.85),
             "With more users, throughput was over 10 % higher.",
             "more users get clearly more requests per second",
         ),
-        RubricPoint(
+        CriterionResult(
             "fewer users would give lower throughput",
             sufficient_levels.empty,
             "Where does the curve of requests per second become flat?",
@@ -89,27 +89,27 @@ def _compute_mean_latency_bounds(run: Run) -> tuple[float, float]:
     return tolerance_bounds(float(first_arm.sort_values("vus")["mean_ms"].iloc[-1]), 0.05)
 
 
-def _build_rates_worksheet(run: Run) -> Worksheet:
+def _build_rates_worksheet(run: Run) -> RunResultsTable:
     by_rate = blocks(run).groupby("offered_per_s")["holds"]
     rows = [[f"{rate:,.0f}", f"{len(group)}", f"{group.sum()}"] for rate, group in by_rate]
     caption = f"The limit: a p99 latency of at most {run.parameter('p99_limit_ms', float):g} ms."
-    return Worksheet(caption, ["requests/s", "trials", "trials within the limit"], rows)
+    return RunResultsTable(caption, ["requests/s", "trials", "trials within the limit"], rows)
 
 
-def _build_latencies_worksheet(run: Run) -> Worksheet:
+def _build_latencies_worksheet(run: Run) -> RunResultsTable:
     rows = [
         [f"{row.offered_per_s:,.0f}", "yes" if row.holds else "no", f"{row.p99_ms:,.1f}", f"{row.service_p99_ms:,.1f}"]
         for row in iter_rows(blocks(run).sort_values("offered_per_s"))
     ]
     headers = ["requests/s", "within the limit", "p99 latency, ms", "p99 query time, ms"]
-    return Worksheet("One row per trial.", headers, rows, {"PART": _LATENCY_PARTS})
+    return RunResultsTable("One row per trial.", headers, rows, {"PART": _LATENCY_PARTS})
 
 
-def _build_users_worksheet(run: Run) -> Worksheet:
+def _build_users_worksheet(run: Run) -> RunResultsTable:
     levels = sweep.compute_stats_by_user_count(run)
     arm = levels["arm"].iloc[0]
     rows = [[f"{row.vus:,.0f}", f"{row.requests_per_s:,.0f}"] for row in iter_rows(filter_rows(levels, arm=arm))]
-    return Worksheet(f"The first arm, {arm}.", ["users", "requests/s"], rows)
+    return RunResultsTable(f"The first arm, {arm}.", ["users", "requests/s"], rows)
 
 
 EXERCISES = (

@@ -9,18 +9,18 @@ import pandas as pd
 from labkit._internal import names
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.course.exercises.on_runs.grading import (
-    ParameterField,
     RecordedRunExercise,
-    Worksheet,
+    RunParameterInputField,
+    RunResultsTable,
     build_choice_check,
     build_missing_data_error,
     require_parameter_digest,
 )
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import BadInput
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, DEFAULT_POLICIES
 from labkit.experiments.read_consistency.tables import list_anomaly_predictions
-from labkit.experiments.routing.failure_stats import route_tradeoffs
+from labkit.experiments.routing.failure_stats import tabulate_cpu_and_disruption_per_route
 from labkit.experiments.service import pool_size, request_breakdown
 from labkit.results.store import Run
 
@@ -40,7 +40,7 @@ _PART_LABELS: Mapping[str, str] = {
 }
 
 
-def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[CriterionResult]:
     """Grade the student's prediction of which read policies show each anomaly. Skip anomalies with too little data."""
     require_parameter_digest(run)
     predictions = list_anomaly_predictions(run)
@@ -53,11 +53,11 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     if not any(prediction.found for prediction in predictions):
         raise build_missing_data_error(run, "any anomaly", "with more `rounds` may find one")
     return [
-        RubricPoint(
+        CriterionResult(
             f"{prediction.anomaly_label}: you named the right policies",
-            not prediction.not_predicted and not prediction.wrongly_predicted,
+            not prediction.policies_with_unpredicted_anomaly and not prediction.policies_with_false_prediction,
             "The anomaly occurred under a policy that you did not name."
-            if prediction.not_predicted
+            if prediction.policies_with_unpredicted_anomaly
             else "You named a policy that rules out this anomaly.",
             f"{prediction.anomaly_label}: the policies that you named do not match the observed reads",
         )
@@ -66,24 +66,24 @@ def _check_predicted_anomalies(run: Run, _: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _check_pool_size(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_pool_size(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
     if not answer[0].isdecimal() or int(answer[0]) < 1:
         raise BadInput(f"{answer[0]!r} is not a number of connections")
     chosen, per_s = int(answer[0]), pool_size.tabulate_throughput_by_round_and_size(run)
     if len(per_s.columns) < 2:
         raise build_missing_data_error(run, "how many connections are enough", "with several `pool_sizes` measures it")
-    sufficient_size = pool_size.find_sufficient_size(per_s)
+    sufficient_size = pool_size.find_smallest_sufficient_pool_size(per_s)
     if sufficient_size.smallest_confirmed is None:
         remedy = "with more `step_rounds`, or larger `pool_sizes`, may show it"
         raise build_missing_data_error(run, "that a pool smaller than the largest is enough", remedy)
     return [
-        RubricPoint(
+        CriterionResult(
             f"{answer[0]} connections per node are enough",
             chosen >= sufficient_size.smallest_possible,
             "Another pool size of this run gave clearly more requests per second.",
             f"{answer[0]} connections per node are too few",
         ),
-        RubricPoint(
+        CriterionResult(
             "a smaller pool would give lower throughput",
             chosen <= sufficient_size.smallest_confirmed,
             "Above some pool size, throughput is flat: more connections only move the queue into the database.",
@@ -109,38 +109,38 @@ def _find_largest_latency_parts(run: Run) -> set[str]:
 
 
 def _list_route_names(run: Run) -> list[str]:
-    return [str(route) for route in route_tradeoffs(run)["route"]]
+    return [str(route) for route in tabulate_cpu_and_disruption_per_route(run)["route"]]
 
 
 def _find_most_available_routes(run: Run) -> set[str]:
     """Return the routes on which reads failed or hung for the shortest time. Times within 0.1 s count as equal."""
-    results = route_tradeoffs(run).dropna(subset=["bad_s"])
+    results = tabulate_cpu_and_disruption_per_route(run).dropna(subset=["bad_s"])
     if results.empty:
         raise build_missing_data_error(run, "what happens during failures", "with `trials` above 0 measures it")
     return set(results.loc[results["bad_s"] <= results["bad_s"].min() + 0.1, "route"])
 
 
-def _build_pool_size_worksheet(run: Run) -> Worksheet:
+def _build_pool_size_worksheet(run: Run) -> RunResultsTable:
     per_s = pool_size.tabulate_throughput_by_round_and_size(run)
     rows = [[f"{size}", *(f"{rate:,.0f}" for rate in per_s[size])] for size in per_s.columns]
     headers = ["connections", *(f"round {number + 1}" for number in range(len(per_s)))]
-    return Worksheet("Requests per second.", headers, rows)
+    return RunResultsTable("Requests per second.", headers, rows)
 
 
-def _build_latency_worksheet(run: Run) -> Worksheet:
+def _build_latency_worksheet(run: Run) -> RunResultsTable:
     breakdown = _read_latency_breakdown(run)
     ends_ms = breakdown["ms"].cumsum()
     rows = [[_PART_LABELS[part], f"{ms:,.2f}"] for part, ms in zip(breakdown["part"], ends_ms, strict=True)]
     caption = "The path of an average request, in milliseconds since it was sent."
-    return Worksheet(caption, ["part", "ends at"], rows, {"PART": list(_PART_LABELS.values())})
+    return RunResultsTable(caption, ["part", "ends at"], rows, {"PART": list(_PART_LABELS.values())})
 
 
-def _build_routes_worksheet(run: Run) -> Worksheet:
-    results = route_tradeoffs(run).dropna(subset=["bad_s"])
+def _build_routes_worksheet(run: Run) -> RunResultsTable:
+    results = tabulate_cpu_and_disruption_per_route(run).dropna(subset=["bad_s"])
     rows = [[str(row.route), f"{row.cpu_us:,.0f}", f"{row.bad_s:.1f}"] for row in iter_rows(results)]
     headers = ["route", "CPU per request, µs", "seconds with reads that fail or hang"]
     caption = "CPU in normal operation, and downtime over one failure of each kind."
-    return Worksheet(caption, headers, rows, {"ROUTE": _list_route_names(run)})
+    return RunResultsTable(caption, headers, rows, {"ROUTE": _list_route_names(run)})
 
 
 EXERCISES = (
@@ -151,7 +151,9 @@ EXERCISES = (
         experiment="read-consistency",
         check=_check_predicted_anomalies,
         parameter_fields=tuple(
-            ParameterField(names.expectation_parameter_name(anomaly), _ANOMALY_LABELS[anomaly], DEFAULT_POLICIES)
+            RunParameterInputField(
+                names.anomaly_prediction_parameter_name(anomaly), _ANOMALY_LABELS[anomaly], DEFAULT_POLICIES
+            )
             for anomaly in ANOMALIES
         ),
         preset_overrides=(f"policies={','.join(DEFAULT_POLICIES)}",),

@@ -10,9 +10,9 @@ import pandas as pd
 
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.course.exercises.on_runs.grading import (
-    ParameterField,
     RecordedRunExercise,
-    Worksheet,
+    RunParameterInputField,
+    RunResultsTable,
     build_missing_data_error,
     build_number_check,
     build_prediction_check,
@@ -20,7 +20,7 @@ from labkit.course.exercises.on_runs.grading import (
     require_choice,
     tolerance_bounds,
 )
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.experiments.durability_matrix.findings import summarize_by_mode_level_and_fault
 from labkit.experiments.failover import findings as failover
 from labkit.experiments.managed_failover import findings as managed
@@ -72,13 +72,13 @@ class _ReplicationSettingResult:
     commit_ms: float
 
     @property
-    def safe(self) -> bool:
+    def lost_no_rows(self) -> bool:
         return self.audited_trials > 0 and not self.lossy_trials
 
-    def grade_no_rows_lost(self) -> RubricPoint:
-        return RubricPoint(
+    def grade_no_rows_lost(self) -> CriterionResult:
+        return CriterionResult(
             f"{self.name} lost no acknowledged row in this run",
-            self.safe,
+            self.lost_no_rows,
             "Count the trials that lost rows, over all faults.",
             f"this run does not show that {self.name} loses no rows",
         )
@@ -93,15 +93,15 @@ def _summarize_by_replication_setting(run: Run) -> dict[str, _ReplicationSetting
     return settings
 
 
-def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
     settings = _summarize_by_replication_setting(run)
     setting = settings[require_choice(settings, answer[0])]
-    safe = [other.commit_ms for other in settings.values() if other.safe]
+    safe = [other.commit_ms for other in settings.values() if other.lost_no_rows]
     if not safe:
         raise build_missing_data_error(run, "a mode and level that lost nothing", "with the mode `ANY 1` may show one")
     return [
         setting.grade_no_rows_lost(),
-        RubricPoint(
+        CriterionResult(
             "no other safe setting has clearly faster commits",
             setting.commit_ms <= _LATENCY_TOLERANCE * min(safe),
             "Compare the median commit latencies.",
@@ -110,14 +110,14 @@ def _check_fastest_safe_setting(run: Run, answer: Sequence[str]) -> list[RubricP
     ]
 
 
-def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_loss_bound(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
     """Check the student's 95 % upper confidence bound on the share of failovers that lose rows."""
     settings = _summarize_by_replication_setting(run)
     setting, percent = settings[require_choice(settings, answer[0])], parse_number(answer[1])
     low, high = tolerance_bounds(100 * proportion_upper_bound(setting.lossy_trials, setting.audited_trials), 0.15)
     return [
         setting.grade_no_rows_lost(),
-        RubricPoint(
+        CriterionResult(
             f"up to {answer[1]} % of such failovers could still lose a row",
             low <= percent <= high,
             "If losses were that common, how often would you see none in as many trials as this run has, all faults "
@@ -136,7 +136,7 @@ def _select_recovered_outages(run: Run) -> pd.DataFrame:
     return recovered
 
 
-def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
     """Check that the student named the failover phase with the longest median duration over all write outages."""
     recovered = _select_recovered_outages(run)
     manager = require_choice(list(dict.fromkeys(recovered["manager"])), answer[0])
@@ -146,7 +146,7 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
         raise build_missing_data_error(run, f"all phases of {manager}")
     durations = ends.diff(axis=1).fillna(ends).set_axis(list(_PHASES), axis=1).median()
     return [
-        RubricPoint(
+        CriterionResult(
             f"with {manager}, the longest phase is `{phase}`",
             bool(durations[phase] >= 0.9 * durations.max()),
             "The phases follow one another, from the fault to the first row that is written again. Each begins "
@@ -156,27 +156,27 @@ def _check_longest_phase(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _build_audit_worksheet(run: Run) -> Worksheet:
+def _build_audit_worksheet(run: Run) -> RunResultsTable:
     other = failover.audit_all_servers(run).get("other")
     if other is None:
         raise build_missing_data_error(run, "which rows the other replica had", "with two replicas shows it")
     kept, lost = other.counts["kept"] or 0, other.counts["lost"] or 0
     headers = ["acknowledged by the old primary", "found on the other replica"]
     rows = [[f"{kept + lost:,}", f"{kept:,}"]]
-    return Worksheet("Numbers of rows, from looking up each acknowledged key.", headers, rows)
+    return RunResultsTable("Numbers of rows, from looking up each acknowledged key.", headers, rows)
 
 
-def _build_settings_worksheet(run: Run) -> Worksheet:
+def _build_settings_worksheet(run: Run) -> RunResultsTable:
     settings = _summarize_by_replication_setting(run)
     rows = [
         [setting.name, f"{setting.audited_trials}", f"{setting.lossy_trials}", f"{setting.commit_ms:.3f}"]
         for setting in settings.values()
     ]
     headers = ["mode/level", "failovers", "failovers with a loss", "median commit, ms"]
-    return Worksheet("Each row covers the trials of all faults.", headers, rows, {"MODE/LEVEL": list(settings)})
+    return RunResultsTable("Each row covers the trials of all faults.", headers, rows, {"MODE/LEVEL": list(settings)})
 
 
-def _build_phases_worksheet(run: Run) -> Worksheet:
+def _build_phases_worksheet(run: Run) -> RunResultsTable:
     recovered = _select_recovered_outages(run).dropna(subset=_PHASE_END_COLUMNS)
     rows = [
         [row["manager"], row["fault"], *(f"{row[end]:,.0f}" for end in _PHASE_END_COLUMNS)]
@@ -184,7 +184,7 @@ def _build_phases_worksheet(run: Run) -> Worksheet:
     ]
     headers = ["manager", "fault", "noticed", "chosen", "promoted", "written again"]
     choices = {"MANAGER": list(dict.fromkeys(recovered["manager"])), "PHASE": list(_PHASES)}
-    return Worksheet("When each phase ended, in milliseconds after the fault.", headers, rows, choices)
+    return RunResultsTable("When each phase ended, in milliseconds after the fault.", headers, rows, choices)
 
 
 EXERCISES = (
@@ -197,7 +197,7 @@ EXERCISES = (
         check=build_prediction_check(
             "expect_outage_ms", "ms", _read_outage_bounds_ms, "Which step of a failover takes the longest?"
         ),
-        parameter_fields=(ParameterField("expect_outage_ms", "I expect an outage of (ms)"),),
+        parameter_fields=(RunParameterInputField("expect_outage_ms", "I expect an outage of (ms)"),),
         guide=TeachingNotes(
             difficulty="easy",
             minutes=2,
@@ -224,7 +224,7 @@ EXERCISES = (
             "Which steps does a synchronous commit wait for before it is acknowledged?",
             above=1.0,
         ),
-        parameter_fields=(ParameterField("expect_times", "I expect commit latency to rise by (factor)"),),
+        parameter_fields=(RunParameterInputField("expect_times", "I expect commit latency to rise by (factor)"),),
         guide=TeachingNotes(
             difficulty="medium",
             minutes=3,

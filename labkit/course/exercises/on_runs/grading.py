@@ -7,18 +7,18 @@ from dataclasses import dataclass, field
 
 from labkit._internal.remedies import Remedy
 from labkit.analysis.formatting import format_measurement
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import BadInput, RunError
 from labkit.results.store import Run, RunStore
 
 PREDICTION_FACTOR = 2.0
 """A prediction counts as correct if it is within this factor of the measured value."""
 
-GradingFunction = Callable[[Run, Sequence[str]], list[RubricPoint]]
+GradingFunction = Callable[[Run, Sequence[str]], list[CriterionResult]]
 
 
 @dataclass(frozen=True)
-class Worksheet:
+class RunResultsTable:
     """A table of a run's results, from which the student works out the answer.
 
     `choices` maps the name of each multiple-choice answer field to its options.
@@ -31,7 +31,7 @@ class Worksheet:
 
 
 @dataclass(frozen=True)
-class ParameterField:
+class RunParameterInputField:
     """An input field for a run parameter that the student sets before the run.
 
     Attributes:
@@ -67,8 +67,8 @@ class RecordedRunExercise:
     experiment: str
     check: GradingFunction
     guide: TeachingNotes
-    worksheet: Callable[[Run], Worksheet] | None = None
-    parameter_fields: tuple[ParameterField, ...] = ()
+    worksheet: Callable[[Run], RunResultsTable] | None = None
+    parameter_fields: tuple[RunParameterInputField, ...] = ()
     preset_overrides: tuple[str, ...] = ()
     needs_several_runs: bool = False
     answer: tuple[str, ...] = ()
@@ -77,14 +77,14 @@ class RecordedRunExercise:
     lesson: str = ""
     repeats_lesson_question: bool = False
 
-    def grade_own_runs(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[RubricPoint]]:
+    def select_and_grade_student_run(self, store: RunStore, answer: Sequence[str]) -> tuple[Run, list[CriterionResult]]:
         """Grade the exercise against one of the student's runs, and return that run and the result of each requirement.
 
         A typed answer is graded against the newest suitable run. If the exercise has no typed answer, its task is to
         record a run. In that case, use the run that meets the most requirements: the newest run may have been recorded
         for the lesson instead. Raises RunError if no run is suitable.
         """
-        graded: list[tuple[Run, list[RubricPoint]]] = []
+        graded: list[tuple[Run, list[CriterionResult]]] = []
         errors: list[RunError] = []
         # If there are no runs, call `store.latest` only to have it raise its RunError.
         for name in store.ids(self.experiment)[::-1] or [store.latest(self.experiment).id]:
@@ -109,11 +109,11 @@ def build_number_check(template: str, measured: Callable[[Run], tuple[float, flo
     `template` is the feedback text, with {} in place of the number.
     """
 
-    def grade_answer(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+    def grade_answer(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
         number = parse_number(answer[0])
         low, high = measured(run)
         claim = template.format(format_measurement(number))
-        return [RubricPoint(claim, low <= number <= high, hint, f"this run does not show that {claim}")]
+        return [CriterionResult(claim, low <= number <= high, hint, f"this run does not show that {claim}")]
 
     return grade_answer
 
@@ -127,10 +127,10 @@ def build_choice_check(
     in place of the answer.
     """
 
-    def grade_answer(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+    def grade_answer(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
         choice = require_choice(choices(run), answer[0])
         claim = template.format(choice)
-        return [RubricPoint(claim, choice in accepted(run), hint, f"`{choice}` is not what this run shows")]
+        return [CriterionResult(claim, choice in accepted(run), hint, f"`{choice}` is not what this run shows")]
 
     return grade_answer
 
@@ -145,13 +145,13 @@ def build_prediction_check(
     predictions from 1.2 to 1.8 are accepted. `hint` is offered after a wrong prediction.
     """
 
-    def grade_answer(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+    def grade_answer(run: Run, _: Sequence[str]) -> list[CriterionResult]:
         require_parameter_digest(run)
         low, high = measured(run)
         if high <= above:
             raise build_missing_data_error(run, f"more than {format_measurement(above)} {unit}")
         expected = float(run.parameters.get(parameter) or 0)
-        predicted = RubricPoint(
+        predicted = CriterionResult(
             "a prediction was made before the run",
             expected > 0,
             f"Set the parameter `{parameter}` to what you expect, then run the experiment.",
@@ -164,7 +164,7 @@ def build_prediction_check(
         direction_hint = f"The measured value was {'less' if expected > high else 'more'}. {hint}"
         return [
             predicted,
-            RubricPoint(
+            CriterionResult(
                 f"{format_measurement(expected)} {unit} is near what was measured",
                 is_close,
                 direction_hint,

@@ -11,8 +11,13 @@ from typing import get_args
 from labkit._internal.names import BuiltInScript
 from labkit.analysis import frames
 from labkit.analysis.statistics import compare
-from labkit.course.exercises.on_runs.grading import ParameterField, RecordedRunExercise, Worksheet, parse_number
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.on_runs.grading import (
+    RecordedRunExercise,
+    RunParameterInputField,
+    RunResultsTable,
+    parse_number,
+)
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import RunError
 from labkit.results.checkers.expect_comments import match_expect_comment
 from labkit.results.schema import LoadBlock
@@ -22,14 +27,14 @@ _IGNORED_PARAMETERS = ("seed",)
 """Parameters that are ignored when runs are compared, because they only affect random values."""
 _MAX_LISTED_RUNS = 8
 _SHORT_RUN = ("interventions_s=0", "arms=primary-only,replicas-round-robin")
-_TABLES_FIELD = ParameterField(
+_TABLES_FIELD = RunParameterInputField(
     "setup",
     "Your tables",
     file="tables.sql",
     initial_text="CREATE TABLE orders (id integer PRIMARY KEY, customer integer, total numeric);\n"
     "INSERT INTO orders SELECT n, n % 500, n % 90 + 10 FROM generate_series(1, 10000) AS n;",
 )
-_SCRIPT_FIELD = ParameterField(
+_SCRIPT_FIELD = RunParameterInputField(
     "workload",
     "Your script",
     file="mine.sql",
@@ -41,19 +46,19 @@ def _list_changed_parameters(a: Sequence[Run], b: Sequence[Run]) -> list[str]:
     return [name for name in compare.parameters(a, b)["parameter"] if name not in _IGNORED_PARAMETERS]
 
 
-def _check_single_parameter_change(_: Run, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_single_parameter_change(_: Run, answer: Sequence[str]) -> list[CriterionResult]:
     a, b = compare.sides(*answer)
     changed = _list_changed_parameters(a, b)
     rates = compare.runs(a, b, ["requests_per_s"])
     differs = bool(((rates["relative_low"] > 0) | (rates["relative_high"] < 0)).any())
     return [
-        RubricPoint(
+        CriterionResult(
             "the baseline and the candidate each have three runs or more",
             min(len(a), len(b)) >= compare.MIN_SAMPLES_FOR_INTERVAL,
             "A run counts as one sample, however long it is. Specify several runs, separated by commas.",
             "the baseline or the candidate has fewer than three runs",
         ),
-        RubricPoint(
+        CriterionResult(
             "exactly one parameter differs between baseline and candidate",
             len(changed) == 1,
             "If two things change, which of them made the difference?"
@@ -61,7 +66,7 @@ def _check_single_parameter_change(_: Run, answer: Sequence[str]) -> list[Rubric
             else "All runs have the same parameters.",
             f"{len(changed)} parameters differ between baseline and candidate, not one",
         ),
-        RubricPoint(
+        CriterionResult(
             "the difference in requests per second is significant",
             differs,
             "Every confidence interval includes zero: try a larger change, or more runs.",
@@ -70,23 +75,23 @@ def _check_single_parameter_change(_: Run, answer: Sequence[str]) -> list[Rubric
     ]
 
 
-def _check_own_script(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+def _check_own_script(run: Run, _: Sequence[str]) -> list[CriterionResult]:
     headline = frames.headline(run)
     return [
-        RubricPoint(
+        CriterionResult(
             "the workload is your own script",
             bool(_list_own_script_names(run)),
             "Set `workload` to a file with the statements to measure; see docs/own_queries.md for an example.",
             "the workload of this run is not your own script",
         ),
-        RubricPoint(
+        CriterionResult(
             "the script ran on the primary alone and on replicas",
             len(headline["arm"].unique()) > 1,
             "Statements that write stay on the primary, so replicas cannot be compared with it.",
             "this run does not compare the primary with replicas",
         ),
         _grade_no_failed_requests(run),
-        RubricPoint(
+        CriterionResult(
             "differences have confidence intervals",
             bool(compare.arms(run, ["requests_per_s"])["relative_low"].notna().any()),
             "With fewer than three rounds a difference cannot be distinguished from chance.",
@@ -109,10 +114,10 @@ def _read_recorded_scripts(run: Run) -> str:
     return "\n".join(read_script(run, name) for name in _list_own_script_names(run))
 
 
-def _check_script_has_expect_comment(run: Run, _: Sequence[str]) -> list[RubricPoint]:
+def _check_script_has_expect_comment(run: Run, _: Sequence[str]) -> list[CriterionResult]:
     comments = [line.rpartition("--")[2] for line in _read_recorded_scripts(run).splitlines() if "--" in line]
     return [
-        RubricPoint(
+        CriterionResult(
             "the script checks its query results",
             any(match_expect_comment(comment) for comment in comments),
             "Put an `-- expect` comment after a statement to specify its result; see docs/own_queries.md.",
@@ -122,8 +127,8 @@ def _check_script_has_expect_comment(run: Run, _: Sequence[str]) -> list[RubricP
     ]
 
 
-def _grade_no_failed_requests(run: Run) -> RubricPoint:
-    return RubricPoint(
+def _grade_no_failed_requests(run: Run) -> CriterionResult:
+    return CriterionResult(
         "every request succeeded",
         int(frames.headline(run)["errors"].sum()) == 0,
         "Some requests failed; the report says with which SQLSTATE.",
@@ -131,20 +136,20 @@ def _grade_no_failed_requests(run: Run) -> RubricPoint:
     )
 
 
-def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[CriterionResult]:
     """Grade the student's answer to how much throughput changed since the previous run (first workload and arm)."""
     (before,), _ = compare.sides("previous", str(run.path))
     changed = _list_changed_parameters([before], [run])
     first, second = (float(frames.headline(compared)["requests_per_s"].iloc[0]) for compared in (before, run))
     difference, given = 100 * abs(second / first - 1), parse_number(answer[0])
     return [
-        RubricPoint(
+        CriterionResult(
             "the last two runs have the same parameters",
             not changed,
             "Run the experiment again, without changing a parameter.",
             "the last two runs have different parameters",
         ),
-        RubricPoint(
+        CriterionResult(
             f"their requests per second differ by {answer[0]} %",
             abs(abs(given) - difference) <= 0.5,
             "On the first arm, by what percentage does the later run's throughput differ from the earlier run's?",
@@ -153,7 +158,7 @@ def _check_repeated_run(run: Run, answer: Sequence[str]) -> list[RubricPoint]:
     ]
 
 
-def _build_recent_runs_worksheet(run: Run) -> Worksheet:
+def _build_recent_runs_worksheet(run: Run) -> RunResultsTable:
     """Tabulate the throughput of `run` and of the runs before it, with the parameters that differ from `run`."""
     store, rows = RunStore(run.path.parents[1]), []
     for name in [name for name in store.ids(run.experiment) if name <= run.id][-_MAX_LISTED_RUNS:]:
@@ -164,7 +169,7 @@ def _build_recent_runs_worksheet(run: Run) -> Worksheet:
             for rate in frames.headline(other)["requests_per_s"].iloc[:1]:
                 rows.append([other.id.rpartition("-")[2], differs or "nothing", f"{rate:,.0f}"])
     headers = ["run", "what differs from the newest", "requests/s"]
-    return Worksheet("The last runs, oldest first: the first workload on the first arm.", headers, rows)
+    return RunResultsTable("The last runs, oldest first: the first workload on the first arm.", headers, rows)
 
 
 EXERCISES = (
@@ -177,7 +182,7 @@ EXERCISES = (
         check=_check_single_parameter_change,
         answer=("RUNS_A", "RUNS_B"),
         worksheet=_build_recent_runs_worksheet,
-        parameter_fields=(ParameterField("", "Change for the next run (name=value, or nothing)"),),
+        parameter_fields=(RunParameterInputField("", "Change for the next run (name=value, or nothing)"),),
         preset_overrides=(*_SHORT_RUN, "workloads=get-user"),
         needs_several_runs=True,
         guide=TeachingNotes(

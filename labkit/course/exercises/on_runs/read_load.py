@@ -12,7 +12,7 @@ from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.paired_changes import build_arm_comparison_rows
 from labkit.course.exercises.on_runs.grading import (
     RecordedRunExercise,
-    Worksheet,
+    RunResultsTable,
     build_choice_check,
     build_missing_data_error,
     build_number_check,
@@ -73,7 +73,7 @@ def _compute_speedup_bounds(run: Run) -> tuple[float, float]:
 
 
 def _compute_overall_p99_bounds(run: Run) -> tuple[float, float]:
-    return tolerance_bounds(float(honesty.compare_averaged_p99(run, OPEN_LOOP)["pooled_ms"].iloc[0]), 0.02)
+    return tolerance_bounds(float(honesty.compare_averaged_with_true_p99(run, OPEN_LOOP)["pooled_ms"].iloc[0]), 0.02)
 
 
 def _count_false_positives(run: Run) -> tuple[float, float]:
@@ -92,7 +92,7 @@ def _format_interval(low: float, high: float) -> str:
     return "none" if pd.isna(low) else f"{_format_change(low)} … {_format_change(high)}"
 
 
-def _build_throughput_change_worksheet(run: Run) -> Worksheet:
+def _build_throughput_change_worksheet(run: Run) -> RunResultsTable:
     """Tabulate the throughput with and without replicas.
 
     Use the estimates from the run's summary chart. With plain means, the table would contradict that chart.
@@ -108,18 +108,18 @@ def _build_throughput_change_worksheet(run: Run) -> Worksheet:
         for row in build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[:1]
     ]
     headers = ["query", "primary alone", "replicas", "change", "95 % confidence interval"]
-    return Worksheet("Requests per second.", headers, rows, {"ANSWER": _DIRECTIONS})
+    return RunResultsTable("Requests per second.", headers, rows, {"ANSWER": _DIRECTIONS})
 
 
-def _build_pool_usage_worksheet(run: Run) -> Worksheet:
+def _build_pool_usage_worksheet(run: Run) -> RunResultsTable:
     headline = filter_rows(frames.headline(run), arm=PRIMARY_ONLY).iloc[:1]
     busy = filter_rows(frames.utilisation(run), arm=PRIMARY_ONLY)["pool_busy"].iloc[:1]
     counts = [f"{run.parameter(name, int):,}" for name in ("vus", "connections")]
     rows = [[load, *counts, f"{100 * share:.0f} %"] for load, share in zip(headline["workload"], busy, strict=False)]
-    return Worksheet("The primary alone.", ["load", "users", "connections", "connections in use"], rows)
+    return RunResultsTable("The primary alone.", ["load", "users", "connections", "connections in use"], rows)
 
 
-def _build_cpu_budgets_worksheet(run: Run) -> Worksheet:
+def _build_cpu_budgets_worksheet(run: Run) -> RunResultsTable:
     rows = [
         [
             "shared" if pd.isna(row.node_cpus) else "limited",
@@ -130,17 +130,19 @@ def _build_cpu_budgets_worksheet(run: Run) -> Worksheet:
         for row in iter_rows(cpu_budget.compute_speedups(run))
     ]
     caption = "Requests per second, as a ratio to the primary alone under the same budget."
-    return Worksheet(caption, ["budget", "nodes", "ratio", "95 % confidence interval"], rows, {"BUDGET": _BUDGETS})
+    return RunResultsTable(
+        caption, ["budget", "nodes", "ratio", "95 % confidence interval"], rows, {"BUDGET": _BUDGETS}
+    )
 
 
-def _build_limited_cpu_worksheet(run: Run) -> Worksheet:
+def _build_limited_cpu_worksheet(run: Run) -> RunResultsTable:
     limited = cpu_budget.compute_speedups(run).dropna(subset=["node_cpus"])
     rows = [[row.arm, f"{row.nodes}", f"{row.requests_per_s:,.0f}"] for row in iter_rows(limited)]
-    return Worksheet("Each node has a CPU budget of its own.", ["arm", "nodes", "requests/s"], rows)
+    return RunResultsTable("Each node has a CPU budget of its own.", ["arm", "nodes", "requests/s"], rows)
 
 
-def _build_percentiles_worksheet(run: Run) -> Worksheet:
-    spans = honesty.compare_averaged_p99(run, OPEN_LOOP)
+def _build_percentiles_worksheet(run: Run) -> RunResultsTable:
+    spans = honesty.compare_averaged_with_true_p99(run, OPEN_LOOP)
     rows = [
         [OPEN_LOOP, f"the mean of the p99s of each {row.span_s:g} s", f"{row.averaged_ms:,.2f}"]
         for row in iter_rows(spans)
@@ -148,15 +150,19 @@ def _build_percentiles_worksheet(run: Run) -> Worksheet:
     for row in iter_rows(filter_rows(frames.headline(run), arm=OPEN_LOOP).iloc[:1]):
         rows.append([OPEN_LOOP, "all requests, from when they were due", f"{spans['pooled_ms'].iloc[0]:,.2f}"])
         rows.append([OPEN_LOOP, "all requests, from when they were sent", f"{row.service_p99_ms:,.2f}"])
-    return Worksheet("Different ways to compute the p99 latency of this load.", ["load", "computed from", "ms"], rows)
+    return RunResultsTable(
+        "Different ways to compute the p99 latency of this load.", ["load", "computed from", "ms"], rows
+    )
 
 
-def _build_self_comparisons_worksheet(run: Run) -> Worksheet:
+def _build_self_comparisons_worksheet(run: Run) -> RunResultsTable:
     rows = [
         [f"{number}", _format_change(row.relative), _format_interval(row.relative_low, row.relative_high)]
         for number, row in enumerate(iter_rows(honesty.compare_server_with_itself(run)), 1)
     ]
-    return Worksheet("One server compared with itself.", ["comparison", "change", "95 % confidence interval"], rows)
+    return RunResultsTable(
+        "One server compared with itself.", ["comparison", "change", "95 % confidence interval"], rows
+    )
 
 
 EXERCISES = (

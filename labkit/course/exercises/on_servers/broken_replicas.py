@@ -17,7 +17,7 @@ from labkit.course.exercises.on_servers.exercise import (
     is_streaming_from,
     parse_node_and_rows,
 )
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import ClusterError
 
 
@@ -25,30 +25,30 @@ def _pause_replay(cluster: Cluster) -> None:
     """Pause WAL replay on a random replica, then insert a random number of rows."""
     rows = ExerciseRows(100 + secrets.randbelow(900))
     with cluster.primary().session() as primary:
-        rows.create(primary)
-        rows.write(primary, 0, 50)
+        rows.recreate_empty_table(primary)
+        rows.insert_rows(primary, 0, 50)
         cluster.wait_for_catchup(20)
         stale = secrets.choice(cluster.replicas())
         with stale.session() as replica:
             replica.execute("SELECT pg_wal_replay_pause()")
-        rows.write(primary, 50, len(rows.words))
+        rows.insert_rows(primary, 50, len(rows.words))
     cluster.without(stale.name).wait_for_catchup(20)
 
 
-def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_stale_replica(cluster: Cluster, answer: Sequence[str]) -> list[CriterionResult]:
     node_name, missing = parse_node_and_rows(cluster, answer)
     on_primary = count_rows(cluster.primary())
     behind = {node.name: on_primary - count_rows(node) for node in cluster.replicas()}
     if not any(behind.values()):
         raise ClusterError("no replica is stale any more", remedy=make_text_remedy("begin the exercise again"))
     return [
-        RubricPoint(
+        CriterionResult(
             f"{node_name} is stale",
             behind.get(node_name, 0) > 0,
             "Count the rows on each server, or compare the replicas' `replay_lsn`.",
             f"{node_name} is not the stale replica",
         ),
-        RubricPoint(
+        CriterionResult(
             f"{missing} rows are missing on that replica",
             missing in {rows for rows in behind.values() if rows},
             "Count the rows of the table `exercise` on the primary and on the stale replica.",
@@ -71,7 +71,7 @@ def _drop_slot(cluster: Cluster) -> None:
 _COUNT_ACTIVE_SLOTS = "SELECT count(*) FROM pg_replication_slots WHERE active AND NOT temporary"
 
 
-def _check_replicas_stream_with_slots(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
+def _check_replicas_stream_with_slots(cluster: Cluster, _: Sequence[str]) -> list[CriterionResult]:
     primary = cluster.primary()
     replicas = [node for node in cluster.nodes if node is not primary]
     streaming = [node.name for node in replicas if node.control.running() and is_streaming_from(node, primary)]
@@ -84,13 +84,13 @@ def _check_replicas_stream_with_slots(cluster: Cluster, _: Sequence[str]) -> lis
         # After primary_slot_name is set, the replica streams without the slot for a moment.
         uses_slots = becomes_true_within(all_replicas_use_slots, RELOAD_DELAY_S)
     return [
-        RubricPoint(
+        CriterionResult(
             "every replica streams from the primary",
             len(streaming) == len(replicas),
             "The end of a replica's log shows what it requests from the primary, and the error that it gets.",
             "a replica does not stream from the primary",
         ),
-        RubricPoint(
+        CriterionResult(
             "the primary retains the WAL that each replica still needs",
             uses_slots,
             "A replica that is down for an hour would come back to a primary without the WAL of that hour. What makes "

@@ -23,7 +23,7 @@ from labkit.course.exercises.on_servers.exercise import (
     kill_primary_and_promote,
     parse_node_and_rows,
 )
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import BadInput, ClusterError
 
 _HANGING_SERVER_HINT = (
@@ -42,24 +42,24 @@ def _fail_over(cluster: Cluster) -> None:
     """Kill the primary, promote a random replica, and point the other replica at the new primary."""
     primary, rows = cluster.primary(), ExerciseRows(100 + secrets.randbelow(900))
     with primary.session() as connection:
-        rows.create(connection)
-        rows.write(connection, 0, len(rows.words))
+        rows.recreate_empty_table(connection)
+        rows.insert_rows(connection, 0, len(rows.words))
     promoted = kill_primary_and_promote(cluster)
     (other,) = cluster.without(promoted.name).replicas()
     other.repoint(promoted)
 
 
-def _check_primary_answer(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_primary_answer(cluster: Cluster, answer: Sequence[str]) -> list[CriterionResult]:
     node_name, rows = parse_node_and_rows(cluster, answer)
     primary = cluster.primary()
     return [
-        RubricPoint(
+        CriterionResult(
             f"{node_name} is the primary",
             node_name == primary.name,
             "Check on each server whether it is in recovery.",
             f"{node_name} is not the primary",
         ),
-        RubricPoint(
+        CriterionResult(
             f"the primary has {rows} rows in the table `exercise`",
             rows == count_rows(primary),
             "Count the rows on the server that accepts writes.",
@@ -68,7 +68,7 @@ def _check_primary_answer(cluster: Cluster, answer: Sequence[str]) -> list[Rubri
     ]
 
 
-def _check_reader_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_reader_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[CriterionResult]:
     """Check that the connection string balances over the replicas, and still works while either one is frozen."""
     (conninfo,) = answer
     replicas = cluster.replicas()
@@ -82,14 +82,14 @@ def _check_reader_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
         if not reaches_other[-1]:
             break
     return [
-        RubricPoint(
+        CriterionResult(
             "with all servers up, new connections lead to both replicas, and to no other server",
             reached_ports == ports,
             "libpq uses the first suitable host unless load balancing is on (version 16 or later). You can also "
             "specify which kind of server is acceptable.",
             "new connections miss a replica, or reach the primary",
         ),
-        RubricPoint(
+        CriterionResult(
             f"while either replica hangs, a new connection reaches the other within {CONNECT_LIMIT_S:g} s",
             all(reaches_other),
             _HANGING_SERVER_HINT,
@@ -98,7 +98,7 @@ def _check_reader_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
     ]
 
 
-def _check_writer_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[RubricPoint]:
+def _check_writer_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[CriterionResult]:
     (conninfo,) = answer
     primary, replicas = cluster.primary().port, cluster.replicas()
     reached = {_reached_port(cluster, conninfo)}
@@ -120,20 +120,20 @@ def _check_writer_conninfo(cluster: Cluster, answer: Sequence[str]) -> list[Rubr
         with freeze_temporarily(node):
             connected.append(_can_connect(cluster, primary_last))
     return [
-        RubricPoint(
+        CriterionResult(
             "the string leads to the primary, in whichever order it names the servers",
             reached == {primary} and all(refused),
             "Replicas accept connections too, and libpq takes the first server that does, unless you say which kind "
             "you need.",
             "the string can lead writers to a replica",
         ),
-        RubricPoint(
+        CriterionResult(
             "the string names every server that may become the primary",
             set(ports) >= {str(node.port) for node in cluster.nodes},
             "Each of the three may be promoted at some time, including the one that is down now.",
             "the string leaves out a server that may become the primary",
         ),
-        RubricPoint(
+        CriterionResult(
             f"while another server hangs, the string leads to the primary within {CONNECT_LIMIT_S:g} s",
             all(connected),
             _HANGING_SERVER_HINT,

@@ -12,7 +12,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.sql import SQL, Literal
 
-from labkit._internal import files, paths
+from labkit._internal import deprecation, files, paths
 from labkit._internal.lsn import format_lsn
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
@@ -23,7 +23,7 @@ from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.sql import Connection
 from labkit.clusters.waiting import wait_until
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import BadInput, WaitTimeout
 
 STREAMING_TIMEOUT_S = 3.0
@@ -39,6 +39,7 @@ _FAST_RETRY = {"wal_retrieve_retry_interval": "1s"}
 """Make replicas reconnect quickly. With the default of 5 s, grading could run before a repaired replica retries."""
 
 
+@deprecation.accept_legacy_members(begin="set_up_cluster")
 @dataclass(frozen=True)
 class LiveClusterExercise:
     """An exercise on a dedicated cluster of one primary and two replicas.
@@ -55,13 +56,13 @@ class LiveClusterExercise:
     lesson: str
     task: str
     prepare: Callable[[Cluster], object]
-    check: Callable[[Cluster, Sequence[str]], list[RubricPoint]]
+    check: Callable[[Cluster, Sequence[str]], list[CriterionResult]]
     guide: TeachingNotes
     first_sql: str
     answer: tuple[str, ...] = ()
     caution: str = ""
 
-    def begin(self, cluster: Cluster) -> None:
+    def set_up_cluster(self, cluster: Cluster) -> None:
         """Prepare the cluster for this exercise. Raises ClusterError."""
         for replica in cluster.replicas():
             replica.configure(_FAST_RETRY)
@@ -69,7 +70,7 @@ class LiveClusterExercise:
         self.prepare(cluster)
         record_current_exercise(cluster, self.name)
 
-    def require_prepared(self, cluster: Cluster) -> None:
+    def require_prepared_cluster(self, cluster: Cluster) -> None:
         """Raise BadInput unless the cluster was prepared for this exercise and no server was added or removed since."""
         current, servers = read_current_exercise(cluster), 1 + REPLICAS
         if current != self.name:
@@ -156,13 +157,13 @@ class ExerciseRows:
     def __init__(self, number: int) -> None:
         self.words = [secrets.token_hex(8) for _ in range(number)]
 
-    def create(self, primary: Connection) -> None:
+    def recreate_empty_table(self, primary: Connection) -> None:
         primary.execute("DROP TABLE IF EXISTS exercise")
         primary.execute("CREATE TABLE exercise (id integer PRIMARY KEY, word text NOT NULL)")
         comment = f"{len(self.words)} {hashlib.sha256(''.join(self.words).encode()).hexdigest()}"
         primary.execute(SQL("COMMENT ON TABLE exercise IS {}").format(Literal(comment)))
 
-    def write(self, primary: Connection, first: int, last: int) -> None:
+    def insert_rows(self, primary: Connection, first: int, last: int) -> None:
         """Insert the rows with ids from `first` to `last - 1` into the table `exercise`."""
         with primary.cursor() as cursor:
             numbered = list(enumerate(self.words))[first:last]

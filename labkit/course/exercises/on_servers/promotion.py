@@ -15,7 +15,7 @@ from labkit.course.exercises.on_servers.exercise import (
     has_all_exercise_rows,
     is_streaming_from,
 )
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import ClusterError
 from labkit.ha.failover.fault_injection import stop_wal_receiver
 
@@ -32,21 +32,21 @@ def _kill_primary_with_replica_behind(cluster: Cluster) -> None:
     behind = secrets.choice(cluster.replicas())
     source = behind.settings(["primary_conninfo"])
     with primary.session() as connection:
-        rows.create(connection)
-        rows.write(connection, 0, 300)
+        rows.recreate_empty_table(connection)
+        rows.insert_rows(connection, 0, 300)
         cluster.wait_for_catchup(20)
         stop_wal_receiver(behind)
-        rows.write(connection, 300, len(rows.words))
+        rows.insert_rows(connection, 300, len(rows.words))
     cluster.without(behind.name).wait_for_catchup(20)
     assert isinstance(primary.control, Killable)
     primary.control.kill()
     behind.configure(source)
 
 
-def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
+def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[CriterionResult]:
     roles = cluster.roles()
     primaries = [node for node in cluster.nodes if roles[node.name] == "primary"]
-    single_primary = RubricPoint(
+    single_primary = CriterionResult(
         "one server accepts writes",
         len(primaries) == 1,
         _SPLIT_BRAIN_HINT if primaries else _NO_PRIMARY_HINT,
@@ -60,20 +60,20 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoi
     followers = [node for node in cluster.replicas() if is_streaming_from(node, primary)]
     return [
         single_primary,
-        RubricPoint(
+        CriterionResult(
             "the new primary is a promoted replica",
             promoted,
             "The old primary is accepting writes. Treat it as lost for good, as if its disk had failed.",
             "the server that accepts writes was never promoted",
         ),
-        RubricPoint(
+        CriterionResult(
             "the new primary has every acknowledged row",
             has_all_rows,
             "The other replica had more WAL. Before a promotion, check how much each has *received* and, if it "
             "was restarted, replayed. A promotion cannot be undone, so begin the exercise again.",
             "the new primary lacks rows that were acknowledged",
         ),
-        RubricPoint(
+        CriterionResult(
             "another server follows the new primary",
             bool(followers),
             "The next failure would lose everything. Where does a replica look for its primary?",
@@ -85,12 +85,12 @@ def _check_manual_failover(cluster: Cluster, _: Sequence[str]) -> list[RubricPoi
 def _delete_standby_signal(cluster: Cluster) -> None:
     control = secrets.choice(cluster.replicas()).control
     assert isinstance(control, SupportsFileDamage)
-    control.run_as_root("rm standby.signal")
+    control.run_shell_script("rm standby.signal")
 
 
-def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
+def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[CriterionResult]:
     roles = cluster.roles()
-    single_primary = RubricPoint(
+    single_primary = CriterionResult(
         "one server accepts writes, and the others are its replicas",
         list(roles.values()).count("primary") == 1 and None not in roles.values(),
         "At startup, a file in the data directory decides whether a server is a replica. Begin the exercise again.",
@@ -100,7 +100,7 @@ def _check_promotable(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
         return [single_primary]
     return [
         single_primary,
-        RubricPoint(
+        CriterionResult(
             "every replica could be promoted",
             not any(_list_preflight_problems(node) for node in cluster.replicas()),
             "Compare the data directories of the two replicas: at the end of a promotion the server deletes a file, "

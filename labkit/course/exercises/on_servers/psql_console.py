@@ -36,7 +36,7 @@ def create_exercise_cluster(exercise: LiveClusterExercise) -> Iterator[Cluster]:
     with cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):
         cluster = providers.get_provider(EMBEDDED.name).up(ClusterSpec(name, REPLICAS))
         cluster.wait_streaming()
-        exercise.begin(cluster)
+        exercise.set_up_cluster(cluster)
         yield cluster
 
 

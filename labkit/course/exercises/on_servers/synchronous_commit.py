@@ -18,7 +18,7 @@ from labkit.course.exercises.on_servers.exercise import (
     is_streaming_from,
     kill_primary_and_promote,
 )
-from labkit.course.exercises.rubric import RubricPoint, TeachingNotes
+from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 
 BLOCKED_AFTER_S = 2.0
 """A commit that takes longer than this is waiting for an unavailable replica."""
@@ -27,7 +27,7 @@ COMMIT_TIMEOUT_S = 10.0
 _COMMIT = b"SELECT pg_logical_emit_message(true, 'labkit', 'exercise')"
 
 
-def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
+def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[CriterionResult]:
     """Check that commits succeed while either replica is frozen, and block while both are stopped."""
     primary = cluster.primary()
     replicas = _start_replicas(cluster, primary)
@@ -35,14 +35,14 @@ def _check_quorum_commit(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint
     with _stop_replicas_temporarily(replicas, primary):
         waits = _is_commit_blocked_after_reload(primary, 0)
     return [
-        RubricPoint(
+        CriterionResult(
             "while either replica hangs, commits are acknowledged",
             commits_continue,
             "A commit waited for the replica that hangs, which is still connected. How many replicas have to "
             "acknowledge a commit, and does it matter which?",
             "while one replica hangs, a commit waits for it",
         ),
-        RubricPoint(
+        CriterionResult(
             "while no replica is up, no commit is acknowledged: it would be on one server only",
             waits,
             "The primary acknowledged a commit by itself. Which settings decide what a commit waits for, and where?",
@@ -56,7 +56,7 @@ def _can_commit_without(replica: Node, primary: Node) -> bool:
         return not _is_commit_blocked(primary, BLOCKED_AFTER_S)
 
 
-def _check_remote_apply(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
+def _check_remote_apply(cluster: Cluster, _: Sequence[str]) -> list[CriterionResult]:
     """Pause WAL replay on each replica and check that a commit waits, since readers see only replayed commits."""
     primary = cluster.primary()
     waits = []
@@ -66,14 +66,14 @@ def _check_remote_apply(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]
         if not waits[-1]:
             break
     return [
-        RubricPoint(
+        CriterionResult(
             "no commit is acknowledged before it is visible on both replicas",
             all(waits),
             "A replica may have received a commit, and even flushed it, without replaying it. How many replicas does a "
             "commit wait for, and for what?",
             "a commit is acknowledged before it is visible on every replica",
         ),
-        RubricPoint(
+        CriterionResult(
             "with all replicas up, commits are acknowledged",
             not _is_commit_blocked(primary, BLOCKED_AFTER_S),
             "A commit waited for a replica that is not connected, or not replaying. Which replicas are in "
@@ -99,7 +99,7 @@ def _promote_without_standby(cluster: Cluster) -> None:
     kill_primary_and_promote(cluster)
 
 
-def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[RubricPoint]:
+def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[CriterionResult]:
     primary, replicas = cluster.primary(), cluster.replicas()
     for replica in replicas:
         is_streaming_from(replica, primary)  # give a newly repointed replica time to connect
@@ -109,14 +109,14 @@ def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[RubricPoin
         with _stop_replicas_temporarily(replicas, primary):
             is_asynchronous = not _is_commit_blocked_after_reload(primary, 0)
     return [
-        RubricPoint(
+        CriterionResult(
             "commits are acknowledged",
             not is_blocked,
             "On the primary, check the sessions' wait events and the connected replicas. Which server does the other "
             "replica connect to?",
             "commits still wait",
         ),
-        RubricPoint(
+        CriterionResult(
             "every acknowledged commit is on two servers",
             not is_asynchronous,
             "The primary acknowledges a commit that no other server has. The next failure would lose it.",

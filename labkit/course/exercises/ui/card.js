@@ -1,4 +1,4 @@
-// The exercise card: renders a CardView (view.py), and sends the user's clicks to the kernel.
+// The exercise card: renders a ExerciseCardView (view.py), and sends the user's clicks to the kernel.
 // All text goes into text nodes, so none of it is parsed as HTML.
 
 // Creates an element: `h("p.hint", {onclick}, child, "text")`. It skips false attributes and falsy children.

@@ -10,7 +10,7 @@ import anywidget
 import traitlets
 
 from labkit.course.exercises.ui.controller import ButtonClick, ExerciseCardController
-from labkit.course.exercises.ui.view import CardView
+from labkit.course.exercises.ui.view import ExerciseCardView
 from labkit.results.store import Run
 
 _HERE = Path(__file__).parent
@@ -23,10 +23,10 @@ class ExerciseCard(anywidget.AnyWidget):  # type: ignore[misc]
 
     def __init__(self, notebook: str, run: Run | None) -> None:
         self._controller = ExerciseCardController(notebook, run, self._set_view)
-        super().__init__(view=asdict(self._controller.view()))
+        super().__init__(view=asdict(self._controller.build_view()))
         self.on_msg(self._on_message)
 
-    def _set_view(self, view: CardView) -> None:
+    def _set_view(self, view: ExerciseCardView) -> None:
         self.view = asdict(view)
 
     def _on_message(self, _: object, message: object, __: object) -> None:
@@ -34,5 +34,5 @@ class ExerciseCard(anywidget.AnyWidget):  # type: ignore[misc]
             case {"verb": str(verb), "target": str(target), "filled": dict(filled)}:
                 click = ButtonClick(verb, target, {str(name): str(text) for name, text in filled.items()})
                 threading.Thread(
-                    target=self._controller.click, args=(click,), name="labkit-exercise", daemon=True
+                    target=self._controller.handle_click, args=(click,), name="labkit-exercise", daemon=True
                 ).start()

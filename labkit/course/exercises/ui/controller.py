@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from labkit._internal import paths
-from labkit._internal.error_text import escape_controls
-from labkit.course.exercises.on_runs.grading import ParameterField
+from labkit._internal.error_text import escape_control_characters
+from labkit.course.exercises.on_runs.grading import RunParameterInputField
 from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
-from labkit.course.exercises.rubric import RubricPoint
+from labkit.course.exercises.rubric import CriterionResult
 from labkit.course.exercises.ui import registry, submissions
-from labkit.course.exercises.ui.view import CardView, ExerciseTab, FeedbackLine, InputField, SolvedPanel
-from labkit.course.exercises.ui.workspaces import ClusterWorkspace, RunWorkspace
+from labkit.course.exercises.ui.view import ExerciseCardView, ExerciseTab, FeedbackLine, InputField, SolvedPanel
+from labkit.course.exercises.ui.workspaces import ClusterExerciseWorkspace, RunExerciseWorkspace
 from labkit.errors import BadInput, LabkitError
 from labkit.results.store import Run
 
@@ -46,8 +46,8 @@ class ButtonClick:
 class _ExerciseState:
     """One exercise's state in the notebook UI, such as its cluster or run and its latest grade."""
 
-    workspace: ClusterWorkspace | RunWorkspace
-    points: Sequence[RubricPoint] = ()
+    workspace: ClusterExerciseWorkspace | RunExerciseWorkspace
+    points: Sequence[CriterionResult] = ()
     wants_hint: bool = False
     problem: str = ""
 
@@ -59,13 +59,15 @@ class _ExerciseState:
 class ExerciseCardController:
     """Holds the state of one lesson's exercises, and handles the student's clicks.
 
-    The callback `show` receives each updated view. It is called in the thread that called `click`.
+    The callback `show` receives each updated view. It is called in the thread that called `handle_click`.
     """
 
-    def __init__(self, notebook: str, run: Run | None, show: Callable[[CardView], None]) -> None:
+    def __init__(self, notebook: str, run: Run | None, show: Callable[[ExerciseCardView], None]) -> None:
         self._states = {
             task.name: _ExerciseState(
-                ClusterWorkspace(task) if isinstance(task, LiveClusterExercise) else RunWorkspace(task, run)
+                ClusterExerciseWorkspace(task)
+                if isinstance(task, LiveClusterExercise)
+                else RunExerciseWorkspace(task, run)
             )
             for task in registry.list_lesson_exercises(notebook)
         }
@@ -74,7 +76,7 @@ class ExerciseCardController:
         self._show, self._status, self._running_verb = show, "", ""
         self._busy, self._view_lock = threading.Lock(), threading.Lock()
 
-    def click(self, click: ButtonClick) -> None:
+    def handle_click(self, click: ButtonClick) -> None:
         """Handle a click, and return when its action has finished.
 
         While another action is running, all clicks except Hint and Stop are ignored. The exception is while an
@@ -83,8 +85,8 @@ class ExerciseCardController:
         state = self._states[self._name]
         if click.verb == "hint":
             state.wants_hint = True
-        elif click.verb == "stop" and isinstance(state.workspace, RunWorkspace):
-            state.workspace.stop()
+        elif click.verb == "stop" and isinstance(state.workspace, RunExerciseWorkspace):
+            state.workspace.stop_experiment()
         elif click.verb in _STATUS_BY_VERB and self._busy.acquire(blocking=self._running_verb == "open"):
             try:
                 if click.verb == "open" and click.target in self._states:
@@ -99,7 +101,7 @@ class ExerciseCardController:
 
     def _run_action(self, state: _ExerciseState, click: ButtonClick) -> None:
         state.problem, self._running_verb = "", click.verb
-        checks_servers = click.verb == "check" and isinstance(state.workspace, ClusterWorkspace)
+        checks_servers = click.verb == "check" and isinstance(state.workspace, ClusterExerciseWorkspace)
         self._set_status(_SERVER_CHECK_STATUS if checks_servers else _STATUS_BY_VERB[click.verb])
         try:
             self._dispatch_click(state, click)
@@ -112,11 +114,11 @@ class ExerciseCardController:
 
     def _dispatch_click(self, state: _ExerciseState, click: ButtonClick) -> None:
         match click.verb, state.workspace:
-            case "open", RunWorkspace() as workspace:
-                workspace.find_run()
-            case "sample", RunWorkspace(sample=Run() as sample) as workspace:
+            case "open", RunExerciseWorkspace() as workspace:
+                workspace.select_run_to_grade()
+            case "sample", RunExerciseWorkspace(sample=Run() as sample) as workspace:
                 workspace.use_run(sample)
-            case "make", RunWorkspace() as workspace:
+            case "make", RunExerciseWorkspace() as workspace:
                 state.points = ()
                 workspace.record_run(
                     click.filled,
@@ -124,15 +126,15 @@ class ExerciseCardController:
                 )
                 if not workspace.task.answer:
                     self._grade_and_log_answer(state, {})
-            case "start", ClusterWorkspace() as workspace:
+            case "start", ClusterExerciseWorkspace() as workspace:
                 state.points = ()
-                workspace.start()
-            case "end", ClusterWorkspace(is_started=True) as workspace:
+                workspace.recreate_cluster()
+            case "end", ClusterExerciseWorkspace(is_started=True) as workspace:
                 workspace.delete_cluster()
-            case "sql", ClusterWorkspace() as workspace:
+            case "sql", ClusterExerciseWorkspace() as workspace:
                 workspace.run_sql(click.target, click.filled.get("sql", ""))
-            case "log", ClusterWorkspace() as workspace:
-                workspace.read_log(click.target)
+            case "log", ClusterExerciseWorkspace() as workspace:
+                workspace.show_log_tail(click.target)
             case "check", _:
                 self._grade_and_log_answer(state, click.filled)
 
@@ -142,7 +144,7 @@ class ExerciseCardController:
         missing = [_format_field_label(name).lower() for name in task.answer if not filled.get(name, "").strip()]
         if missing:
             raise BadInput(f"give your answer first: {' and '.join(missing)}")
-        submission, state.points = state.workspace.check(answer)
+        submission, state.points = state.workspace.grade_answer(answer)
         try:
             paths.data_folder().mkdir(parents=True, exist_ok=True)
             submissions.append_submission(task.name, submission, solved=state.is_right)
@@ -152,20 +154,20 @@ class ExerciseCardController:
     def _set_status(self, status: str) -> None:
         with self._view_lock:
             self._status = status
-            self._show(self.view())
+            self._show(self.build_view())
 
-    def view(self) -> CardView:
+    def build_view(self) -> ExerciseCardView:
         state = self._states[self._name]
         workspace, task = state.workspace, state.workspace.task
         solved = submissions.solved_exercises() | {name for name, tab in self._states.items() if tab.is_right}
-        servers = workspace.describe_servers() if isinstance(workspace, ClusterWorkspace) else []
-        worksheet = workspace.worksheet if isinstance(workspace, RunWorkspace) else None
+        servers = workspace.describe_servers() if isinstance(workspace, ClusterExerciseWorkspace) else []
+        worksheet = workspace.worksheet if isinstance(workspace, RunExerciseWorkspace) else None
         choices = worksheet.choices if worksheet else {"NODE": [server.name for server in servers]}
         offers = self._list_available_actions(workspace)
         missed_hints = [point.hint for point in state.points if not point.is_met]
-        blanks = workspace.task.parameter_fields if isinstance(workspace, RunWorkspace) else ()
+        blanks = workspace.task.parameter_fields if isinstance(workspace, RunExerciseWorkspace) else ()
         shows_solution = state.is_right or (task.name in solved and not state.points)
-        return CardView(
+        return ExerciseCardView(
             tally=f"{registry.format_progress(solved)} solved in all lessons",
             tabs=[_build_tab(tab_state.workspace.task, name in solved) for name, tab_state in self._states.items()],
             name=task.name,
@@ -174,7 +176,7 @@ class ExerciseCardController:
             about=_describe_workspace(workspace),
             servers=servers,
             first_sql=task.first_sql if isinstance(task, LiveClusterExercise) else "",
-            printed=workspace.console_outputs if isinstance(workspace, ClusterWorkspace) and servers else [],
+            printed=workspace.console_outputs if isinstance(workspace, ClusterExerciseWorkspace) and servers else [],
             worksheet=worksheet,
             blanks=[_build_parameter_field(blank) for blank in blanks],
             answers=[_build_answer_field(name, choices.get(name, ())) for name in task.answer if "check" in offers],
@@ -186,9 +188,9 @@ class ExerciseCardController:
             reward=_build_solved_panel(task, solved) if shows_solution else None,
         )
 
-    def _list_available_actions(self, workspace: ClusterWorkspace | RunWorkspace) -> dict[str, str]:
+    def _list_available_actions(self, workspace: ClusterExerciseWorkspace | RunExerciseWorkspace) -> dict[str, str]:
         """Map the name of each action that is available now to its button label."""
-        if isinstance(workspace, ClusterWorkspace):
+        if isinstance(workspace, ClusterExerciseWorkspace):
             running_actions = {"check": "Check", "start": "Start again", "end": "Delete the servers"}
             return running_actions if workspace.is_started else {"start": "Start"}
         offers = {"stop": "Stop"} if self._running_verb == "make" else {}
@@ -203,8 +205,8 @@ class ExerciseCardController:
         return offers | {"make": "Make a run"} | ({"sample": "Use the recorded sample"} if workspace.sample else {})
 
 
-def _describe_workspace(workspace: ClusterWorkspace | RunWorkspace) -> str:
-    if isinstance(workspace, ClusterWorkspace):
+def _describe_workspace(workspace: ClusterExerciseWorkspace | RunExerciseWorkspace) -> str:
+    if isinstance(workspace, ClusterExerciseWorkspace):
         if workspace.is_started:
             return "You can safely break these servers. They are deleted when the kernel ends."
         replaced = workspace.exercise_to_be_replaced
@@ -222,7 +224,7 @@ def _describe_workspace(workspace: ClusterWorkspace | RunWorkspace) -> str:
 
 def _format_as_sentence(text: str, end: str = ".") -> str:
     """Format a message as a sentence, but do not capitalise a leading identifier."""
-    text = escape_controls(text).rstrip()
+    text = escape_control_characters(text).rstrip()
     is_name = any(character.isdigit() or character == "_" for character in text.partition(" ")[0])
     return (text if is_name else text[:1].upper() + text[1:]) + end * (text[-1:] not in ".?" and "\n" not in text)
 
@@ -236,7 +238,7 @@ def _build_answer_field(name: str, choices: Sequence[str]) -> InputField:
     return InputField(name, _format_field_label(name), kind, choices)
 
 
-def _build_parameter_field(blank: ParameterField) -> InputField:
+def _build_parameter_field(blank: RunParameterInputField) -> InputField:
     kind = "several" if blank.choices else "text" if blank.file else "line"
     return InputField(blank.parameter, blank.label, kind, blank.choices, blank.initial_text)
 
@@ -249,7 +251,10 @@ def _build_solved_panel(task: registry.AnyExercise, solved: set[str]) -> SolvedP
     is_code = registry.has_code_solution(task)
     name, next_label, lesson = "", "You have solved them all.", ""
     if next_task := registry.find_next_unsolved(task, solved):
-        name, next_label = next_task.name, f"Next: {registry.format_title(next_task)} ({next_task.guide.effort_label})"
+        name, next_label = (
+            next_task.name,
+            f"Next: {registry.format_title(next_task)} ({next_task.guide.difficulty_and_duration})",
+        )
         if next_task.lesson != task.lesson:
             next_label, lesson = f"{next_label}, in lesson {next_task.lesson[:2]}", next_task.lesson
     return SolvedPanel(task.guide.explanation, task.caution, task.guide.solution, is_code, name, next_label, lesson)

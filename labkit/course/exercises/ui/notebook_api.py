@@ -8,7 +8,7 @@ from markupsafe import Markup
 
 from labkit._internal import progress
 from labkit.analysis.charts.markup import tag
-from labkit.analysis.charts.notebook_output import html_output
+from labkit.analysis.charts.notebook_output import build_html_output
 from labkit.course import outline
 from labkit.course.exercises.ui import registry, submissions
 from labkit.errors import BadInput
@@ -48,7 +48,7 @@ class ExercisesDisplay:
         if not self._notebook:
             return f"{registry.format_progress(solved)} exercises are solved; `labkit exercise` lists them."
         tasks = registry.list_lesson_exercises(self._notebook)
-        lines = [f"labkit exercise {task.name}  # {task.guide.effort_label}" for task in tasks]
+        lines = [f"labkit exercise {task.name}  # {task.guide.difficulty_and_duration}" for task in tasks]
         return "\n".join(["Exercises, in JupyterLab or in a terminal:", *lines])
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, Any]:
@@ -66,7 +66,7 @@ class ExercisesDisplay:
 def _render_progress_html() -> str:
     solved = submissions.solved_exercises()
     lessons = [
-        tag("a", notebook.partition("_")[0], href=notebook, title=outline.read_lesson_question(notebook))
+        tag("a", notebook.partition("_")[0], href=notebook, title=outline.read_lesson_title(notebook))
         + "\N{NO-BREAK SPACE}"
         + "".join("●" if task.name in solved else "○" for task in lesson_tasks)
         for notebook in outline.LESSONS
@@ -74,8 +74,8 @@ def _render_progress_html() -> str:
     ]
     unsolved = [task for task in registry.all_exercises().values() if task.name not in solved]
     next_links = [
-        "Next: " + tag("a", registry.format_title(task), href=task.lesson) + f" ({task.guide.effort_label})"
+        "Next: " + tag("a", registry.format_title(task), href=task.lesson) + f" ({task.guide.difficulty_and_duration})"
         for task in unsolved[:1]
     ]
     heading = tag("b", registry.format_progress(solved)) + " exercises solved"
-    return str(html_output(heading, Markup(" · ").join(lessons), *next_links).data["text/html"])
+    return str(build_html_output(heading, Markup(" · ").join(lessons), *next_links).data["text/html"])

@@ -69,7 +69,7 @@ def format_progress(solved: Collection[str]) -> str:
     return f"{len(all_exercises().keys() & solved)} of {len(all_exercises())}"
 
 
-def format_listing(tasks: Collection[AnyExercise], solved: Collection[str]) -> list[str]:
+def format_exercise_list(tasks: Collection[AnyExercise], solved: Collection[str]) -> list[str]:
     """Format one line per exercise for the terminal."""
     return [
         f"{task.name:<24} {task.lesson.removesuffix('.ipynb'):<30} {task.guide.difficulty:<6} "

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from labkit.course.exercises.on_runs.grading import Worksheet
+from labkit.course.exercises.on_runs.grading import RunResultsTable
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class SolvedPanel:
 
 
 @dataclass(frozen=True)
-class CardView:
+class ExerciseCardView:
     """Everything that the card displays.
 
     Attributes:
@@ -92,7 +92,7 @@ class CardView:
     servers: Sequence[ServerStatus]
     first_sql: str
     printed: Sequence[ConsoleOutput]
-    worksheet: Worksheet | None
+    worksheet: RunResultsTable | None
     blanks: Sequence[InputField]
     answers: Sequence[InputField]
     waiting: str

@@ -11,10 +11,10 @@ from typing import ClassVar
 
 from labkit._internal import background_tasks, paths
 from labkit.clusters.cluster import Cluster
-from labkit.course.exercises.on_runs.grading import RecordedRunExercise, Worksheet, require_parameter_digest
+from labkit.course.exercises.on_runs.grading import RecordedRunExercise, RunResultsTable, require_parameter_digest
 from labkit.course.exercises.on_servers import psql_console
 from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
-from labkit.course.exercises.rubric import RubricPoint
+from labkit.course.exercises.rubric import CriterionResult
 from labkit.course.exercises.ui import experiment_subprocess
 from labkit.course.exercises.ui.submissions import Submission
 from labkit.course.exercises.ui.view import ConsoleOutput, ServerStatus
@@ -32,7 +32,7 @@ class _ActiveCluster:
     cleanup: contextlib.ExitStack
 
 
-class ClusterWorkspace:
+class ClusterExerciseWorkspace:
     """The temporary cluster of an exercise on live servers.
 
     A process has one such cluster at a time. The cluster is stored on the class, so that it survives when the student
@@ -48,19 +48,19 @@ class ClusterWorkspace:
 
     @property
     def is_started(self) -> bool:
-        return (active := ClusterWorkspace._active) is not None and active.name == self.task.name
+        return (active := ClusterExerciseWorkspace._active) is not None and active.name == self.task.name
 
     @property
     def exercise_to_be_replaced(self) -> str:
         """The name of the other exercise whose cluster `start` would delete, or "" if there is none."""
-        return active.name if (active := ClusterWorkspace._active) and not self.is_started else ""
+        return active.name if (active := ClusterExerciseWorkspace._active) and not self.is_started else ""
 
-    def start(self) -> None:
+    def recreate_cluster(self) -> None:
         with self._lock, contextlib.ExitStack() as cleanup:
             self.delete_cluster()
             self.console_outputs = []
             cluster = cleanup.enter_context(psql_console.create_exercise_cluster(self.task))
-            ClusterWorkspace._active = _ActiveCluster(self.task.name, cluster, cleanup.pop_all())
+            ClusterExerciseWorkspace._active = _ActiveCluster(self.task.name, cluster, cleanup.pop_all())
 
     @classmethod
     def delete_cluster(cls) -> None:
@@ -70,7 +70,11 @@ class ClusterWorkspace:
                 active.cleanup.close()
 
     def describe_servers(self) -> list[ServerStatus]:
-        nodes = active.cluster.nodes if (active := ClusterWorkspace._active) and active.name == self.task.name else ()
+        nodes = (
+            active.cluster.nodes
+            if (active := ClusterExerciseWorkspace._active) and active.name == self.task.name
+            else ()
+        )
         return [ServerStatus(node.name, node.port, node.control.running()) for node in nodes]
 
     def run_sql(self, server: str, psql_input: str) -> None:
@@ -82,30 +86,30 @@ class ClusterWorkspace:
             nodes = [self._require_cluster().node(server)] if server else running
             self.console_outputs = [ConsoleOutput(node.name, psql_console.run_psql(node, psql_input)) for node in nodes]
 
-    def read_log(self, server: str) -> None:
+    def show_log_tail(self, server: str) -> None:
         tail = self._require_cluster().node(server).control.log_tail(_LOG_LINES)
         self.console_outputs = [ConsoleOutput(f"the log of {server}", tail)]
 
-    def check(self, answer: Sequence[str]) -> tuple[Submission, list[RubricPoint]]:
+    def grade_answer(self, answer: Sequence[str]) -> tuple[Submission, list[CriterionResult]]:
         with self._lock:
             return Submission(answer, cluster=None), self.task.check(self._require_cluster(), answer)
 
     def _require_cluster(self) -> Cluster:
-        if (active := ClusterWorkspace._active) is None or active.name != self.task.name:
+        if (active := ClusterExerciseWorkspace._active) is None or active.name != self.task.name:
             raise BadInput("the servers of this exercise are gone; start it again")
         return active.cluster
 
 
-atexit.register(ClusterWorkspace.delete_cluster)
+atexit.register(ClusterExerciseWorkspace.delete_cluster)
 
 
-class RunWorkspace:
+class RunExerciseWorkspace:
     """The run against which an answer is graded, and its worksheet. `unsuitable_reason` says why no run qualified."""
 
     def __init__(self, task: RecordedRunExercise, lesson_run: Run | None) -> None:
         self.task = task
         self.run: Run | None = None
-        self.worksheet: Worksheet | None = None
+        self.worksheet: RunResultsTable | None = None
         self.unsuitable_reason, self.has_searched = "", False
         self.sample: Run | None = None
         """A sample run that ships with labkit, offered if the student has no suitable run."""
@@ -113,7 +117,7 @@ class RunWorkspace:
         self._lesson_run = lesson_run if is_usable else None
         self._process: experiment_subprocess.ExperimentSubprocess | None = None
 
-    def find_run(self) -> None:
+    def select_run_to_grade(self) -> None:
         """Select the run to grade against: the one made in the lesson if it is suitable, else the student's newest."""
         try:
             if self.task.worksheet is not None and self.run is None:
@@ -147,15 +151,15 @@ class RunWorkspace:
             background_tasks.stop_all_tasks()
             self.use_run(self._process.run_experiment(self.task.experiment, values, on_progress))
 
-    def stop(self) -> None:
+    def stop_experiment(self) -> None:
         if self._process is not None:
             self._process.stop()
 
-    def check(self, answer: Sequence[str]) -> tuple[Submission, list[RubricPoint]]:
+    def grade_answer(self, answer: Sequence[str]) -> tuple[Submission, list[CriterionResult]]:
         if self.run is not None:
             run, points = self.run, self.task.check(self.run, answer)
         elif (store := RunStore(paths.runs_folder())).ids(self.task.experiment):
-            run, points = self.task.grade_own_runs(store, answer)
+            run, points = self.task.select_and_grade_student_run(store, answer)
         else:
             raise BadInput("there is no run of yours to check; make one first")
         return Submission(answer, run=str(run.path)), points
@@ -169,7 +173,7 @@ class RunWorkspace:
                 return run
         return None
 
-    def _build_worksheet(self, run: Run) -> Worksheet | None:
+    def _build_worksheet(self, run: Run) -> RunResultsTable | None:
         """Build the table of results that the student sees. Raises RunError if the run lacks data for the exercise."""
         task = self.task
         if task.worksheet is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from labkit._internal import background_tasks, interrupts, progress
-from labkit.course.playground.settings import PlaygroundOptions
+from labkit.course.playground.settings import PlaygroundStartupOptions
 
 _BATCH_NOTE = "The playground appears here when this notebook is run by hand. `labkit playground` opens it too."
 
@@ -54,7 +54,7 @@ def playground(
     `labkit playground -h` lists both.
     With `manager="patroni"`, Patroni handles failover. Raises BadInput, and outside a notebook also ClusterError.
     """
-    options = PlaygroundOptions(switches, quests, manager, port)
+    options = PlaygroundStartupOptions(switches, quests, manager, port)
     if progress.is_interactive_notebook():
         return _open_in_cell(options)
     if progress.is_unattended_notebook():
@@ -66,7 +66,7 @@ def playground(
     return Playground()
 
 
-def _open_in_cell(options: PlaygroundOptions) -> Playground:
+def _open_in_cell(options: PlaygroundStartupOptions) -> Playground:
     from labkit.course.playground.ui.widget import NotebookPlayground
 
     background_tasks.stop_all_tasks("Another playground has replaced this one.")

@@ -19,7 +19,7 @@ from pathlib import Path
 from labkit._internal import interrupts, paths
 
 
-class LessonPages:
+class LessonPageCache:
     """A cache of lesson pages, rendered on demand and one at a time."""
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ from types import FrameType
 from labkit.analysis.animation import Frame, frames_to_json
 from labkit.course.playground import cluster_control
 from labkit.course.playground.engine import PlaygroundEngine
-from labkit.course.playground.settings import PlaygroundOptions
+from labkit.course.playground.settings import PlaygroundStartupOptions
 from labkit.errors import LabkitError
 
 POLL_INTERVAL_S = 0.025
@@ -52,7 +52,7 @@ class PlaygroundSession:
     `ended` is empty while the playground runs, and then gives the reason why it stopped.
     """
 
-    def __init__(self, options: PlaygroundOptions) -> None:
+    def __init__(self, options: PlaygroundStartupOptions) -> None:
         self.idle_timer, self.ended = IdleTimer(), ""
         self.engine: PlaygroundEngine | None = None
         self.startup_frames: list[Frame] = []
@@ -88,7 +88,7 @@ class PlaygroundSession:
         return self.engine.start_action(verb, argument)
 
     def _create_engine(self) -> PlaygroundEngine:
-        settings, report_step = self._options.settings(), self._report_startup_step
+        settings, report_step = self._options.to_settings(), self._report_startup_step
         if self._options.manager is None:
             return PlaygroundEngine(settings, cluster_control.create_unmanaged_cluster, report_step)
         from labkit.course.playground import patroni  # slow to import, and only needed here
@@ -100,7 +100,7 @@ class PlaygroundSession:
         self.startup_frames.append(Frame(_STARTUP_TIME_S + len(self.startup_frames), (story,), (hint,)))
 
 
-class FrameFeed:
+class AnimationFrameFeed:
     """Hands one browser page the animation frames that it has not received yet, from number `since` on."""
 
     def __init__(self, session: PlaygroundSession, since: int = 0) -> None:

@@ -19,8 +19,8 @@ from starlette.routing import Route
 
 from labkit.analysis import animation
 from labkit.course import outline
-from labkit.course.playground.ui.lesson_pages import LessonPages
-from labkit.course.playground.ui.session import POLL_INTERVAL_S, FrameFeed, PlaygroundSession
+from labkit.course.playground.ui.lesson_pages import LessonPageCache
+from labkit.course.playground.ui.session import POLL_INTERVAL_S, AnimationFrameFeed, PlaygroundSession
 
 _MAX_CLICK_BYTES = 1024
 _KEEPALIVE_S = 1.0
@@ -39,15 +39,15 @@ _PAGE = Markup("""<!DOCTYPE html>
 """)
 
 
-def build_playground_app(session: PlaygroundSession, lessons: LessonPages) -> Starlette:
-    """Build the Starlette application. It checks no token, so wrap it with `TokenAuth.protect`."""
+def build_playground_app(session: PlaygroundSession, lessons: LessonPageCache) -> Starlette:
+    """Build the Starlette application. It checks no token, so wrap it with `TokenAuth.wrap_app`."""
 
     async def serve_index_page(_: Request) -> Response:
         return render_page()
 
     async def serve_frame_events(request: Request) -> Response:
         last_id = request.headers.get("last-event-id", "")
-        feed = FrameFeed(session, int(last_id) if re.fullmatch(r"[0-9]{1,12}", last_id) else 0)
+        feed = AnimationFrameFeed(session, int(last_id) if re.fullmatch(r"[0-9]{1,12}", last_id) else 0)
         return StreamingResponse(_stream_events(session, feed), media_type="text/event-stream")
 
     async def handle_click(request: Request) -> Response:
@@ -85,7 +85,7 @@ def render_page() -> HTMLResponse:
 def _render_lesson_placeholder(notebook: str, *, is_rendering: bool) -> HTMLResponse:
     body = Markup("<p><b>{}</b></p>{}<p>To do this lesson, run <code>labkit lab</code> and open {}.</p>")
     notice = Markup("<p>Rendering a recorded run, which takes a few seconds …</p>") if is_rendering else ""
-    question = outline.read_lesson_question(notebook)
+    question = outline.read_lesson_title(notebook)
     response = _build_html_response(question, body.format(question, notice, notebook))
     if is_rendering:
         response.headers["refresh"] = "1"
@@ -98,7 +98,7 @@ def _build_html_response(title: str, body: Markup, extra_policy: str = "") -> HT
     return HTMLResponse(_PAGE.format(title=title, body=body), headers=headers)
 
 
-async def _stream_events(session: PlaygroundSession, feed: FrameFeed) -> AsyncIterator[str]:
+async def _stream_events(session: PlaygroundSession, feed: AnimationFrameFeed) -> AsyncIterator[str]:
     yield "retry: 500\n\n"
     sent_at = time.monotonic()
     while not session.ended:

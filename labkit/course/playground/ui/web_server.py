@@ -27,8 +27,8 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.relays.connection_owner import query_sock_diag
 from labkit.clusters.system.local_ports import HOST
-from labkit.course.playground.settings import PlaygroundOptions
-from labkit.course.playground.ui.lesson_pages import LessonPages
+from labkit.course.playground.settings import PlaygroundStartupOptions
+from labkit.course.playground.ui.lesson_pages import LessonPageCache
 from labkit.course.playground.ui.session import POLL_INTERVAL_S, PlaygroundSession, handle_exit_signals
 from labkit.course.playground.ui.web_app import build_playground_app
 from labkit.errors import BadInput
@@ -63,11 +63,11 @@ class TokenAuth:
         self._ticket, self._ticket_expires_at = "", 0.0
 
     @property
-    def address(self) -> str:
+    def url_with_token(self) -> str:
         return f"http://{HOST}:{self.port}/?token={self.token}"
 
-    def issue_ticket(self) -> str:
-        """Return a one-time URL that redirects to `address`, for use on the command line that starts a browser.
+    def issue_one_time_url(self) -> str:
+        """Return a one-time URL that redirects to `url_with_token`, for use on the command line that starts a browser.
 
         All local users can read a command line, so it must not contain the token. On Linux, the one-time URL works only
         for a process of the same user.
@@ -75,7 +75,7 @@ class TokenAuth:
         self._ticket, self._ticket_expires_at = secrets.token_urlsafe(24), time.monotonic() + _TICKET_LIFETIME_S
         return f"http://{HOST}:{self.port}/?ticket={self._ticket}"
 
-    def protect(self, app: ASGIApp) -> ASGIApp:
+    def wrap_app(self, app: ASGIApp) -> ASGIApp:
         """Wrap an ASGI application so that it serves only authorized requests and sends security headers."""
 
         async def serve_if_authorized(scope: Scope, receive: Receive, send: Send) -> None:
@@ -175,14 +175,14 @@ class TimeoutH11Protocol(H11Protocol):
             self.transport.abort()
 
 
-def serve_playground(options: PlaygroundOptions, *, browser: bool, say: Callable[[str], object]) -> None:
+def serve_playground(options: PlaygroundStartupOptions, *, browser: bool, say: Callable[[str], object]) -> None:
     """Run the playground and serve its page until the playground ends or Ctrl-C is pressed. Raises LabkitError.
 
     Call this within `interrupts.raise_on_sigterm()`.
     """
     if options.manager:
         managers.get_manager(options.manager).check_installed()
-    session, lessons = PlaygroundSession(options), LessonPages()
+    session, lessons = PlaygroundSession(options), LessonPageCache()
 
     def announce_shutdown() -> None:
         with contextlib.suppress(OSError):  # the terminal may be gone
@@ -196,13 +196,13 @@ def serve_playground(options: PlaygroundOptions, *, browser: bool, say: Callable
         auth = TokenAuth(listener.getsockname()[1])
         with (
             contextlib.closing(lessons),
-            _serve_in_thread(auth.protect(build_playground_app(session, lessons)), listener),
+            _serve_in_thread(auth.wrap_app(build_playground_app(session, lessons)), listener),
         ):
-            say(f"The playground is at {auth.address}")
+            say(f"The playground is at {auth.url_with_token}")
             say("Press Ctrl-C to stop it. It also stops a minute after you close its page.")
             if browser and _has_display():
                 # Use a thread: with some browsers, webbrowser.open() blocks until the browser is closed.
-                threading.Thread(target=webbrowser.open, args=(auth.issue_ticket(),), daemon=True).start()
+                threading.Thread(target=webbrowser.open, args=(auth.issue_one_time_url(),), daemon=True).start()
             session.run(announce_shutdown)
 
 

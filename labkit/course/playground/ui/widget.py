@@ -23,7 +23,7 @@ from IPython.display import display
 from labkit._internal import files, paths
 from labkit.analysis import animation
 from labkit.course import outline
-from labkit.course.playground.settings import PlaygroundOptions
+from labkit.course.playground.settings import PlaygroundStartupOptions
 
 _RESTART_HINT = "Run this cell again to play on."
 _SHUTDOWN_TIMEOUT_S = 30.0
@@ -52,7 +52,7 @@ class PlaygroundWidget(anywidget.AnyWidget):  # type: ignore[misc]
 class NotebookPlayground:
     """Starts the playground's process, and displays its widget in the current cell."""
 
-    def __init__(self, options: PlaygroundOptions) -> None:
+    def __init__(self, options: PlaygroundStartupOptions) -> None:
         self._lessons = [lesson for lesson in outline.LESSONS if Path(lesson).is_file()]
         self._first_pong_at: dict[str, float] = {}
         self._replacements = 0
@@ -71,7 +71,7 @@ class NotebookPlayground:
         self._input = self._process.stdin
         self._input_cleanup.callback(self._input.close)
         self._input_cleanup.enter_context(files.drop_descriptor_on_fork(self._input.fileno()))
-        settings = options.settings()
+        settings = options.to_settings()
         self._send_to_backend(
             {"switches": dict(settings.switches), "quests": settings.quests, "manager": options.manager}
         )

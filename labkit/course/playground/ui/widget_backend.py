@@ -19,8 +19,13 @@ from typing import BinaryIO
 
 from labkit._internal import interrupts
 from labkit.analysis.animation import frames_to_json
-from labkit.course.playground.settings import PlaygroundOptions
-from labkit.course.playground.ui.session import POLL_INTERVAL_S, FrameFeed, PlaygroundSession, handle_exit_signals
+from labkit.course.playground.settings import PlaygroundStartupOptions
+from labkit.course.playground.ui.session import (
+    POLL_INTERVAL_S,
+    AnimationFrameFeed,
+    PlaygroundSession,
+    handle_exit_signals,
+)
 from labkit.errors import LabkitError
 
 _Message = Mapping[str, object]
@@ -34,7 +39,7 @@ def main() -> None:
     os.dup2(2, 1)  # send other output to stderr, so that it cannot corrupt the messages
     if not (line := incoming.readline()):
         return
-    session, messages = PlaygroundSession(PlaygroundOptions(**json.loads(line))), queue.SimpleQueue[_Message]()
+    session, messages = PlaygroundSession(PlaygroundStartupOptions(**json.loads(line))), queue.SimpleQueue[_Message]()
     writer = threading.Thread(target=_write_messages, args=(session, messages, outgoing), daemon=True)
     with (
         contextlib.suppress(KeyboardInterrupt, LabkitError),
@@ -59,7 +64,7 @@ def _write_messages(session: PlaygroundSession, messages: queue.SimpleQueue[_Mes
         outgoing.write(f"{json.dumps(message)}\n".encode())
         outgoing.flush()
 
-    feed, sent_at = FrameFeed(session), time.monotonic()
+    feed, sent_at = AnimationFrameFeed(session), time.monotonic()
     with contextlib.suppress(BrokenPipeError):
         while not session.ended:
             with contextlib.suppress(queue.Empty):
@@ -69,7 +74,7 @@ def _write_messages(session: PlaygroundSession, messages: queue.SimpleQueue[_Mes
                     refusal = session.submit_action(message.get("verb"), message.get("argument"))
                     send_to_widget(kind="answer", click=message.get("click"), refusal=refusal)
                 elif message.get("kind") == "watch":
-                    history = FrameFeed(session).take_new_frames_json()
+                    history = AnimationFrameFeed(session).take_new_frames_json()
                     send_to_widget(kind="frames", view=message.get("view"), frames=history or "[]")
             if (frames := feed.take_new_frames_json()) or time.monotonic() - sent_at > _KEEPALIVE_S:
                 send_to_widget(kind="frames", frames=frames or "[]")

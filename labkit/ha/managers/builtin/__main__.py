@@ -17,7 +17,7 @@ def main(name: str) -> None:
         sys.exit(f"the built-in manager has no cluster {name}")
     for node in cluster.nodes:
         node.host, node.port = node.peer  # connect through the relays, so that partitions affect the watcher too
-    FailoverWatcher(cluster.unmanaged_cluster, BUILTIN.timings(stored.preset, stored.timings), Path.cwd()).run()
+    FailoverWatcher(cluster.unmanaged_cluster, BUILTIN.resolve_timings(stored.preset, stored.timings), Path.cwd()).run()
 
 
 if __name__ == "__main__":

@@ -44,7 +44,7 @@ class BuiltinCluster(ManagedCluster):
         self.unmanaged_cluster = cluster
         """The same nodes as a plain Cluster. The failover steps need one: a ManagedCluster refuses to fail over."""
 
-    def check_owned(self, verb: str) -> None:
+    def check_may_be_changed(self, verb: str) -> None:
         """Allow a manual failover or rejoin: it takes the same lock as the watcher, so the two cannot conflict."""
 
     def start_watcher(self) -> None:
@@ -63,7 +63,7 @@ class BuiltinCluster(ManagedCluster):
     def members(self) -> list[ClusterMember]:
         """Return the nodes as the watcher last saw them, in node order. Raises ClusterError if it is not running."""
         if not self.watcher.running():
-            remedy = self.remedy("up", "starts it")
+            remedy = self.make_remedy("up", "starts it")
             raise ClusterError("the watcher is not running", remedy=remedy, log_tail=self.watcher.log_tail())
         try:
             status = json.loads((self.watcher.folder / STATUS_FILE).read_text(encoding="utf-8"))
@@ -79,7 +79,7 @@ class BuiltinCluster(ManagedCluster):
         ]
 
     def _parse_failover_logs(self) -> Iterable[FailoverLogEntry]:
-        return watcher_log.parse_watcher_log(read_log_lines(self.watcher.log))
+        return watcher_log.parse_watcher_log(read_log_lines(self.watcher.log_file))
 
     def _read_log_tail(self) -> str:
         return self.watcher.log_tail()
@@ -127,7 +127,7 @@ class BuiltinCluster(ManagedCluster):
 
     def _log_step(self, kind: str, **details: object) -> None:
         if line := watcher_log.format_step(time.time(), kind, details):
-            with self.watcher.log.open("a", encoding="utf-8") as log_file:
+            with self.watcher.log_file.open("a", encoding="utf-8") as log_file:
                 log_file.write(f"{line}\n")
 
     def start_agent(self, node: str) -> None:

@@ -65,12 +65,12 @@ class FailoverWatcher:
             self._log_event(primary.name, "watched", f"it is the primary, on timeline {detector.timeline}")
             next_check = 0.0
             while not (problem := detector.detect_failure()):
-                if time.monotonic() >= next_check and (streaming := detector.streaming_replicas()) is not None:
+                if time.monotonic() >= next_check and (streaming := detector.query_streaming_replicas()) is not None:
                     self._check_replicas(detector, streaming)
                     next_check = time.monotonic() + _CHECK_INTERVAL_S
                 time.sleep(self._interval_s)
             self._log_event(primary.name, "detected", problem)
-            cluster, sessions = self.cluster, detector.take_sessions()
+            cluster, sessions = self.cluster, detector.take_replica_connections()
             for node in self._list_nodes_excluded_from_failover(detector.timeline):
                 cluster = cluster.without(node)
                 sessions.pop(node, None)

@@ -15,7 +15,7 @@ from typing import Any
 
 from labkit._internal import names
 from labkit._internal.remedies import make_text_remedy
-from labkit._internal.sync_replication_setting import Replication, StandbySelectionMode, SyncCommitLevel
+from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
@@ -130,8 +130,8 @@ class PatroniCluster(ManagedCluster):
     def _parse_failover_logs(self) -> list[FailoverLogEntry]:
         entries: list[FailoverLogEntry] = []
         for name, agent in self.agents.items():
-            entries += parse_patroni_log(name, read_log_lines(agent.log))
-            entries += parse_postgres_log(name, read_log_lines(get_embedded_server(self.node(name)).state.log))
+            entries += parse_patroni_log(name, read_log_lines(agent.log_file))
+            entries += parse_postgres_log(name, read_log_lines(get_embedded_server(self.node(name)).state.log_file))
         return sorted(entries, key=lambda entry: entry.at_s)
 
     def _read_log_tail(self) -> str:
@@ -214,15 +214,15 @@ class PatroniCluster(ManagedCluster):
         With `wait=False`, returns an empty dict as soon as Patroni accepts the change, even if too few replicas are
         running.
         """
-        wanted = Replication.from_arguments(mode, k, level)
+        wanted = SyncReplicationSetting.from_arguments(mode, k, level)
         if not wait:
-            wanted.check(len(self.nodes) - 1)
+            wanted.check_satisfiable(len(self.nodes) - 1)
             self._patch_config(configuration.build_sync_config(wanted))
             return {}
         primary = self.primary()
         others = [node for node in self.nodes if node is not primary]
         running = [node.name for node in others if query_role_or_none(node) is not None]
-        wanted.check(len(running), [node.name for node in others if node.name not in running])
+        wanted.check_satisfiable(len(running), [node.name for node in others if node.name not in running])
         before, change = self._get_from_rest_api("/config"), configuration.build_sync_config(wanted)
         self._patch_config(change)
         sync_states: dict[str, str] = {}
@@ -271,7 +271,9 @@ class PatroniCluster(ManagedCluster):
                 continue
             self.rest = {node: port, **self.rest}
             return response
-        raise ClusterError(f"Patroni does not respond ({'; '.join(failures)})", remedy=self.remedy("up", "starts it"))
+        raise ClusterError(
+            f"Patroni does not respond ({'; '.join(failures)})", remedy=self.make_remedy("up", "starts it")
+        )
 
     def _patch_config(self, changes: Mapping[str, Any], node: str = "") -> None:
         """Send PATCH /config to the Patroni of `node` (by default the leader), which applies the change at once."""
@@ -336,7 +338,7 @@ class PatroniServer(EmbeddedServer):
 
     def _build_config_arguments(self) -> list[str]:
         """Return arguments that select the postgresql.conf that Patroni writes, which includes labkit's settings."""
-        return ["-D", self.data]
+        return ["-D", self.data_directory_path]
 
 
 class _NodeStubForTimeoutError:

@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from labkit._internal.sync_replication_setting import Replication
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system.local_ports import HOST
@@ -76,7 +76,7 @@ def render_node_config(
         "postgresql": {
             "listen": f"{HOST}:{node.port}",
             "connect_address": f"{server[0]}:{server[1]}",
-            "data_dir": str(node.data),
+            "data_dir": str(node.data_directory),
             "bin_dir": str(binaries),
             "bin_name": {"postgres": str(get_wrapper_script_path(node.folder))},
             # This file holds labkit's PostgreSQL settings, including an experiment's. Patroni's own settings override
@@ -102,11 +102,11 @@ def get_wrapper_script_path(folder: Path) -> Path:
 
 def render_wrapper_script(node: NodeState, binaries: Path) -> str:
     """Return a shell script that runs postgres with its own log file, so that its log does not mix with Patroni's."""
-    return f'#!/bin/sh\nexec {_shell_quote(binaries / "postgres")} "$@" 2>>{_shell_quote(node.log)}\n'
+    return f'#!/bin/sh\nexec {_shell_quote(binaries / "postgres")} "$@" 2>>{_shell_quote(node.log_file)}\n'
 
 
 def build_dynamic_config(
-    timings: Mapping[str, int], parameters: Mapping[str, str], replication: Replication
+    timings: Mapping[str, int], parameters: Mapping[str, str], replication: SyncReplicationSetting
 ) -> dict[str, Any]:
     """Return the cluster-wide dynamic configuration. `parameters` are the servers' values of COMMAND_LINE_SETTINGS."""
     common = {
@@ -116,7 +116,7 @@ def build_dynamic_config(
     return merge_config(common, build_sync_config(replication))
 
 
-def build_sync_config(wanted: Replication) -> dict[str, Any]:
+def build_sync_config(wanted: SyncReplicationSetting) -> dict[str, Any]:
     """Return the Patroni settings for a synchronous replication setting. A value of None removes its key.
 
     Without synchronous_mode_strict, Patroni would acknowledge unreplicated commits whenever no replica is synchronous.

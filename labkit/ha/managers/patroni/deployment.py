@@ -66,7 +66,7 @@ class PatroniDeployment:
         rest = {node.name: stored.ports[f"{node.name}.rest"] for node in cluster.nodes}
         self.etcd = self._build_etcd()
         rest_password = self._passwords[configuration.REST_USER]
-        self.cluster = PatroniCluster(cluster, rest, self.etcd.agents, self._relays, rest_password)
+        self.cluster = PatroniCluster(cluster, rest, self.etcd.member_processes, self._relays, rest_password)
 
     def _build_etcd(self) -> Etcd:
         members = range(1, self.record.stores + 1)
@@ -91,7 +91,7 @@ class PatroniDeployment:
         """Return whether the sync key in etcd names a synchronous standby. Raises ClusterError."""
         return bool(json.loads(self.etcd.get(self._build_etcd_key("sync")) or "{}").get("sync_standby"))
 
-    def configure(self, changes: Mapping[str, object]) -> None:
+    def update_config_in_etcd(self, changes: Mapping[str, object]) -> None:
         """Change the dynamic configuration directly in etcd, so Patroni need not be running. Raises ClusterError."""
         config = json.loads(self.etcd.get(self._build_etcd_key("config")) or "{}")
         self.etcd.put(self._build_etcd_key("config"), json.dumps(configuration.merge_config(config, changes)))
@@ -121,7 +121,7 @@ class PatroniDeployment:
         background_agents.kill_all_agents(self.folder)
         for node in self.cluster.nodes:
             node.control.stop()
-        for agent in self.etcd.agents:
+        for agent in self.etcd.member_processes:
             server_account_files.kill_processes_and_delete_folder(agent.folder)
         restore_cluster(self.cluster.name, self.record.manager)
 
@@ -140,7 +140,7 @@ class PatroniDeployment:
         without_agent = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
         primaries = [node for node in without_agent if get_embedded_server(node).starts_as_primary]
         if len(without_agent) == len(self.cluster.nodes) and len(primaries) == 1:
-            self.configure(_STARTUP_TIMINGS)
+            self.update_config_in_etcd(_STARTUP_TIMINGS)
             self.etcd.put(self._build_etcd_key("leader"), primaries[0].name, _LEADER_KEY_TTL_S)
         for node in without_agent:
             self._start_agent(node)
@@ -168,7 +168,7 @@ class PatroniDeployment:
             rest_port=rest_port,
             etcd=self.etcd.addresses,
             etcd_user=etcd.USER,
-            etcd_tls=self.etcd.tls,
+            etcd_tls=self.etcd.tls_files,
             server=node.peer,
             socket=server.socket_folder,
             rest=self._relays.rest_address(node.name) if self._relays else (local_ports.HOST, rest_port),
@@ -177,8 +177,8 @@ class PatroniDeployment:
         script = configuration.get_wrapper_script_path(node_state.folder)
         script.write_text(configuration.render_wrapper_script(node_state, server.binaries), encoding="utf-8")
         script.chmod(0o700)
-        node_state.log.touch()
-        for file in (script, node_state.log):
+        node_state.log_file.touch()
+        for file in (script, node_state.log_file):
             user.chown(file)
         command = [*python.command, str(configuration.get_config_path(node_state.folder))]
         # Patroni logs in local time. Agents run with TZ=UTC, so its log can be merged with the server's.
@@ -193,7 +193,7 @@ class PatroniDeployment:
                 local_ports.check_port_free(node.name, self.record.ports[f"{node.name}.rest"])
                 if not node.control.running():
                     local_ports.check_port_free(node.name, node.port)
-        for agent in self.etcd.agents:
+        for agent in self.etcd.member_processes:
             if not agent.running():
                 for role in ("client", "peer"):
                     local_ports.check_port_free(agent.name, self.record.ports[f"{agent.name}.{role}"])
@@ -202,7 +202,9 @@ class PatroniDeployment:
         """Raise ClusterError if etcd records a different PostgreSQL system identifier for this cluster name."""
         in_etcd = self.etcd.get(self._build_etcd_key("initialize"))
         node = self.cluster.nodes[0]
-        control_data = get_embedded_server(node).run_program("pg_controldata", "-D", get_embedded_server(node).data)
+        control_data = get_embedded_server(node).run_program(
+            "pg_controldata", "-D", get_embedded_server(node).data_directory_path
+        )
         match = re.search(r"system identifier:\s+(\d+)", control_data)
         if in_etcd and match and in_etcd != match[1]:
             raise ClusterError(

@@ -71,7 +71,7 @@ class Etcd:
     relay_addresses: Sequence[str] = ()
 
     @property
-    def agents(self) -> list[BackgroundAgent]:
+    def member_processes(self) -> list[BackgroundAgent]:
         return [BackgroundAgent(f"etcd{n}", self.folder / f"etcd{n}") for n in range(1, len(self.ports) + 1)]
 
     @property
@@ -79,24 +79,26 @@ class Etcd:
         return list(self.relay_addresses) or [f"{HOST}:{port}" for port in self.ports]
 
     @property
-    def tls(self) -> tuple[str, str] | None:
+    def tls_files(self) -> tuple[str, str] | None:
         """The paths of the certificate and its key; None if this etcd cluster was created without TLS.
 
         Such a cluster cannot switch to TLS, because etcd has stored its members' `http` URLs.
         """
-        folder = self.agents[0].folder
+        folder = self.member_processes[0].folder
         return (str(folder / _CERTIFICATE), str(folder / _KEY)) if (folder / _CERTIFICATE).exists() else None
 
     def start(self, program: str, user: ServerAccount) -> None:
         """Start the members that are not running, and wait until all are healthy. Raises ClusterError, WaitTimeout."""
-        if not self.agents[0].record_file.exists():
+        if not self.member_processes[0].launch_record_file.exists():
             self._create_certificate(user)
         scheme, tls = "http", {}
-        if self.tls:
-            scheme, (certificate, key) = "https", self.tls
+        if self.tls_files:
+            scheme, (certificate, key) = "https", self.tls_files
             tls = {"cert-file": certificate, "key-file": key, "trusted-ca-file": certificate, "client-cert-auth": "1"}
         members = ",".join(f"etcd{n}={scheme}://{HOST}:{port}" for n, port in enumerate(self.peers, 1))
-        for agent, port, peer, address in zip(self.agents, self.ports, self.peers, self.addresses, strict=True):
+        for agent, port, peer, address in zip(
+            self.member_processes, self.ports, self.peers, self.addresses, strict=True
+        ):
             if not agent.folder.exists():
                 server_account_files.create_private_node_folder(agent.folder, user)
             options = {
@@ -113,7 +115,7 @@ class Etcd:
                 **{f"{prefix}{name}": value for prefix in ("", "peer-") for name, value in tls.items()},
             }
             agent.start([program, *(f"--{name}={value}" for name, value in options.items())], user)
-        for agent, port in zip(self.agents, self.ports, strict=True):
+        for agent, port in zip(self.member_processes, self.ports, strict=True):
             self._wait_until_member_healthy(agent, port)
         self._enable_auth()
 
@@ -138,7 +140,7 @@ class Etcd:
         self._request_as_root("/v3/kv/put", {"key": _encode_base64(key), "value": _encode_base64(value), **lease})
 
     def _create_certificate(self, user: ServerAccount) -> None:
-        folder = self.agents[0].folder
+        folder = self.member_processes[0].folder
         server_account_files.create_private_node_folder(folder, user)
         hosts = sorted({HOST, *(address.partition(":")[0] for address in self.addresses)})
         request = _OPENSSL_CONFIG.format(addresses=", ".join(f"IP:{host}" for host in hosts))
@@ -150,10 +152,10 @@ class Etcd:
         )
 
     def _create_ssl_context(self) -> ssl.SSLContext | None:
-        if self.tls is None:
+        if self.tls_files is None:
             return None
-        context = ssl.create_default_context(cafile=self.tls[0])
-        context.load_cert_chain(*self.tls)
+        context = ssl.create_default_context(cafile=self.tls_files[0])
+        context.load_cert_chain(*self.tls_files)
         return context
 
     def _wait_until_member_healthy(self, agent: BackgroundAgent, port: int) -> None:
@@ -189,7 +191,7 @@ class Etcd:
     def _request(self, path: str, content: Mapping[str, str], headers: Mapping[str, str] | None = None) -> Any:
         """Try each member in order, and return the first successful response. Raises ClusterError with all failures."""
         failures = []
-        for agent, port in zip(self.agents, self.ports, strict=True):
+        for agent, port in zip(self.member_processes, self.ports, strict=True):
             try:
                 return request_json(port, path, content, headers=headers, timeout_s=5.0, tls=self._create_ssl_context())
             except (HttpStatusError, NoHttpResponse) as error:

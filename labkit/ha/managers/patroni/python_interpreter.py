@@ -162,7 +162,7 @@ def _copy_patroni_packages() -> Path:
     """Copy Patroni and its dependencies to a world-readable folder, and return it. Raises ProviderUnavailable."""
     needed = _list_required_distributions()
     key = hashlib.sha256(repr((sorted((d.name, d.version) for d in needed), sys.version_info[:2])).encode())
-    copy = server_account.ensure_fallback_folder() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
+    copy = server_account.ensure_var_tmp_folder() / f"patroni-{metadata.version('patroni')}-{key.hexdigest()[:10]}"
     if copy.exists():
         return copy
     staging = copy.with_name(f"{copy.name}.{os.getpid()}")

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from labkit._internal import names
-from labkit._internal.sync_replication_setting import Replication, StandbySelectionMode, SyncCommitLevel
+from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
@@ -74,11 +74,11 @@ class PgAutoFailoverCluster(ManagedCluster):
 
     def __init__(self, cluster: Cluster, monitor: Monitor, links: Relays | None) -> None:
         agents = {node.name: _get_keeper_server(node).keeper.agent for node in cluster.nodes}
-        super().__init__(cluster, agents, [monitor.agent], links)
+        super().__init__(cluster, agents, [monitor.background_process], links)
         self.monitor = monitor
         self._in_transition: list[str] = []
 
-    def server(self, node: str) -> KeeperManagedServer:
+    def get_keeper_server(self, node: str) -> KeeperManagedServer:
         return _get_keeper_server(self.node(node))
 
     def members(self) -> list[ClusterMember]:
@@ -97,7 +97,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         ]
 
     def _parse_failover_logs(self) -> list[FailoverLogEntry]:
-        return parse_monitor_log(read_log_lines(self.monitor.agent.log))
+        return parse_monitor_log(read_log_lines(self.monitor.background_process.log_file))
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
         """Have the monitor switch over to `to`, or to a node of its choice. Return the new primary's name.
@@ -136,20 +136,20 @@ class PgAutoFailoverCluster(ManagedCluster):
 
     def set_timings(self, timings: Mapping[str, int]) -> None:
         """Apply new timings to the monitor and to every pg_autoctl. Raises ClusterError."""
-        self.monitor.configure({name: value for name, value in timings.items() if name not in KEEPER_TIMINGS})
+        self.monitor.set_timings({name: value for name, value in timings.items() if name not in KEEPER_TIMINGS})
         for node in self.nodes:
-            self.server(node.name).keeper.configure({name: timings[name] for name in KEEPER_TIMINGS})
+            self.get_keeper_server(node.name).keeper.set_timeouts({name: timings[name] for name in KEEPER_TIMINGS})
 
     def start_agent(self, node: str) -> None:
         """Restart a node's killed pg_autoctl, which then brings the server into the state that the monitor assigns."""
-        server = self.server(node)
+        server = self.get_keeper_server(node)
         if not server.running():
             server.prepare_to_start()
-        server.keeper.run()
+        server.keeper.start()
 
     def start_dcs(self) -> None:
         """Restart the monitor, and wait until it accepts connections."""
-        server = self.server(self.nodes[0].name)
+        server = self.get_keeper_server(self.nodes[0].name)
         self.monitor.start(server.binaries, server.account)
 
     def _describe_health_problem(self) -> str:
@@ -180,11 +180,11 @@ class PgAutoFailoverCluster(ManagedCluster):
             raise BadInput(
                 "wait: must be true, because the monitor applies the change in steps", subject="synchronous replication"
             )
-        wanted = Replication.from_arguments(mode, k, level)
+        wanted = SyncReplicationSetting.from_arguments(mode, k, level)
         primary = self.primary()
         others = [node.name for node in self.nodes if node is not primary]
         responding = [name for name in others if query_role_or_none(self.node(name)) is not None]
-        wanted.check(len(responding), [name for name in others if name not in responding])
+        wanted.check_satisfiable(len(responding), [name for name in others if name not in responding])
         if problem := PG_AUTO_FAILOVER.why_sync_unsupported(wanted, len(others)):
             raise BadInput(f"mode: {problem}", subject="synchronous replication")
         deadline = time.monotonic() + deadline_s
@@ -193,7 +193,7 @@ class PgAutoFailoverCluster(ManagedCluster):
             "SELECT number_sync_standbys FROM pgautofailover.formation WHERE formationid = %s", FORMATION
         )
         old_level = primary.settings(["synchronous_commit"])["synchronous_commit"]
-        expected = wanted.sync_states(others)
+        expected = wanted.expected_sync_states(others)
         try:
             self._apply_sync_settings(
                 dict.fromkeys(old_quorum, mode == "ANY"), k if mode == "ANY" else 0, level, deadline

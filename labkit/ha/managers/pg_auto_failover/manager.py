@@ -86,7 +86,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         for node in cluster.nodes:
             keeper = PgAutoctlKeeper(program, get_embedded_server(node).state, cluster_state.binaries, user)
             node.control = KeeperManagedServer(keeper, cluster_state.settings)
-            node.application_name = keeper.slot
+            node.application_name = keeper.slot_name
         password = state.read_passwords(paths.clusters_folder(), cluster.name)[ROLE_NAMES["admin"]]
         return PgAutoFailoverCluster(cluster, Monitor(cluster_state.servers, stored.ports[MONITOR], password), relays)
 
@@ -124,10 +124,10 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         monitor.create(postgres, user, passwords[NODE_USER], STARTUP_TIMINGS)
         logins = {name: passwords[name] for name in (ROLE_NAMES["admin"], REPLICATION_USER, NODE_USER)}
         for node in [primary, *replicas]:
-            server = managed.server(node.name)
+            server = managed.get_keeper_server(node.name)
             server.prepare_adoption(logins)
             monitor_address = relays.dcs_address(node.name) if relays else (HOST, monitor.port)
-            server.keeper.register(monitor_address, relays.peer_address(node.name)[0] if relays else HOST)
+            server.keeper.register_and_start(monitor_address, relays.peer_address(node.name)[0] if relays else HOST)
             if node is primary:
                 server.wait_started()
                 description = f"{node.name} to be the monitor's first node"
@@ -139,7 +139,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
                 )
         managed.wait_healthy(_HEALTHY_TIMEOUT_S)
         for row in monitor.query_nodes():
-            managed.server(row["name"]).keeper.save_slot_name(row["slot"])
+            managed.get_keeper_server(row["name"]).keeper.save_slot_name(row["slot"])
             managed.node(row["name"]).application_name = row["slot"]
         with primary.session() as connection:
             for node in replicas:
@@ -169,7 +169,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         background_agents.kill_all_agents(get_embedded_server(cluster.nodes[0]).state.folder.parent)
         managed = self.wrap_cluster(cluster, stored)
         for node in cluster.nodes:
-            server = managed.server(node.name)
+            server = managed.get_keeper_server(node.name)
             server.stop()
             server.remove_keeper_files()
         server_account_files.kill_processes_and_delete_folder(managed.monitor.state.folder)
@@ -196,12 +196,12 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
 
     Raises ClusterError before starting anything if a port is taken.
     """
-    if not cluster.monitor.agent.running():
+    if not cluster.monitor.background_process.running():
         local_ports.check_port_free(MONITOR, cluster.monitor.port)
     for node in cluster.nodes:
         if not node.control.running():
             local_ports.check_port_free(node.name, node.port)
-    cluster.monitor.configure(STARTUP_TIMINGS)
+    cluster.monitor.set_timings(STARTUP_TIMINGS)
     cluster.start_dcs()
     began_s, primary = time.time(), cluster.leader()
     others = [node.name for node in cluster.nodes if node.name != primary]

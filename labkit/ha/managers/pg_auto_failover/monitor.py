@@ -57,7 +57,7 @@ class Monitor:
         return NodeState("monitor", self.port, self.servers / "monitor")
 
     @property
-    def agent(self) -> BackgroundAgent:
+    def background_process(self) -> BackgroundAgent:
         return BackgroundAgent("monitor", self.state.folder)
 
     @property
@@ -71,9 +71,9 @@ class Monitor:
         """Create and start the monitor, and wait until nodes can register. Raises ClusterError, WaitTimeout."""
         server_account_files.kill_processes_and_delete_folder(self.state.folder)
         creation.run_initdb(self.state, binaries, user, ROLE_NAMES["admin"], self.password)
-        with (self.state.data / "postgresql.conf").open("a", encoding="utf-8") as file:
+        with (self.state.data_directory / "postgresql.conf").open("a", encoding="utf-8") as file:
             file.write(f"include '../{self.timings_file.name}'\n")
-        self.configure(timings)
+        self.set_timings(timings)
         self.start(binaries.folder, user)
         with self.session("postgres") as connection:
             sql.ensure_login_role(connection, ROLE_NAMES["admin"], self.password)
@@ -84,7 +84,7 @@ class Monitor:
 
     def start(self, binaries: Path, user: ServerAccount) -> None:
         """Start the monitor if necessary, and wait until it responds. Raises ClusterError if its port is taken."""
-        if not self.agent.running():
+        if not self.background_process.running():
             check_port_free(self.state.name, self.port)
             options = {
                 "port": self.port,
@@ -98,10 +98,12 @@ class Monitor:
                 "log_min_error_statement": "panic",
             }
             settings = [word for name, value in options.items() for word in ("-c", f"{name}={value}")]
-            self.agent.start([str(binaries / "postgres"), "-D", str(self.state.data), *settings], user)
+            self.background_process.start(
+                [str(binaries / "postgres"), "-D", str(self.state.data_directory), *settings], user
+            )
         wait_until(self._accepts_connections, _READY_TIMEOUT_S, "the monitor to accept connections")
 
-    def configure(self, timings: Mapping[str, int]) -> None:
+    def set_timings(self, timings: Mapping[str, int]) -> None:
         """Write the timings to the monitor's configuration, and reload the monitor if it is running.
 
         The keys of `timings` are setting names without the prefix `pgautofailover.`.
@@ -112,7 +114,7 @@ class Monitor:
         files.write_atomically(self.timings_file, text)
         # Make the file readable regardless of the umask, because the monitor may run as another user.
         self.timings_file.chmod(0o644)
-        if self.agent.running():
+        if self.background_process.running():
             self.query_value("SELECT pg_reload_conf()")
 
     @contextlib.contextmanager
@@ -152,8 +154,10 @@ class Monitor:
         )
 
     def _accepts_connections(self) -> bool:
-        if not self.agent.running():
-            raise ClusterError("the server has exited", node=self.state.name, log_tail=self.agent.log_tail())
+        if not self.background_process.running():
+            raise ClusterError(
+                "the server has exited", node=self.state.name, log_tail=self.background_process.log_tail()
+            )
         with contextlib.suppress(psycopg.OperationalError), self._connect("postgres"):
             return True
         return False

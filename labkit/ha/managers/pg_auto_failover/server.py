@@ -69,14 +69,14 @@ class PgAutoctlKeeper:
         variables = {"HOME": str(folder), "XDG_RUNTIME_DIR": str(folder / "run"), "PGUSER": REPLICATION_USER}
         return variables | {"PGPASSFILE": str(self.passfile)}
 
-    def register(self, monitor_address: tuple[str, int], hostname: str) -> None:
+    def register_and_start(self, monitor_address: tuple[str, int], hostname: str) -> None:
         """Register a stopped node with the monitor, and keep pg_autoctl running. The first node becomes the primary.
 
         The node keeps its data: on a replica, pg_autoctl changes only the upstream server.
         """
         options = {
             "pgctl": self.binaries / "pg_ctl",
-            "pgdata": self.state.data,
+            "pgdata": self.state.data_directory,
             "pghost": self.state.folder,
             "pgport": self.state.port,
             "listen": HOST,
@@ -91,20 +91,20 @@ class PgAutoctlKeeper:
         command = [self.program, "create", "postgres", *arguments, "--skip-pg-hba", "--no-ssl", "--run"]
         self.agent.start(command, self.user, self.environment)
 
-    def run(self) -> None:
+    def start(self) -> None:
         """Start `pg_autoctl run` for a registered node, unless it is already running."""
-        self.agent.start([self.program, "run", "--pgdata", str(self.state.data)], self.user, self.environment)
+        self.agent.start([self.program, "run", "--pgdata", str(self.state.data_directory)], self.user, self.environment)
 
-    def configure(self, timings: Mapping[str, int]) -> None:
+    def set_timeouts(self, timings: Mapping[str, int]) -> None:
         """Set pg_autoctl's own timeouts, in seconds. A running pg_autoctl applies them. Raises ClusterError."""
         config = configparser.ConfigParser(interpolation=None)
-        config.read(self.state.folder / ".config" / PROGRAM / str(self.state.data)[1:] / f"{PROGRAM}.cfg")
+        config.read(self.state.folder / ".config" / PROGRAM / str(self.state.data_directory)[1:] / f"{PROGRAM}.cfg")
         for name, value in timings.items():
             if config.get("timeout", name, fallback="") != str(value):
                 self._run_pg_autoctl("config", "set", f"timeout.{name}", str(value))
 
     @property
-    def slot(self) -> str | None:
+    def slot_name(self) -> str | None:
         """The node's slot name, which is also its application_name as a replica; None until it has been saved."""
         try:
             return self._slot_file.read_text(encoding="ascii")
@@ -120,7 +120,7 @@ class PgAutoctlKeeper:
         return self.state.folder / "slot"
 
     def _run_pg_autoctl(self, *arguments: str) -> None:
-        command = [self.program, *arguments, "--pgdata", str(self.state.data)]
+        command = [self.program, *arguments, "--pgdata", str(self.state.data_directory)]
         completed = processes.run_as_server_account(command, self.user, self.state.folder, self.environment, 60)
         if completed.returncode:
             output = completed.stderr or completed.stdout
@@ -141,10 +141,10 @@ class KeeperManagedServer(EmbeddedServer):
         """
         if self.running():
             super().start()  # on a running server, this only resumes its processes if they are frozen
-            self.keeper.run()
+            self.keeper.start()
             return
         self.prepare_to_start()
-        self.keeper.run()
+        self.keeper.start()
         self.wait_started()
 
     def prepare_to_start(self) -> None:
@@ -178,7 +178,7 @@ class KeeperManagedServer(EmbeddedServer):
 
     def _build_config_arguments(self) -> list[str]:
         """Return arguments that select the data directory's postgresql.conf, which includes labkit's settings."""
-        return ["-D", self.data]
+        return ["-D", self.data_directory_path]
 
     def write_settings(self) -> None:
         """Write labkit's settings, pg_auto_failover's pg_hba.conf rules, and the server.conf that refers to both."""
@@ -197,14 +197,14 @@ class KeeperManagedServer(EmbeddedServer):
             # Use the logging collector, because pg_autoctl truncates the server's output file at every start.
             "logging_collector": "on",
             "log_directory": folder,
-            "log_filename": self.state.log.name,
+            "log_filename": self.state.log_file.name,
             "log_rotation_age": 0,
             "log_rotation_size": 0,
         }
         (folder / "server.conf").write_text(conf_files.render_settings(settings), encoding="utf-8")
         self._restrict_to_server_account(folder / "server.conf")
-        self.state.log.touch()
-        self._restrict_to_server_account(self.state.log)
+        self.state.log_file.touch()
+        self._restrict_to_server_account(self.state.log_file)
 
     def prepare_adoption(self, passwords: Mapping[str, str]) -> None:
         """Prepare a stopped embedded server for pg_autoctl. `passwords` are those of the roles that pg_autoctl uses."""
@@ -220,7 +220,7 @@ class KeeperManagedServer(EmbeddedServer):
 
     def remove_keeper_files(self) -> None:
         """Remove pg_autoctl's state folders and replication slots from a stopped server."""
-        slots = (self.state.data / "pg_replslot").glob(f"{SLOT_PREFIX}*")
+        slots = (self.state.data_directory / "pg_replslot").glob(f"{SLOT_PREFIX}*")
         for path in [*(self.state.folder / name for name in (".config", ".local", "run", "backup")), *slots]:
             if path.exists():
                 shutil.rmtree(path)

@@ -96,8 +96,8 @@ class RepmgrCluster(ManagedCluster):
         return parse_cluster_show(control.run_repmgr("cluster", "show", accepted=(0, EXIT_NODE_STATUS)))
 
     def _parse_failover_logs(self) -> list[FailoverLogEntry]:
-        repmgrd_logs = [read_log_lines(control.agent.log) for control in self.controls.values()]
-        server_logs = {name: read_log_lines(control.server.state.log) for name, control in self.controls.items()}
+        repmgrd_logs = [read_log_lines(control.agent.log_file) for control in self.controls.values()]
+        server_logs = {name: read_log_lines(control.server.state.log_file) for name, control in self.controls.items()}
         return parse_repmgr_failover_logs(repmgrd_logs, server_logs)
 
     def _switch_over(self, to: str, deadline_s: float) -> str:
@@ -107,7 +107,7 @@ class RepmgrCluster(ManagedCluster):
             replicas = self.replicas()
             if not replicas:
                 raise ClusterError(f"cluster {self.name} has no replica that responds")
-            to = max(replicas, key=lambda node: node.lsn().furthest).name
+            to = max(replicas, key=lambda node: node.lsn().highest_lsn).name
         if self.node(to) is not old:
             try:
                 self.controls[to].run_repmgr("standby", "switchover", "--siblings-follow", deadline_s=deadline_s)
@@ -135,7 +135,7 @@ class RepmgrCluster(ManagedCluster):
             for node in self.replicas():
                 with node.session() as connection:
                     fork_lsn = timeline_history.find_common_wal_end(primary, connection)
-                    if fork_lsn is not None and sql.read_wal_position(connection).furthest > fork_lsn:
+                    if fork_lsn is not None and sql.read_wal_position(connection).highest_lsn > fork_lsn:
                         diverged.append(node.name)
         return diverged
 
@@ -188,7 +188,9 @@ class RepmgrCluster(ManagedCluster):
     def _collect_rejoin_logs(self) -> str:
         """Delete and return the logs that `repmgr node rejoin` leaves in /tmp during a switchover."""
         nodes = list(self.controls.values())
-        return collect_rejoin_logs(Path("/tmp"), nodes[0].server.account.uid, [control.folder for control in nodes])
+        return read_and_delete_rejoin_logs(
+            Path("/tmp"), nodes[0].server.account.uid, [control.folder for control in nodes]
+        )
 
     def _find_node_with_newest_timeline(self) -> Node:
         """Return the responding node with the newest timeline, preferring a primary. Raises ClusterError."""
@@ -236,7 +238,7 @@ class RepmgrCluster(ManagedCluster):
         return ""
 
 
-def collect_rejoin_logs(tmp_dir: Path, uid: int, folders: Sequence[Path]) -> str:
+def read_and_delete_rejoin_logs(tmp_dir: Path, uid: int, folders: Sequence[Path]) -> str:
     """Delete the `repmgr node rejoin` logs that mention one of `folders`, and return their text.
 
     Any user can put a pipe, a symlink or a huge file into `tmp_dir`, so only regular files of `uid` are read, up to a

@@ -136,7 +136,7 @@ def _build_server_settings(spec: ManagedClusterSpec, stored: ManagerRecord | Non
     old_timeout = stored.all_timings.get(SENDER_TIMEOUT) if stored else None
     if old_timeout and settings.get(SENDER_TIMEOUT) == f"{old_timeout}ms":
         del settings[SENDER_TIMEOUT]
-    if new_timeout := REPMGR.timings(spec.preset, spec.timings).get(SENDER_TIMEOUT):
+    if new_timeout := REPMGR.resolve_timings(spec.preset, spec.timings).get(SENDER_TIMEOUT):
         settings[SENDER_TIMEOUT] = f"{new_timeout}ms"
     return settings
 
@@ -227,5 +227,9 @@ def _follow_primary(managed: RepmgrCluster, replica: Node) -> None:
     node_control, (host, port) = managed.controls[replica.name], managed.primary().peer
     settings = replica.settings(["primary_conninfo", "primary_slot_name"])
     source = conninfo_to_dict(settings["primary_conninfo"])
-    if (source.get("host"), source.get("port"), settings["primary_slot_name"]) != (host, str(port), node_control.slot):
+    if (source.get("host"), source.get("port"), settings["primary_slot_name"]) != (
+        host,
+        str(port),
+        node_control.slot_name,
+    ):
         node_control.run_repmgr("standby", "follow")

@@ -49,13 +49,13 @@ class RepmgrServer(EmbeddedServer):
     def render_start_script(self) -> str:
         """Return a shell script that starts the server with labkit's settings, port and log file, and waits for it."""
         _, _, data, *options = self._command()
-        command = [str(self.binaries / "pg_ctl"), "start", f"--pgdata={data}", f"--log={self.state.log}", "--wait"]
+        command = [str(self.binaries / "pg_ctl"), "start", f"--pgdata={data}", f"--log={self.state.log_file}", "--wait"]
         command.append(f"--options={shlex.join(options)}")
         return f"#!/bin/sh\ncd {shlex.quote(str(self.state.folder))}\nexec {shlex.join(command)}\n"
 
     def make_log_writable(self) -> None:
         """Let the servers' user write to the log file, which the user who runs labkit created."""
-        self._restrict_to_server_account(self.state.log)
+        self._restrict_to_server_account(self.state.log_file)
 
     def prepare_to_start(self) -> None:
         """Remove leftovers of a crash that would keep the server from starting, and rewrite its settings."""
@@ -87,7 +87,7 @@ class RepmgrNodeControl:
         return BackgroundAgent("repmgrd", self.folder)
 
     @property
-    def slot(self) -> str:
+    def slot_name(self) -> str:
         """The name of the node's replication slot on its primary."""
         return format_slot_name(self.number)
 
@@ -126,7 +126,7 @@ class RepmgrNodeControl:
             "node_id": self.number,
             "node_name": self.name,
             "conninfo": self.conninfo,
-            "data_directory": self.server.state.data,
+            "data_directory": self.server.state.data_directory,
             "replication_user": ROLE_NAMES["replication"],
             "passfile": self._passfile,
             "use_replication_slots": "yes",
@@ -139,7 +139,7 @@ class RepmgrNodeControl:
             **{name: value for name, value in timings.items() if name != SENDER_TIMEOUT},
         }
         if "child_nodes_disconnect_timeout" in timings:
-            stop = [str(self.server.binaries / "pg_ctl"), "stop", f"--pgdata={self.server.state.data}"]
+            stop = [str(self.server.binaries / "pg_ctl"), "stop", f"--pgdata={self.server.state.data_directory}"]
             settings["child_nodes_disconnect_command"] = shlex.join([*stop, "--mode=immediate"])
         return conf_files.render_settings(settings)
 

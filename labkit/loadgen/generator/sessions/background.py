@@ -12,7 +12,7 @@ from labkit.loadgen.generator import target_selection
 from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions.event_loop import run_sessions
-from labkit.loadgen.generator.sessions.spec import SessionsSpec, SessionWorkload
+from labkit.loadgen.generator.sessions.spec import SessionLoadSpec, SessionWorkload
 from labkit.loadgen.generator.targets import Target
 from labkit.results import layout
 from labkit.results.schema import LoadStats
@@ -37,14 +37,14 @@ def run_background_sessions(
     nodes = [primary, *(node for node in cluster.replicas() if node is not primary)]
     folder = run.path / f".{layout.block_prefix(block)}"  # holds the files that coordinate with the generator
     folder.mkdir()
-    spec = SessionsSpec(
+    spec = SessionLoadSpec(
         nodes=tuple(Target(node.name, node.own_conninfo("app"), workload.sessions) for node in nodes),
         route=folder / "route",
         policy=policy,
         observed=tuple(observed),
         **vars(workload),
-        sessions_part=run.tables.new("sessions", block),
-        snapshots_part=run.tables.new("snapshots", block),
+        sessions_part=run.tables.reserve_file_path("sessions", block),
+        snapshots_part=run.tables.reserve_file_path("snapshots", block),
         block=block,
         epoch_ns=run.epoch_ns,
         ready_file=folder / "ready",

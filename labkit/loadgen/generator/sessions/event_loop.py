@@ -20,7 +20,7 @@ from labkit.loadgen.generator.sessions.session import (
     SharedSessionState,
     open_row_buffers,
 )
-from labkit.loadgen.generator.sessions.spec import SessionsSpec
+from labkit.loadgen.generator.sessions.spec import SessionLoadSpec
 from labkit.results.schema import LoadStats
 
 _POLL_INTERVAL_S = 0.01
@@ -30,7 +30,7 @@ _CONNECT_TIMEOUT_S = 30.0
 _MAX_PARALLEL_CONNECTS = 8
 
 
-def run_sessions(spec: SessionsSpec) -> LoadStats:
+def run_sessions(spec: SessionLoadSpec) -> LoadStats:
     """Connect, run the sessions until the stop file appears, and return the result. Raises LoadError."""
     with (
         open_row_buffers(spec) as (operations, snapshots),
@@ -40,7 +40,7 @@ def run_sessions(spec: SessionsSpec) -> LoadStats:
         return runner.run(_run_clients_until_stopped(spec, operations, snapshots))
 
 
-async def _run_clients_until_stopped(spec: SessionsSpec, operations: RowBuffer, snapshots: RowBuffer) -> LoadStats:
+async def _run_clients_until_stopped(spec: SessionLoadSpec, operations: RowBuffer, snapshots: RowBuffer) -> LoadStats:
     nodes, state = NodeTracker(spec), SharedSessionState(spec.epoch_ns)
     scripts = SessionScripts(spec.scripts, spec.seed) if spec.scripts else None
     sessions = [Session(number, spec, nodes, operations, state, scripts) for number in range(spec.sessions)]
@@ -91,7 +91,7 @@ async def _run_clients_until_stopped(spec: SessionsSpec, operations: RowBuffer, 
 
 
 async def _open_connections(
-    spec: SessionsSpec, nodes: NodeTracker, sessions: list[Session], observers: list[RegisterSnapshotObserver]
+    spec: SessionLoadSpec, nodes: NodeTracker, sessions: list[Session], observers: list[RegisterSnapshotObserver]
 ) -> None:
     """Open every connection that will be needed. Raises LoadError if a node refuses one."""
     used_nodes = [nodes.primary] if spec.policy == PRIMARY_ONLY else range(len(nodes.names))

@@ -15,7 +15,7 @@ from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.sessions import registers
-from labkit.loadgen.generator.sessions.spec import SessionsSpec
+from labkit.loadgen.generator.sessions.spec import SessionLoadSpec
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 from labkit.loadgen.service.pool import CONNECT_ERRORS
 
@@ -37,7 +37,7 @@ class LocalOnlyCommit(TimeoutError):
 class NodeTracker:
     """The state of the servers, shared by all sessions in this process. `watch_route_file` tracks the primary."""
 
-    def __init__(self, spec: SessionsSpec) -> None:
+    def __init__(self, spec: SessionLoadSpec) -> None:
         self.names = [node.name for node in spec.nodes]
         self.conninfos = [node.conninfo for node in spec.nodes]
         self.dsns = list(map(conninfo_to_dsn, self.conninfos))
@@ -179,7 +179,10 @@ class NodeConnections:
 
     @contextlib.contextmanager
     def _track_statement(self, node: int) -> Iterator[None]:
-        """Let `abandon` cancel the statement in the with-block. Mark the node unreachable if its connection breaks."""
+        """Let `abandon_statement` cancel the statement in the with-block.
+
+        If the connection breaks, mark the node as unreachable.
+        """
         self._query_task, self._warned = asyncio.current_task(), False
         try:
             yield
@@ -197,12 +200,12 @@ class NodeConnections:
         finally:
             self._query_task = None
 
-    def is_lost(self, node: int) -> bool:
+    def is_disconnected(self, node: int) -> bool:
         """Return whether the connection to the node is closed."""
         connection = self._connections[node]
         return connection is None or bool(connection.is_closed())
 
-    def abandon(self) -> None:
+    def abandon_statement(self) -> None:
         """Stop sending. The statement in flight fails with TimeoutError, and asyncpg cancels it on the server."""
         self._is_abandoned = True
         if self._query_task is not None:

@@ -138,7 +138,7 @@ class ScriptRunner:
 
     def _disconnect(self, node: int) -> None:
         self._is_open[node] = False
-        self._slots[node].finish()
+        self._slots[node].disconnect()
 
     async def _wait_for_socket_or_timer(self, slot: ScriptConnection, mask: int) -> None:
         """Wait for a socket event or the end of the script's sleep. Raises OperationalError once the load is over."""

@@ -30,10 +30,10 @@ from labkit.loadgen.generator.sessions.node_connections import (
     wait_for_condition,
 )
 from labkit.loadgen.generator.sessions.script_runner import ScriptFailed, ScriptRunner, SessionScripts
-from labkit.loadgen.generator.sessions.spec import SessionsSpec
+from labkit.loadgen.generator.sessions.spec import SessionLoadSpec
 from labkit.loadgen.routing import session_policies as routing
 from labkit.loadgen.service.pool import CONNECT_ERRORS
-from labkit.results.parquet import PartWriter
+from labkit.results.parquet import ParquetFileWriter
 from labkit.results.schema import OUTCOMES
 
 WRITE, READ = range(2)
@@ -43,12 +43,12 @@ _SNAPSHOT_COLUMNS = {"start_ns": "i8", "end_ns": "i8", "observer": "i4", "node":
 
 
 @contextlib.contextmanager
-def open_row_buffers(spec: SessionsSpec) -> Iterator[tuple[RowBuffer, RowBuffer]]:
+def open_row_buffers(spec: SessionLoadSpec) -> Iterator[tuple[RowBuffer, RowBuffer]]:
     """Yield row buffers for the tables `sessions` and `snapshots`, and flush and close their files on exit."""
     names = [node.name for node in spec.nodes]
     with (
-        PartWriter(spec.sessions_part, "sessions") as sessions_writer,
-        PartWriter(spec.snapshots_part, "snapshots") as snapshots_writer,
+        ParquetFileWriter(spec.sessions_part, "sessions") as sessions_writer,
+        ParquetFileWriter(spec.snapshots_part, "snapshots") as snapshots_writer,
     ):
         operations = RowBuffer(
             sessions_writer, spec.block, _OPERATION_COLUMNS, op=("write", "read"), node=names, outcome=OUTCOMES
@@ -73,10 +73,10 @@ class SharedSessionState:
     problems: dict[str, str] = field(default_factory=dict)
 
     @property
-    def is_over(self) -> bool:
+    def has_load_ended(self) -> bool:
         return self.ended.is_set()
 
-    async def think(self, seconds: float) -> None:
+    async def sleep_unless_stopped(self, seconds: float) -> None:
         """Sleep for this long, or until the load ends."""
         if seconds:
             with contextlib.suppress(TimeoutError):
@@ -85,7 +85,7 @@ class SharedSessionState:
 
     def record_error(self, error: BaseException, node: str) -> None:
         """Count an error, unless the end of the load caused it."""
-        if self.is_over:
+        if self.has_load_ended:
             return
         sqlstate = getattr(error, "sqlstate", None) or (
             records.DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else records.CONNECTION_LOST
@@ -103,7 +103,7 @@ class Session:
     def __init__(
         self,
         number: int,
-        spec: SessionsSpec,
+        spec: SessionLoadSpec,
         nodes: NodeTracker,
         operations: RowBuffer,
         state: SharedSessionState,
@@ -131,7 +131,7 @@ class Session:
 
     def abandon(self) -> None:
         """Stop sending, and fail the request in flight."""
-        self.connections.abandon()
+        self.connections.abandon_statement()
         if self._script_runner:
             self._script_runner.close()
 
@@ -145,10 +145,10 @@ class Session:
     async def run(self) -> None:
         """Write and read registers (rows with a version counter) until the load ends."""
         private_key = self._shared_register_count + self._number
-        while not self._state.is_over:
-            await self.write(private_key)
+        while not self._state.has_load_ended:
+            await self.write_register(private_key)
             for _ in range(self._reloads):
-                await self.read(private_key)
+                await self.read_register(private_key)
             if self._number < self._shared_register_count:
                 await self._write_reply_register()
             await self._read_reply_and_original(self._rng.randrange(self._shared_register_count))
@@ -159,16 +159,16 @@ class Session:
         The write then depends causally on that row, as a reply depends on the original message.
         """
         key = self._number
-        original = await self.read(key - 1) if key else 0
-        await self.write(key, original or 0)
+        original = await self.read_register(key - 1) if key else 0
+        await self.write_register(key, original or 0)
 
     async def _read_reply_and_original(self, key: int) -> None:
         """Test causal consistency: read the row `key` (a reply), then the row that it depends on (the original)."""
-        await self.read(key)
+        await self.read_register(key)
         if key:
-            await self.read(key - 1)
+            await self.read_register(key - 1)
 
-    async def write(self, key: int, reply_to: int = 0) -> None:
+    async def write_register(self, key: int, reply_to: int = 0) -> None:
         """Run the next writing script, if any, and then increment the version in the register (test row) `key`.
 
         The register is written last, so a reader who sees the new version can also see the script's rows.
@@ -200,7 +200,7 @@ class Session:
         )
         self._routing_state.record_write(find_last_record_end(lsn_row[0]) if lsn_row else routing.UNKNOWN_LSN)
 
-    async def read(self, key: int) -> int | None:
+    async def read_register(self, key: int) -> int | None:
         """Read a register (test row) on the node that the policy picks. Return its version, or None on failure.
 
         If the load has read-only scripts, one of them runs afterwards, and so sees data at least as new as the
@@ -233,8 +233,8 @@ class Session:
 
     async def _think_and_check_end(self) -> bool:
         """Sleep for the think time, and return whether the load has ended."""
-        await self._state.think(self._think_s)
-        return self._state.is_over
+        await self._state.sleep_unless_stopped(self._think_s)
+        return self._state.has_load_ended
 
     async def _run_read_script(self, runner: ScriptRunner, node: int) -> tuple[Sequence[Any], int]:
         """Run the next read-only script on `node`, and return (row, outcome).
@@ -270,11 +270,11 @@ class Session:
             try:
                 return node, await query(node), OK
             except NotConnected as error:
-                if time.monotonic() >= deadline or self._state.is_over:
+                if time.monotonic() >= deadline or self._state.has_load_ended:
                     self._state.record_error(error, self._nodes.names[node])
                     return node, (), FAIL
                 await wait_for_condition(
-                    lambda node=node: not self._nodes.is_unreachable(node) or self._state.is_over,  # type: ignore[misc]
+                    lambda node=node: not self._nodes.is_unreachable(node) or self._state.has_load_ended,  # type: ignore[misc]
                     0.05,
                 )
             except ScriptFailed as error:
@@ -282,7 +282,7 @@ class Session:
                 return node, (), FAIL
             except CONNECT_ERRORS as error:
                 self._state.record_error(error, self._nodes.names[node])
-                refused = isinstance(error, asyncpg.PostgresError) and not self.connections.is_lost(node)
+                refused = isinstance(error, asyncpg.PostgresError) and not self.connections.is_disconnected(node)
                 return node, (), FAIL if refused else no_response
 
 
@@ -293,7 +293,7 @@ class RegisterSnapshotObserver:
         self,
         number: int,
         node: int,
-        spec: SessionsSpec,
+        spec: SessionLoadSpec,
         nodes: NodeTracker,
         snapshots: RowBuffer,
         state: SharedSessionState,
@@ -301,17 +301,23 @@ class RegisterSnapshotObserver:
         self._number, self.node, self._nodes, self._add_row, self._state = number, node, nodes, snapshots.add, state
         self._registers, self._think_s = spec.registers, spec.think_s
         self.connections = NodeConnections(nodes)
-        self.open, self.abandon, self.close = self.connections.open, self.connections.abandon, self.connections.close
+        self.open, self.abandon, self.close = (
+            self.connections.open,
+            self.connections.abandon_statement,
+            self.connections.close,
+        )
 
     async def run(self) -> None:
         """Take snapshots until the load ends. A failed read is not recorded."""
         epoch_ns = self._state.epoch_ns
-        while not self._state.is_over:
-            await self._state.think(self._think_s)
+        while not self._state.has_load_ended:
+            await self._state.sleep_unless_stopped(self._think_s)
             start_ns = time.monotonic_ns()
             try:
                 (versions,) = await self.connections.fetch_row(self.node, registers.READ_SHARED, self._registers)
             except (NotConnected, *CONNECT_ERRORS):
-                await wait_for_condition(lambda: not self._nodes.is_unreachable(self.node) or self._state.is_over, 0.05)
+                await wait_for_condition(
+                    lambda: not self._nodes.is_unreachable(self.node) or self._state.has_load_ended, 0.05
+                )
                 continue
             self._add_row(start_ns - epoch_ns, time.monotonic_ns() - epoch_ns, self._number, self.node, *versions)

@@ -50,7 +50,7 @@ class SessionWorkload:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SessionsSpec(SessionWorkload):
+class SessionLoadSpec(SessionWorkload):
     """A load of sessions and observers on a set of nodes. It runs until the stop file appears.
 
     Attributes:

@@ -46,7 +46,7 @@ class Balancer:
         self.spec = spec
         self.name, self.title, self.modes = spec.name, spec.title, spec.modes
 
-    def check(self, mode: str = "") -> str:
+    def check_installed_version(self, mode: str = "") -> str:
         """Return the installed version, without starting the balancer.
 
         Raises ProviderUnavailable, with installation advice, if the balancer is missing or too old for the mode. Raises
@@ -92,7 +92,7 @@ class Balancer:
         Raises BadInput and ProviderUnavailable, or ClusterError with the balancer's own message if it rejects its
         configuration.
         """
-        version, mode, nodes = self.check(mode), mode or self.modes[0], _list_upstreams(cluster)
+        version, mode, nodes = self.check_installed_version(mode), mode or self.modes[0], _list_upstreams(cluster)
         if max_lag_bytes is not None and self.spec.health_checks == "none":
             raise ClusterError(f"{self.title} cannot detect replication lag", remedy=make_text_remedy("use HAProxy"))
         over_http = self.spec.health_checks == "http"
@@ -120,7 +120,7 @@ class Balancer:
             )
             stack.enter_context(workdir.run_sidecar(directory, sidecar_checks))
             for program in self.spec.build_processes(config):
-                directory.start(program)
+                directory.start_process(program)
             running = RunningBalancer(cluster, directory, config, stack.pop_all().close)
             stack.callback(running.stop)  # Stop the balancer if it does not become ready.
             running.wait_ready()
@@ -145,7 +145,7 @@ class RunningBalancer:
         self._cluster, self._workdir, self._config, self._cleanup = cluster, directory, config, cleanup
         self._spec = directory.balancer
         self.name, self.version, self.mode, self.log = self._spec.name, config.version, config.mode, directory.log
-        self.pids: Sequence[int] = [process.pid for agent in directory.agents if (process := agent.process())]
+        self.pids: Sequence[int] = [process.pid for agent in directory.processes if (process := agent.process())]
         self.folder = directory.folder
         self.prepares = not self.mode.endswith("-unprepared")
 
@@ -161,7 +161,7 @@ class RunningBalancer:
 
     def read(self, user: User = "app") -> str:
         """Return the connection string of the endpoint that forwards to replicas."""
-        return _build_endpoint_conninfo(self._cluster, self._config.port, user, {})
+        return _build_endpoint_conninfo(self._cluster, self._config.read_port, user, {})
 
     def write(self, user: User = "app") -> str:
         """Return the connection string of the endpoint that forwards to the primary.
@@ -176,21 +176,21 @@ class RunningBalancer:
             )
         return _build_endpoint_conninfo(self._cluster, self._config.endpoints[1].port, user, self._spec.writer)
 
-    def connections(self) -> Mapping[str, int]:
+    def count_connections_by_node(self) -> Mapping[str, int]:
         """Return the balancer's connection count for each node. Raises ClusterError if it does not respond."""
         counts: Counter[str] = Counter()
         for backend in self._list_backends():
             counts[backend.node] += backend.connections
         return counts
 
-    def active_backends(self) -> dict[str, list[str]]:
+    def list_active_backends(self) -> dict[str, list[str]]:
         """Return the nodes that each endpoint (`read`, `write`) currently forwards to. Raises ClusterError."""
         up = [backend for backend in self._list_backends() if backend.is_up]
         return {name: [backend.node for backend in up if backend.endpoint == name] for name in (READ, WRITE)}
 
     def check_running(self) -> None:
         """Raise ClusterError, with the tail of the log, if the balancer has exited."""
-        if not self._workdir.agents or not all(agent.running() for agent in self._workdir.agents):
+        if not self._workdir.processes or not all(agent.running() for agent in self._workdir.processes):
             raise ClusterError(f"{self.name} has ended", log_tail=files.read_tail(self.log, 20))
 
     def wait_ready(self) -> None:
@@ -226,7 +226,7 @@ def _list_upstreams(cluster: Cluster) -> list[UpstreamNode]:
     if not (replicas := cluster.replicas()):
         raise ClusterError(
             f"cluster {cluster.name} has no replica that responds, so there is nothing to balance",
-            remedy=cluster.remedy("up", "adds some", replicas=2),
+            remedy=cluster.make_remedy("up", "adds some", replicas=2),
         )
 
     def make_upstream(node: Node) -> UpstreamNode:

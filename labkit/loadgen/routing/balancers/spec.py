@@ -132,7 +132,7 @@ class BalancerConfig:
     run_admin_statements: Callable[..., Sequence[Sequence[Mapping[str, str]]]]
 
     @property
-    def port(self) -> int:
+    def read_port(self) -> int:
         """The port of the read endpoint."""
         return self.endpoints[0].port
 

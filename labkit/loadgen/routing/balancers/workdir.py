@@ -48,16 +48,16 @@ class BalancerWorkdir:
     log: Path
 
     @property
-    def agents(self) -> list[BackgroundAgent]:
+    def processes(self) -> list[BackgroundAgent]:
         """The balancer's processes: a single one, or one per server."""
         return background_agents.find_agents(self.folder)
 
-    def start(self, spec: ProcessSpec) -> None:
+    def start_process(self, spec: ProcessSpec) -> None:
         """Write the configuration files of one balancer process and start it. Raises ClusterError if it cannot run."""
         agent = BackgroundAgent(f"{self.balancer.name}-{spec.part}" if spec.part else self.balancer.name, self.folder)
         for name, text in spec.files.items():
             server_account_files.write_secret(self.folder / name, text, self.user)
-        agent.log.symlink_to(self.log)
+        agent.log_file.symlink_to(self.log)
         agent.start([str(find_executable(self.balancer)), *spec.arguments], self.user)
 
 

@@ -99,7 +99,7 @@ def _read_weights_file(folder: Path) -> list[str]:
     return entries
 
 
-def read_setup(setup: str) -> Script:
+def read_setup_file(setup: str) -> Script:
     """Load and parse a setup file, the SQL that creates a workload's tables. Raises BadInput."""
     if _UNPRINTABLE.search(setup):
         raise BadInput(_describe_unprintable_name(setup))

@@ -78,7 +78,7 @@ class StatementBuilder:
         """Whether a semicolon would end the statement, that is, outside parentheses and SQL function bodies."""
         return not self._parentheses and not self._blocks
 
-    def add(self, at: int, piece: str, kind: str | None) -> None:
+    def add_token(self, at: int, piece: str, kind: str | None) -> None:
         """Append a token whose offset in the script is `at`."""
         if kind in ("blank", "comment") and not self._pieces:
             return
@@ -94,7 +94,7 @@ class StatementBuilder:
     def add_variable(self, at: int, name: str) -> None:
         self._names.append(name)  # each occurrence is a separate parameter, with its own type
         self._parameter_offsets.append(self._length)
-        self.add(at, f"${len(self._names)}", "variable")
+        self.add_token(at, f"${len(self._names)}", "variable")
 
     def build(self, locate: Callable[[int], tuple[int, int]]) -> Statement | None:
         """Return the statement, or None if it has only comments. `locate` maps a script offset to line and column."""
@@ -212,7 +212,7 @@ class SqlParser(ABC):
                 problem := _check_quoted_variables(piece, builder.last_word, self._known_variables)
             ):
                 self._problems.append((begin + problem[0], problem[1]))
-            builder.add(begin, piece, kind)
+            builder.add_token(begin, piece, kind)
         return self._finish_statement(builder, at)
 
     def _parse_colon(self, token: re.Match[str], builder: StatementBuilder) -> None:
@@ -223,8 +223,8 @@ class SqlParser(ABC):
             self._text.startswith("(", token.end()) or not self._is_variable_possibly_set(name)
         )
         if name not in self._known_variables and (follows_value or is_slice_bound):
-            builder.add(at, ":", "other")
-            builder.add(at + 1, name, "word")
+            builder.add_token(at, ":", "other")
+            builder.add_token(at + 1, name, "word")
             return
         if not follows_value:
             self._record_variable_use(name, at)

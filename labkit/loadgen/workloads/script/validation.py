@@ -66,7 +66,7 @@ class ValidatedScripts:
     """The parameters with which each statement succeeded on the primary, by (script name, step index)."""
 
     @property
-    def writes(self) -> tuple[bool, ...]:
+    def writes_by_script(self) -> tuple[bool, ...]:
         """For each script, whether it writes."""
         return tuple(map(bool, self.write_reasons))
 

@@ -82,7 +82,7 @@ class ScriptWorkload:
             name: value for name, value in self.variables if name not in changed and not name.startswith(gset_prefixes)
         }
 
-    def requests(self, rng: np.random.Generator) -> Iterator[list[Any]]:
+    def generate_requests(self, rng: np.random.Generator) -> Iterator[list[Any]]:
         """Yield `[script index]` forever, sampled by weight."""
         return ([number] for number in self.sample_script_indexes(rng, ""))
 
@@ -92,6 +92,6 @@ class ScriptWorkload:
         while True:
             yield from rng.choice(len(self.scripts), BATCH_SIZE, p=shares).tolist()
 
-    def checker(self) -> ResultCheck:
+    def make_result_checker(self) -> ResultCheck:
         """Return a check that always passes: a script's statements are checked one by one as their results arrive."""
         return lambda _result, _parameters: True

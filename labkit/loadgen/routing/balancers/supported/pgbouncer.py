@@ -53,7 +53,7 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
             server=quote_config_value(node.private_host),
             server_port=node.port,
             host=config.host,
-            port=config.port,
+            port=config.read_port,
             console=_get_admin_console_socket(node, config),
             users=users,
             admin=node.admin["user"],
@@ -77,7 +77,7 @@ def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
 
 def _get_admin_console_socket(node: UpstreamNode, config: BalancerConfig) -> str:
     """Return the abstract Unix socket (see unix(7)) that reaches the admin console of this node's PgBouncer."""
-    return f"@labkit-{config.port}-{node.name}"
+    return f"@labkit-{config.read_port}-{node.name}"
 
 
 BALANCER = BalancerSpec(

@@ -29,7 +29,7 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
     app, admin = config.nodes[0].app, config.nodes[0].admin
     text = _CONFIG_TEMPLATE.format(
         host=config.host,
-        port=config.port,
+        port=config.read_port,
         sockets="socket_dir" if config.version.startswith("4.3.") else "unix_socket_directories",
         connections=2 * config.connections + _ADMIN_CONNECTIONS,  # twice the limit, as readers and writers share a port
         statement="on" if config.mode == "statement" else "off",

@@ -50,7 +50,7 @@ def fail_over(
                 "the node is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
             )
         if successor:
-            cluster.check_connected(cluster.node(successor), "no replica could follow it")
+            cluster.check_not_partitioned(cluster.node(successor), "no replica could follow it")
             cluster.node(successor).role()  # raises if it does not respond
         with contextlib.closing(FailoverSteps(cluster, failed or None, policy, log=_log_step)) as steps:
             if steps.is_old_primary_serving_again():
@@ -69,7 +69,7 @@ def fail_over(
         log.warning("the failover to %s has lost %s", new.name, format_commit_count(cluster.lost_commits))
     for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
         log.warning("%s", warning)
-    logical_slots.warn_about_lost_slots(logical_slots.read_slot_names(steps.old), steps.old, new)
+    logical_slots.warn_about_lost_slots(logical_slots.read_logical_slot_names(steps.old), steps.old, new)
     return new
 
 
@@ -84,7 +84,7 @@ def switch_over(cluster: Cluster, successor: str) -> Node:
     except Refused:
         old.start()
         raise
-    logical_slots.warn_about_lost_slots(logical_slots.read_slot_names(old), old, new)
+    logical_slots.warn_about_lost_slots(logical_slots.read_logical_slot_names(old), old, new)
     rejoin(cluster, old)
     return new
 
@@ -96,7 +96,7 @@ def rejoin(cluster: Cluster, node: Node) -> str:
     """
     with progress_journal.hold_failover_lock(cluster):
         primary = rejoining.find_source_primary(cluster, node)
-        cluster.check_connected(primary, f"{node.name} cannot follow it")
+        cluster.check_not_partitioned(primary, f"{node.name} cannot follow it")
         cluster.heal(node)
         if node.control.running():
             node.resume()
@@ -113,13 +113,13 @@ def rejoin(cluster: Cluster, node: Node) -> str:
 
 
 def build_rejoin_remedy(cluster: Cluster, node: Node) -> Remedy:
-    return cluster.remedy("rejoin", "brings it back", node=node.name)
+    return cluster.make_remedy("rejoin", "brings it back", node=node.name)
 
 
 def check_all_reachable(cluster: Cluster, consequence: str) -> None:
     """Raise ClusterError if a node is partitioned or frozen: the primary's shutdown would wait for that node."""
     for node in cluster.nodes:
-        cluster.check_connected(node, consequence)
+        cluster.check_not_partitioned(node, consequence)
         if node.is_frozen():
             remedies = make_text_remedy("its `resume()` unfreezes it")
             raise ClusterError(f"the node is frozen, so {consequence}", node=node.name, remedy=remedies)

@@ -12,7 +12,7 @@ import pandas as pd
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import format_percent_one_decimal
 from labkit.analysis.frames import interleaved_time_slices, node_outages
-from labkit.analysis.frames.host_cpu import cores_by_consumer, pooled_cpu_usage
+from labkit.analysis.frames.host_cpu import pooled_cpu_usage, split_cpu_usage_by_consumer
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, list_result_blocks
 from labkit.analysis.frames.request_stats import errors, headline
 from labkit.analysis.frames.resource_samples import resources
@@ -52,7 +52,9 @@ def utilisation(run: Run) -> pd.DataFrame:
             cpu_percent = _select_means_by_node(mean, "cpu_percent")
             row |= {f"{node}_cores": value / 100 for node, value in sorted(cpu_percent.items()) if node != "host"}
         else:
-            row |= {f"{name}_cores": value for name, value in cores_by_consumer(cpu).items() if name != "cores"}
+            row |= {
+                f"{name}_cores": value for name, value in split_cpu_usage_by_consumer(cpu).items() if name != "cores"
+            }
         row |= {
             "throttled_percent": max(_select_means_by_node(mean, "throttled_percent").values(), default=np.nan),
             "pool_busy": _average_by_duration(blocks, lambda facts: facts.pool_busy_fraction),
@@ -231,7 +233,7 @@ def describe_first_error(blocks: Sequence[LoadBlock]) -> str:
 
 def validity_problems(run: Run) -> list[str]:
     """List the problems that invalidate a run of any kind: an outage, missing or damaged files, a wrong response."""
-    problems = [*node_outages.describe_unplanned_outages(run), *completeness.find_problems(run)]
+    problems = [*node_outages.describe_unplanned_outages(run), *completeness.find_missing_or_damaged_data(run)]
     failures = errors(run)
     for row in iter_rows(failures[failures["sqlstate"] == SQLSTATE_WRONG_RESPONSE]):
         first = f", the first one {row.message}" if row.message else ""

@@ -11,9 +11,9 @@ from markupsafe import Markup
 from labkit.analysis.charts.bars import Bar, BarChart, PhaseChart
 from labkit.analysis.charts.change_chart import ChangeChart
 from labkit.analysis.charts.grid_chart import GridChart, Legend
-from labkit.analysis.charts.markup import COLOURS, Chart, SideBySide, Stacked, Tone, tag
-from labkit.analysis.charts.notebook_output import CellOutput, html_output
-from labkit.analysis.charts.panels import ChartTabs, Overview, Panels, share_axes
+from labkit.analysis.charts.markup import COLOURS, Chart, SideBySideCharts, StackedCharts, Tone, tag
+from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
+from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart, share_axes
 from labkit.analysis.plots.chart_images import Drawable, render_image
 from labkit.analysis.summaries.formatting import explain_throughput_drift
 
@@ -23,17 +23,17 @@ _MAX_PER_ROW = 3
 def chart_to_cell_outputs(chart: Chart) -> Iterator[CellOutput]:
     """Convert a chart to notebook cell outputs: images where possible, and otherwise HTML."""
     match chart:
-        case SideBySide() if all(isinstance(child, Drawable) for child in chart.charts):
+        case SideBySideCharts() if all(isinstance(child, Drawable) for child in chart.charts):
             yield from _render_image_rows(cast("Sequence[Drawable]", chart.charts))
-        case SideBySide() | Stacked():
-            yield from (output for child in chart.charts for output in child.outputs())
+        case SideBySideCharts() | StackedCharts():
+            yield from (output for child in chart.charts for output in child.to_cell_outputs())
         case ChangeChart():
             yield render_image([chart])
-            yield from map(html_output, explain_throughput_drift(chart.rows))
+            yield from map(build_html_output, explain_throughput_drift(chart.rows))
         case PhaseChart():
             bars = [Bar(part.name, part.value, part.text, tone=part.tone) for part in chart.parts]
             yield render_image([BarChart(chart.title, bars)])
-        case Panels() | Overview() | ChartTabs():
+        case PlotRows() | WorkloadOverviewChart() | ChartTabs():
             yield from _render_time_series(chart)
         case GridChart() | Legend():
             yield _render_grid_or_legend(chart)
@@ -49,30 +49,30 @@ def _render_image_rows(charts: Sequence[Drawable], title: str = "") -> Iterator[
         yield render_image(charts[first : first + per_row], title)
 
 
-def _render_time_series(chart: Panels | Overview | ChartTabs) -> Iterator[CellOutput]:
+def _render_time_series(chart: PlotRows | WorkloadOverviewChart | ChartTabs) -> Iterator[CellOutput]:
     if isinstance(chart, ChartTabs):
-        yield from (output for view in chart.views.values() for output in view.outputs())
-        yield from map(html_output, chart.footnotes)
+        yield from (output for view in chart.views.values() for output in view.to_cell_outputs())
+        yield from map(build_html_output, chart.footnotes)
         return
-    for panels in chart.metrics if isinstance(chart, Overview) else [chart]:
+    for panels in chart.metrics if isinstance(chart, WorkloadOverviewChart) else [chart]:
         for name, plots in panels.rows.items():
             resized = [replace(plot, height=9) for plot in share_axes(plots)]
             yield from _render_image_rows(resized, f"{name}: {panels.title}")
         if panels.hint or panels.note:
-            yield html_output(panels.hint, panels.note)
+            yield build_html_output(panels.hint, panels.note)
 
 
 def _render_grid_or_legend(chart: GridChart | Legend) -> CellOutput:
     if isinstance(chart, Legend):
         keys = (tag("span", meaning, style=_format_background_css(tone)) for meaning, tone in chart.meanings.items())
-        return html_output(Markup(" · ").join(keys))
+        return build_html_output(Markup(" · ").join(keys))
     rows = [tag("tr", tag("td"), [tag("td", tag("b", name), " ") for name in chart.columns])]
     for name, cells in chart.rows.items():
         values = [
             tag("td", cell.text, " ", tag("em", cell.small), style=_format_background_css(cell.tone)) for cell in cells
         ]
         rows.append(tag("tr", tag("td", tag("b", name), " "), values))
-    return html_output(tag("b", chart.title) + f" {chart.hint}", tag("table", rows))
+    return build_html_output(tag("b", chart.title) + f" {chart.hint}", tag("table", rows))
 
 
 def _format_background_css(tone: Tone | None) -> str:
