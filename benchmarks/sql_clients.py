@@ -133,7 +133,7 @@ def run_labkit_script(job: Job) -> dict[str, float]:
                     validated.scripts,
                     (1,),
                     tuple(variables.items()),
-                    writes_by_script=validated.writes_by_script,
+                    script_write_flags=validated.script_write_flags,
                 ),
                 targets=(Target("pg1", job.conninfo, job.connections),),
                 arrivals=OpenLoop(job.rate) if job.rate else ClosedLoop(job.users),

@@ -34,7 +34,7 @@ from labkit.clusters.system import local_ports, processes, server_account_files
 from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.system.server_account import ServerAccount
-from labkit.course.exercises.on_servers.exercise import freeze_temporarily
+from labkit.course.exercises.live_cluster.exercise import freeze_temporarily
 
 MakeCluster = Callable[..., Cluster]
 _CREATE, _INITDB, _PUT_LOGIN = EmbeddedProvider._create, creation.run_initdb, sql.ensure_login_role

@@ -175,7 +175,8 @@ def write_blocks_csv(run: Run, file: TextIO) -> None:
 def _tabulate_consistency_blocks(run: Run) -> pd.DataFrame:
     """Return one row per completed block of a read-consistency run, with fields named as in run.json.
 
-    - levels (str); think_s, delay_s (float).
+    - levels (str): the writers' synchronous_commit levels.
+    - think_s, delay_s (float): the think time, and the replicas' recovery_min_apply_delay, in seconds.
     - long_fork, long_fork_chances, and likewise for every other read anomaly (int): how often the anomaly occurred, and
       how often it could have occurred.
     - first_reads, first_missed (int): the reads that directly followed a session's own write, and those that missed

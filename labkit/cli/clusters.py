@@ -30,7 +30,7 @@ from labkit.clusters.reservation import (
     read_run_id_marker,
     reserve_cluster,
 )
-from labkit.course.exercises.on_servers.exercise import build_start_exercise_remedy, read_current_exercise
+from labkit.course.exercises.live_cluster.exercise import build_start_exercise_remedy, read_current_exercise
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments.parameters import parse_assignments
 from labkit.ha import up_down

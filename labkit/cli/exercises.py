@@ -16,7 +16,7 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.cli.options import as_json_option, print_result
 from labkit.clusters.reservation import cancel_teardown, reserve_cluster
 from labkit.course import outline
-from labkit.course.exercises.on_servers.exercise import (
+from labkit.course.exercises.live_cluster.exercise import (
     REPLICAS,
     LiveClusterExercise,
     build_start_exercise_remedy,

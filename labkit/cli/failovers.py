@@ -18,7 +18,7 @@ from labkit.cli.options import as_json_option, print_result
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.course.exercises.on_servers.exercise import reject_exercise_cluster
+from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import FailoverSteps, Policy, logical_slots, progress_journal, rejoining
 from labkit.ha.managers.managed_cluster import ManagedCluster

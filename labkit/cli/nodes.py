@@ -21,7 +21,7 @@ from labkit.clusters.providers import get_provider
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.reservation import mark_as_user_owned
 from labkit.clusters.system import binaries
-from labkit.course.exercises.on_servers.exercise import reject_exercise_cluster
+from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import rejoining
 from labkit.ha.managers.managed_cluster import ManagedCluster

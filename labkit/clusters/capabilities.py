@@ -110,7 +110,7 @@ class Isolatable(Protocol):
 
 
 class SupportsNetworkFaults(Protocol):
-    """The links between the nodes of a cluster, by node name. `heal` without a name heals all of them."""
+    """A network that can partition, delay and heal the links of a node. `heal()` without a node heals all links."""
 
     def partition(self, node: str) -> None: ...
 

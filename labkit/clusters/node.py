@@ -360,7 +360,7 @@ class Node:
         """Make this replica stream from `to`, through its own replication slot there, and wait until it does.
 
         No restart is needed: since PostgreSQL 13, primary_conninfo takes effect on reload. Raises ClusterError if this
-        node is not a replica, and WaitTimeout.
+        node is not a replica, and WaitTimeout if it does not stream in time.
         """
         with announce_operation(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
             if sql.read_role(connection) == "primary":

@@ -39,8 +39,9 @@ def apply_sync_setting(
     `cut` names the replicas that are partitioned from the primary. They are configured too, but come last in
     synchronous_standby_names, and are neither counted nor waited for.
 
-    Return the sync_state of each reachable replica. Raises BadInput if fewer than k are reachable, and ClusterError.
-    Raises WaitTimeout, after restoring the previous settings, if the primary does not enforce the new ones in time.
+    Return the sync_state of each reachable replica. Raises BadInput if fewer than k are reachable, and ClusterError if
+    a server fails. Raises WaitTimeout, after restoring the previous settings, if the primary does not enforce the new
+    ones in time.
     """
     # Skip hung servers: they are running, but can neither be configured nor acknowledge a commit.
     running = [node for node in nodes if node is primary or query_role_or_none(node) is not None]

@@ -108,7 +108,8 @@ def reserve_table(nodes: Sequence[Node], table: str, content: str = "") -> Itera
     """Reserve `table` for the with-block, with an advisory lock on each node.
 
     `content` describes the rows that the caller needs. Jobs that pass the same non-empty `content` may share the table.
-    Uses one connection per node. Raises Declined if another job has reserved the table, and ClusterError.
+    Uses one connection per node. Raises Declined if another job has reserved the table, and ClusterError if a server
+    fails.
     """
     keys = {"table": table, "content": content or secrets.token_hex(8)}
     released, holders = threading.Event(), []

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _CACHE: WeakKeyDictionary[Run, dict[object, object]] = WeakKeyDictionary()
 
+# The folder of each experiment. `make generated` updates this list.
 _FOLDERS = (
     # generated: experiments
     "read_scaling",
@@ -113,7 +114,7 @@ def verdicts(run: Run, fail_if: FailIf = "never") -> SentenceList:
         error = RunError(f"run {run.id} {', and '.join(reasons)} (fail_if is {fail_if})")
         error.exit_code = 1
         raise error
-    return plain_text.list_all_sentences(run_answer)
+    return plain_text.list_summary_sentences(run_answer)
 
 
 def build_summary(run: Run) -> Summary:

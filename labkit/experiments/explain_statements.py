@@ -57,7 +57,7 @@ def explain(
     statement runs alternately on the primary and on the first replica, 60 times or for about `seconds`. It runs as the
     application's user, in read-only transactions that are rolled back.
 
-    Raises BadInput, also if a server rejects the statement, and ClusterError.
+    Raises BadInput if an argument is invalid or a server rejects the statement, and ClusterError if a server fails.
     """
     from labkit.analysis.summaries.explain_diagnosis import diagnose_replica_slowdown
 
@@ -192,7 +192,7 @@ def _select_statements_to_explain(
 
     If a script changes a setting, its later statements are skipped: EXPLAIN would run them without that setting.
     """
-    writing = load.writes_by_script or (False,) * len(load.scripts)
+    writing = load.script_write_flags or (False,) * len(load.scripts)
     by_weight = sorted(zip(load.weights, load.scripts, writing, strict=True), key=lambda entry: -entry[0])
     scripts = [script for weight, script, writes in by_weight if weight and not writes]
     shares = {script.name: weight / sum(load.weights) for weight, script, _ in by_weight}

@@ -221,7 +221,7 @@ class SearchWorkloadParameters(ReadLoadParameters):
     hit_ratio: float = param(0.0, "fraction of searches that look for a name that exists", low=0, high=1)
 
 
-class RepeatDisturbedRoundsParameters(ReadLoadParameters):
+class InterferenceRetryParameters(ReadLoadParameters):
     """Parameters of a read load whose rounds are repeated if other programs disturbed them."""
 
     repeat_disturbed: int = param(
@@ -229,7 +229,7 @@ class RepeatDisturbedRoundsParameters(ReadLoadParameters):
     )
 
 
-class BottleneckDiagnosisParameters(RepeatDisturbedRoundsParameters):
+class BottleneckDiagnosisParameters(InterferenceRetryParameters):
     """Parameters of a read load whose measured rounds are followed by short rounds that find the bottleneck."""
 
     policy: Policy = param("round-robin", "how requests are balanced among an arm's nodes")

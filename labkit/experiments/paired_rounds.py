@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
 from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
-from labkit.experiments.load_parameters import RepeatDisturbedRoundsParameters
+from labkit.experiments.load_parameters import InterferenceRetryParameters
 from labkit.experiments.parameters import DefaultAdjustment, param
 
 MIN_ROUND_S = 0.5
@@ -25,7 +25,7 @@ def reverse_in_odd_rounds(number: int, items: Iterable[T]) -> list[T]:
 
 
 @deprecation.accept_legacy_members(least_s="min_block_s")
-class PairedRoundsParameters(RepeatDisturbedRoundsParameters):
+class PairedRoundsParameters(InterferenceRetryParameters):
     """Parameters of a load whose `duration_s` is divided into `rounds` rounds, each of which measures every arm."""
 
     if TYPE_CHECKING:  # each experiment declares these fields itself

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from labkit._internal import background_tasks, deprecation, interrupts, paths
+from labkit._internal import deprecation, interrupts, paths, running_demos
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
@@ -65,7 +65,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
     A new run is deleted if its servers or its input are rejected before the first block. Raises RunError if another
     process is executing the run.
     """
-    background_tasks.stop_all_tasks()
+    running_demos.stop_all_tasks()
     run = resumed or _create_run(p)
     with run.hold_lock():
         if run.status != "started":

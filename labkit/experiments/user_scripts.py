@@ -106,7 +106,7 @@ def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
 
 def _announce_writes(p: ScriptParameters, load: ScriptWorkload, cluster: Cluster) -> None:
     if load.writes and _is_attached(p):
-        writing = (script.name for script, writes in zip(load.scripts, load.writes_by_script, strict=True) if writes)
+        writing = (script.name for script, writes in zip(load.scripts, load.script_write_flags, strict=True) if writes)
         print_notice(f"writes on {cluster.primary().name}: {', '.join(writing)}")
 
 
@@ -158,7 +158,7 @@ def validate_and_route_scripts(
         node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes if node.name != primary.name
     }
     load, write_messages = _validate_scripts(p, primary, [*replicas.values()])
-    if replicas and all(load.writes_by_script):
+    if replicas and all(load.script_write_flags):
         arms = ", ".join(
             str(arm) for arm, arm_nodes in serving.items() if {node.name for node in arm_nodes.nodes} & {*replicas}
         )
@@ -172,7 +172,7 @@ def validate_and_route_scripts(
 def validate_session_scripts(p: ScriptParameters, cluster: Cluster) -> ScriptWorkload:
     """Validate the scripts for client sessions, without writing. Raises BadInput and ClusterError."""
     load, write_messages = _validate_scripts(p, cluster.primary(), cluster.replicas())
-    if all(load.writes_by_script):
+    if all(load.script_write_flags):
         remedy = make_text_remedy("add a script that only reads: a read policy does not affect writes")
         raise BadInput(write_messages, remedy=remedy)
     return load
@@ -203,7 +203,7 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
         validated.scripts,
         mix.weights,
         tuple(variables.items()),
-        writes_by_script=validated.writes_by_script,
+        script_write_flags=validated.script_write_flags,
         session_statements=build_connection_setup_statements(primary, timeout_s, writes=owned or bool(write_messages)),
     )
     return load, write_messages
@@ -262,7 +262,7 @@ def dry_run(p: ScriptParameters) -> str:
     else:
         load = validate_session_scripts(p, cluster)
     lines = []
-    for script, writes in zip(load.scripts, load.writes_by_script, strict=True):
+    for script, writes in zip(load.scripts, load.script_write_flags, strict=True):
         lines += [f"{script.name} {'writes' if writes else 'only reads'}:", *_describe_statements(script)]
     if load.session_statements:
         lines += ["Each connection first runs:", *(f"  {sql}" for sql in load.session_statements)]

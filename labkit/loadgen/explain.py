@@ -90,7 +90,7 @@ def explain_on_primary_and_replica(
     execution is a read-only transaction that is rolled back, and at most `max_per_s` run per second.
 
     Raises BadInput if a server rejects the statement or exceeds `timeout_s`, ReplayConflict if recovery conflicts
-    prevent every execution on the replica, and ClusterError.
+    prevent every execution on the replica, and ClusterError if a server fails.
     """
     deadline = time.monotonic() + seconds
     with (

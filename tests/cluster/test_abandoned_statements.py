@@ -96,7 +96,7 @@ def test_blocked_commits_do_not_accumulate_and_are_never_acknowledged(
     if script:
         writes = replace(
             writes,
-            workload=ScriptWorkload("mine", (parse_script(script, "a.sql", {}),), (1,), (), writes_by_script=(True,)),
+            workload=ScriptWorkload("mine", (parse_script(script, "a.sql", {}),), (1,), (), script_write_flags=(True,)),
         )
     seen: set[int] = set()
 

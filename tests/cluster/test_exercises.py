@@ -20,8 +20,8 @@ from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
-from labkit.course.exercises.on_servers import EXERCISES
-from labkit.course.exercises.on_servers.exercise import read_unsolved_exercise, record_current_exercise
+from labkit.course.exercises.live_cluster import EXERCISES
+from labkit.course.exercises.live_cluster.exercise import read_unsolved_exercise, record_current_exercise
 from labkit.errors import BadInput
 
 NAME = "classroom"

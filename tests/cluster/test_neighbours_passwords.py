@@ -21,7 +21,7 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
-from labkit.course.exercises.on_servers import connection_strings
+from labkit.course.exercises.live_cluster import connection_strings
 from labkit.errors import ClusterError
 from labkit.ha.failover import fault_injection
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn

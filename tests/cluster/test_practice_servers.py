@@ -10,7 +10,7 @@ import pytest
 
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
-from labkit.course.exercises.on_servers import psql_console
+from labkit.course.exercises.live_cluster import psql_console
 from labkit.course.exercises.ui import registry
 from labkit.course.exercises.ui.controller import ButtonClick, ExerciseCardController
 from labkit.course.exercises.ui.workspaces import ClusterExerciseWorkspace

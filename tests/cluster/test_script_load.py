@@ -50,7 +50,7 @@ def accounts(cluster: Cluster) -> Iterator[Node]:
 def load(tmp_path: Path, node: Node, *texts: str, weights: tuple[int, ...] = (1,)) -> LoadSpec:
     """Build a spec in which four users run the scripts for half a second."""
     scripts = tuple(parse_script(text, f"{i}.sql", KNOWN) for i, text in enumerate(texts, 1))
-    mix = ScriptWorkload("mine", scripts, weights, tuple(KNOWN.items()), writes_by_script=(True,) * len(scripts))
+    mix = ScriptWorkload("mine", scripts, weights, tuple(KNOWN.items()), script_write_flags=(True,) * len(scripts))
     return a_spec(mix, targets([node]), ClosedLoop(4, think_s=0.002), tmp_path / "run", duration_s=0.4, warmup_s=0.1)
 
 
@@ -143,7 +143,7 @@ def test_variables_give_the_same_results_as_in_pgbench_simple_mode(
 
     defined = parse_variable_definitions("low=9,share=0.5")
     found = validation.validate_scripts([parse_script(text, "1.sql", defined)], [accounts], defined, 5.0)
-    workload = ScriptWorkload("mine", found.scripts, (1,), tuple(defined.items()), writes_by_script=(True,))
+    workload = ScriptWorkload("mine", found.scripts, (1,), tuple(defined.items()), script_write_flags=(True,))
     spec = load(tmp_path, accounts, "SELECT 1")
     result, _ = drive(replace(spec, workload=workload, arrivals=ClosedLoop(4), duration_s=0.1, timeout_s=30))
     assert not result.problems
@@ -313,7 +313,7 @@ def test_stopping_a_load_ends_its_running_statements(accounts: Node, tmp_path: P
 def test_script_validation_allows_reading_a_setting_made_by_an_earlier_statement(accounts: Node) -> None:
     """Validation tries each statement alone, so a setting such as a tenant id is not set yet."""
     tenant = "SELECT set_config('app.tenant', '7', false);\nSELECT current_setting('app.tenant')::int;"
-    assert validation.validate_scripts([parse_script(tenant, "1.sql")], [accounts], {}, 5.0).writes_by_script == (
+    assert validation.validate_scripts([parse_script(tenant, "1.sql")], [accounts], {}, 5.0).script_write_flags == (
         False,
     )
     with pytest.raises(BadInput, match=r'1\.sql:1:8: invalid input syntax for type integer: ""'):

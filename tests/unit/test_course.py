@@ -10,7 +10,7 @@ import nbformat
 from labkit._internal import paths
 from labkit.analysis.report import sections
 from labkit.course import outline
-from labkit.course.exercises.on_servers import EXERCISES
+from labkit.course.exercises.live_cluster import EXERCISES
 from labkit.course.runtime import headless
 from labkit.experiments import catalogue
 from labkit.results.store import open_run

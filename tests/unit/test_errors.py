@@ -179,6 +179,6 @@ def test_notebook_traceback_shows_the_call_site_and_hides_labkit_frames() -> Non
     with pytest.raises(BadInput) as caught:
         SyncReplicationSetting.parse("SOME 1")
     shown = caught.value._render_traceback_()
-    assert shown[0].endswith(': Replication.parse("SOME 1")')
+    assert shown[0].endswith(': SyncReplicationSetting.parse("SOME 1")')
     (line,) = shown[1:]
     assert re.search("^BadInput: 'SOME 1' .*async, FIRST k, ANY k$", line)

@@ -14,7 +14,7 @@ from fix_runs import shares_samples
 import labkit
 from labkit._internal import paths
 from labkit.course import outline
-from labkit.course.exercises.on_runs import RUN_EXERCISES
+from labkit.course.exercises.recorded_runs import RUN_EXERCISES
 from labkit.course.exercises.ui import experiment_subprocess, registry, submissions
 from labkit.course.exercises.ui.controller import ButtonClick, ExerciseCardController
 from labkit.course.exercises.ui.view import ExerciseCardView

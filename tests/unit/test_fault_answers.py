@@ -42,7 +42,7 @@ def matrix(*facts: dict[str, Any], **parameters: Any) -> Run:
 
 
 def answer_text(run: Run) -> str:
-    return str(plain_text.list_all_sentences(run.answer))
+    return str(plain_text.list_summary_sentences(run.answer))
 
 
 def picture_html(run: Run) -> str:

@@ -39,7 +39,7 @@ def test_scripts_are_sampled_in_proportion_to_their_weights() -> None:
 def test_variables_are_presampled_for_scripts_with_text_values_but_not_for_write_scripts() -> None:
     asked = load("\\set id random(1, 3)\nSELECT :id;", town="Riga", zip="01234")
     assert presample_lookups(asked) is not None
-    assert presample_lookups(dataclasses.replace(asked, writer="pg1", writes_by_script=(True,))) is None
+    assert presample_lookups(dataclasses.replace(asked, writer="pg1", script_write_flags=(True,))) is None
 
 
 @pytest.mark.parametrize(

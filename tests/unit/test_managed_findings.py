@@ -28,7 +28,7 @@ def timed(preset: dict[str, str], *rto_s: float, **facts: Any) -> list[ManagedFa
 
 
 def answer_text(run: Run) -> str:
-    return str(plain_text.list_all_sentences(run.answer))
+    return str(plain_text.list_summary_sentences(run.answer))
 
 
 def outages(run: Run) -> dict[str, float | None]:

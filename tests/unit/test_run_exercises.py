@@ -18,7 +18,7 @@ from labkit._internal import names, paths
 from labkit.analysis import frames
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.statistics import compare
-from labkit.course.exercises.on_runs import RUN_EXERCISES, consistency_and_routing, failovers
+from labkit.course.exercises.recorded_runs import RUN_EXERCISES, consistency_and_routing, failovers
 from labkit.errors import BadInput, RunError
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.experiments.failover import findings as failover

@@ -183,7 +183,8 @@ def replay(run: Run | str, trial: int | None = None) -> Replay:
     """Replay a run's failover with a time slider, showing at each moment what promoting each replica would lose.
 
     If the run has many trials, the most instructive few are shown; `trial` selects one by its block number. The replay
-    uses only recorded data and needs no server. Raises BadInput for an unknown trial, RunNotFound or RunUnreadable.
+    uses only recorded data and needs no server. Raises BadInput for an unknown trial, and RunNotFound or RunUnreadable
+    if the run cannot be opened.
     """
     if not isinstance(run, Run | str):
         raise BadInput(f"run: a {type(run).__name__} is not a run or a run id")

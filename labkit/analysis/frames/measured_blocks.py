@@ -232,7 +232,7 @@ class MeasuredBlock:
         if len(latency):
             self.fastest_ms = min(self.fastest_ms, float(latency.min()))
             self.slowest_ms = max(self.slowest_ms, float(latency.max()))
-        for column in _LATENCY_KINDS if self.facts.records_queue_wait else _LATENCY_KINDS[:1]:
+        for column in _LATENCY_KINDS if self.facts.has_queue_wait_data else _LATENCY_KINDS[:1]:
             new_counts = BucketCounts.from_values(rows.get_successful_latencies_ms(column))
             self.counts[column] = (
                 BucketCounts.merge([self.counts[column], new_counts]) if column in self.counts else new_counts
@@ -266,7 +266,7 @@ def _select_requests(batch: OpsRowGroup, load_block: LoadBlock) -> tuple[Request
     rows = RequestArrays(
         ((start_ns[selected] + latency_ns[selected] - load_block.warm_until_ns) / 1e9).astype(np.float32),
         (latency_ns[selected] / 1e6).astype(np.float32),
-        (batch.wait_ns[selected] / (1e6 if load_block.records_queue_wait else np.nan)).astype(np.float32),
+        (batch.wait_ns[selected] / (1e6 if load_block.has_queue_wait_data else np.nan)).astype(np.float32),
         batch.ok[selected],
         due[selected],
         completed[selected],
@@ -431,11 +431,11 @@ def pooled_percentiles(
     count = sum(block.successful_requests for block in blocks)
     if not count:
         return unknown
-    records_queue_wait = all(block.facts.records_queue_wait for block in blocks)
+    has_queue_wait_data = all(block.facts.has_queue_wait_data for block in blocks)
     neighbour_ranks = {
         name: find_neighbour_indices(count, percents)
         for name, percents in percents_by_kind.items()
-        if records_queue_wait or name == "latency"
+        if has_queue_wait_data or name == "latency"
     }
     latencies = select_latencies_at_ranks(blocks, {name: ranks for name, (ranks, _) in neighbour_ranks.items()})
     return unknown | {

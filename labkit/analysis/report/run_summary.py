@@ -104,7 +104,7 @@ def build_summary(run: Run, findings: FindingsModule, answer: Answer) -> Summary
         differences=to_json_records(findings.tabulate_differences(run))
         if isinstance(findings, FindingsModuleWithDifferences)
         else [],
-        verdicts=list(plain_text.list_all_sentences(answer)),
+        verdicts=list(plain_text.list_summary_sentences(answer)),
     )
 
 

@@ -15,4 +15,4 @@ deprecation.support_legacy_names(__name__)
 
 def two_runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) -> SentenceList:
     """Describe whether the runs B differ from the runs A. `metrics` is a subset of `compare.METRICS`."""
-    return plain_text.list_all_sentences(summarize_comparison(a, b, metrics))
+    return plain_text.list_summary_sentences(summarize_comparison(a, b, metrics))

@@ -3,12 +3,12 @@
 Wording, number formats and warnings that several experiments share belong here. Each experiment assembles its own
 Answer in its `summary.py`.
 
-    formatting         numbers and confidence intervals as text
-    paired_changes     changes between two arms, and the conclusion that their confidence intervals support
-    read_load_summary  the parts that the summaries of all read loads share
-    caveats            warnings about a measurement
-    run_comparison     the summary of `labkit compare`
-    explain_diagnosis  why a statement is slower on a replica, from EXPLAIN
-    offered_rates      throughput changes in imported runs that only reflect the offered load
-    plain_text, html   renderers for terminals, reports and notebooks
+    formatting               numbers and confidence intervals as text
+    paired_changes           changes between two arms, and the conclusion that their confidence intervals support
+    read_load_summary        the parts that the summaries of all read loads share
+    caveats                  warnings about a measurement
+    run_comparison           the summary of `labkit compare`
+    explain_diagnosis        why a statement is slower on a replica, from EXPLAIN
+    client_bound_throughput  throughput changes in imported runs that only reflect the offered load
+    plain_text, html         renderers for terminals, reports and notebooks
 """

@@ -23,7 +23,7 @@ Column = tuple[list[str], str]
 """A table column as ([header, cell, cell, …], alignment), where the alignment is "<" or ">"."""
 
 
-def list_all_sentences(answer: Answer) -> SentenceList:
+def list_summary_sentences(answer: Answer) -> SentenceList:
     """Return all sentences of a summary: validity problems, heading, warnings, follow-up questions and notes."""
     warnings = [f"{warning.phrase}." for warning in answer.doubts]
     follow_ups = [f"{item.question} {item.answer}" for item in answer.next]

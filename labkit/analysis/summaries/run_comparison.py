@@ -16,7 +16,7 @@ from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
-from labkit.analysis.summaries import formatting, offered_rates, paired_changes
+from labkit.analysis.summaries import client_bound_throughput, formatting, paired_changes
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.analysis.thresholds.estimates import MIN_RUN_NOISE
 from labkit.analysis.thresholds.results import ThresholdReport
@@ -79,7 +79,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
     offered = (
         _find_offered_load_rows(a, b)
         if "requests_per_s" in metrics and n >= MIN_SAMPLES_FOR_INTERVAL and not errors
-        else offered_rates.ClientBoundThroughputRows()
+        else client_bound_throughput.ClientBoundThroughputRows()
     )
     if is_same_run:
         result = _Conclusion("A and B are the same run.", "Name two different runs.", "the same run")
@@ -109,7 +109,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         sides=group_names,
         doubts=(
             *errors,
-            *[offered_rates.DIFFERENT_LOADS_WARNING] * bool(offered.different_rates),
+            *[client_bound_throughput.DIFFERENT_LOADS_WARNING] * bool(offered.different_rates),
             *_warn_about_confounders(a, b),
             *cpu_warnings,
         ),
@@ -157,12 +157,12 @@ def _has_fixed_rate(run: Run) -> bool:
     return frames.is_open(run) or any(isinstance(block, ImportedBlock) and block.paced for block in run.blocks)
 
 
-def _find_offered_load_rows(a: RunGroup, b: RunGroup) -> offered_rates.ClientBoundThroughputRows:
-    """For imported runs, find the throughput changes that the clients caused; see `offered_rates`."""
+def _find_offered_load_rows(a: RunGroup, b: RunGroup) -> client_bound_throughput.ClientBoundThroughputRows:
+    """For imported runs, find the throughput changes that the clients caused; see `client_bound_throughput`."""
     if not (blocks := [block for run in (*a, *b) for block in run.blocks if isinstance(block, ImportedBlock)]):
-        return offered_rates.ClientBoundThroughputRows()
+        return client_bound_throughput.ClientBoundThroughputRows()
     rows = [row for metric in ("requests_per_s", "mean_ms", "p99_ms") for row in _build_metric_rows(a, b, metric)]
-    return offered_rates.find_client_bound_throughput_rows(rows, blocks)
+    return client_bound_throughput.find_client_bound_throughput_rows(rows, blocks)
 
 
 def _collect_user_notes(a: RunGroup, b: RunGroup) -> list[str]:

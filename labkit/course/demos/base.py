@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
-from labkit._internal import background_tasks, interrupts
+from labkit._internal import interrupts, running_demos
 from labkit._internal.progress import is_interactive_notebook
 from labkit.analysis.charts import Chart
 from labkit.errors import BadInput, LabkitError
@@ -108,8 +108,8 @@ class DemoRunner:
         self._pressed: queue.Queue[str | None] = queue.Queue()
         self._stop_reason = ""
         _register_exit_hooks()
-        background_tasks.stop_all_tasks("Stopped, because another demo was started.")
-        background_tasks.register_stop_callback(self._stop_and_wait)
+        running_demos.stop_all_tasks("Stopped, because another demo was started.")
+        running_demos.register_stop_callback(self._stop_and_wait)
         self._thread = threading.Thread(target=self._run_demo, name="labkit-scene")
         self._thread.start()
 
@@ -178,6 +178,6 @@ def _register_exit_hooks() -> None:
     # imported. Import the pool first, so that our handler stops the demo before the pool waits for its processes.
     importlib.import_module("concurrent.futures.process")
     getattr(threading, "_register_atexit", atexit.register)(
-        background_tasks.stop_all_tasks, "Stopped, because Python is exiting."
+        running_demos.stop_all_tasks, "Stopped, because Python is exiting."
     )
-    interrupts.register_cleanup(background_tasks.stop_all_tasks)
+    interrupts.register_cleanup(running_demos.stop_all_tasks)

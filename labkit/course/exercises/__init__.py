@@ -1,5 +1,5 @@
 """Graded exercises for students.
 
-`on_servers` has those that are solved on a live cluster, and `on_runs` those that are answered from a recorded run.
+`live_cluster` has those that are solved on a live cluster, and `recorded_runs` those that are answered from a run.
 `ui` presents both kinds and stores the student's progress.
 """

@@ -501,18 +501,23 @@ class ClusterMonitor:
     def _prune_orders(self, primaries: tuple[ServerState, ...]) -> bool:
         """Delete old orders that every server has. Return whether the table still exceeds MAX_ORDERS."""
         tracker = self._tracker
-        if tracker.key_span >= 2 * KEPT_ORDERS and len(primaries) == 1 and self._audit is None and not self._audit_due:
+        if (
+            tracker.max_row_count >= 2 * KEPT_ORDERS
+            and len(primaries) == 1
+            and self._audit is None
+            and not self._audit_due
+        ):
             is_idle = all(
                 polled.pending_poll is None and polled.server.state == "up" for polled in self._servers.values()
             )
-            keys = tracker.key_span - KEPT_ORDERS
+            keys = tracker.max_row_count - KEPT_ORDERS
             any_server_has_lost_orders = any(orders & tracker.lost for orders in tracker.orders_on.values())
             if is_idle and not any_server_has_lost_orders and tracker.forget_oldest_keys(keys):
                 for polled in self._servers.values():
                     polled.polled_orders >>= keys
                 # If this DELETE fails, the next one removes these orders too.
                 self._pool.submit(_delete_old_orders, self._servers[self._latest_primary].node, tracker.floor)
-        return tracker.key_span >= MAX_ORDERS
+        return tracker.max_row_count >= MAX_ORDERS
 
 
 def _will_be_repointed(server: ServerState, action: RunningAction | None) -> bool:

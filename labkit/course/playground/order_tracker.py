@@ -36,7 +36,7 @@ class OrderTracker:
         return self.acknowledged & ~self.lost
 
     @property
-    def key_span(self) -> int:
+    def max_row_count(self) -> int:
         """The number of keys from `floor` to the highest acknowledged one: an upper bound on the table's row count."""
         return self.acknowledged.bit_length()
 

@@ -12,7 +12,7 @@ from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.row_helpers import filter_rows, group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.summaries import caveats, formatting, offered_rates, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, client_bound_throughput, formatting, paired_changes, read_load_summary
 from labkit.analysis.thresholds import measurements, parser
 from labkit.experiments.imported.findings import list_imported_blocks
 from labkit.experiments.imported.parsed_log import DEFAULT_WORKLOAD
@@ -45,7 +45,10 @@ def _build_summary(run: Run) -> Answer:
     changes = list(_build_change_rows(run)) if others else []
     rows = [row for _, row in changes] if others else list(_build_single_variant_rows(run))
     sides = group_by(changes, lambda pair: pair[0]).values()
-    offered = [offered_rates.find_client_bound_throughput_rows([row for _, row in side], all_blocks) for side in sides]
+    offered = [
+        client_bound_throughput.find_client_bound_throughput_rows([row for _, row in side], all_blocks)
+        for side in sides
+    ]
     offered_rate_rows = [row for side in offered for row in side.client_limited]
     different_load_rows = [row for side in offered for row in side.different_rates]
     says, adds, short = (
@@ -228,7 +231,7 @@ def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) 
     # A lower request rate can mean that a variant was offered less load. Warn of that only if the run is valid, because
     # in an invalid run, failed requests may be the cause instead.
     if different_load_rows and not frames.validity(run):
-        yield offered_rates.DIFFERENT_LOADS_WARNING
+        yield client_bound_throughput.DIFFERENT_LOADS_WARNING
     for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):
         yield Caveat(phrase=phrase, tag="see the log")
     sides = group_by(all_blocks, lambda block: block.arm).values()

@@ -65,7 +65,7 @@ _NOTABLE_DELAY_MS = 50.0
 
 @cache_frame_per_run
 def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
-    """Return one row per manager, preset, fault, mode and level, in the order in which they were scheduled.
+    """Return one row per HA manager, timing preset, fault, replication mode and commit level, in scheduled order.
 
     The frame has the columns of `labkit.analysis.frames.failover_trials.summarize_data_loss`, and the following.
 
@@ -74,7 +74,7 @@ def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
         stopped: the fault was fatal, or the median pause in writes exceeded one second.
         able: the old primary could still acknowledge commits.
 
-    Numbers of trials in which:
+    Trial counts. Each column counts the trials in which its condition holds:
         disturbed: other programs competed for the CPU.
         timed: the outage is known, and no other program disturbed it.
         endless: writes never resumed (timed trials only).

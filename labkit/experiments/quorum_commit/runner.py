@@ -33,7 +33,9 @@ _INSERT_SQL = f"INSERT INTO {AppendRowsWorkload.table} (key, payload) VALUES ({{
 
 
 def quorum_commit(parameters: QuorumCommit) -> Run:
-    """Measure commit latency and throughput of every mode and level in interleaved rounds, then stop replicas.
+    """Measure commit latency and throughput for each replication mode and synchronous_commit level.
+
+    The settings alternate in rounds. Afterwards, replicas are stopped to show which commits hang.
 
     With `run_id`, return the recorded run instead. Raises LabkitError.
     """

@@ -72,7 +72,7 @@ def _find_all_causes(run: Run) -> list[SlowdownCause]:
 
 
 def find_server_wide_causes(run: Run) -> Iterator[SlowdownCause]:
-    """Yield the server-wide causes: less CPU, a colder cache, a longer round trip."""
+    """Yield the reasons why one server is slower than the other: less CPU, a colder cache, a longer round trip."""
     for compared in run.events_of(CacheAndCpuCompared):
         yield from _find_cpu_causes(compared)
         yield from _find_cache_causes(compared)

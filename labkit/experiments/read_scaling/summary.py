@@ -323,7 +323,7 @@ def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
 
 
 def _get_main_comparison_cpu_limit(run: Run) -> float | None:
-    """Return the nodes' CPU limit in cores, or None. The temporary limit of `quota_cpus` is not counted."""
+    """Return the nodes' CPU limit in cores, or None. Ignore the extra comparison that `quota_cpus` asks for."""
     workloads = {block.workload for block in list_result_blocks(run)}
     return next((result.node_cpus for result in run.record.interleaved if result.workload in workloads), None)
 

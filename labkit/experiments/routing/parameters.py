@@ -7,7 +7,7 @@ from typing import Annotated
 from labkit._internal import deprecation
 from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import MultiWorkloadParameters, ReadWorkload, RepeatDisturbedRoundsParameters
+from labkit.experiments.load_parameters import InterferenceRetryParameters, MultiWorkloadParameters, ReadWorkload
 from labkit.experiments.parameter_types import OneOrMore, build_choice_conversion, join_list
 from labkit.experiments.parameters import param, param_with_new_default
 from labkit.loadgen.routing.arms import REPLICAS, Arm
@@ -19,16 +19,16 @@ AnyRoute = Annotated[ReadRoutingMethod, build_choice_conversion(*ROUTES.values()
 
 
 @deprecation.accept_legacy_members(trial_s="trial_duration_s")
-class Routing(MultiWorkloadParameters, RepeatDisturbedRoundsParameters):
+class Routing(MultiWorkloadParameters, InterferenceRetryParameters):
     """Compare client-side routing and load balancers for reads from replicas, in normal operation and in failures."""
 
     experiment = "routing"
 
-    replicas: int = param_with_new_default(RepeatDisturbedRoundsParameters, "replicas", 2, low=2)
-    users: int = param_with_new_default(RepeatDisturbedRoundsParameters, "users", 100_000)
-    timeout_s: float = param_with_new_default(RepeatDisturbedRoundsParameters, "timeout_s", 3.0)
-    warmup_s: float = param_with_new_default(RepeatDisturbedRoundsParameters, "warmup_s", 0.2)
-    sample_interval_s: float = param_with_new_default(RepeatDisturbedRoundsParameters, "sample_interval_s", 0.5)
+    replicas: int = param_with_new_default(InterferenceRetryParameters, "replicas", 2, low=2)
+    users: int = param_with_new_default(InterferenceRetryParameters, "users", 100_000)
+    timeout_s: float = param_with_new_default(InterferenceRetryParameters, "timeout_s", 3.0)
+    warmup_s: float = param_with_new_default(InterferenceRetryParameters, "warmup_s", 0.2)
+    sample_interval_s: float = param_with_new_default(InterferenceRetryParameters, "sample_interval_s", 0.5)
     routes: OneOrMore[AnyRoute] = param(
         f"{ROUND_ROBIN},least-in-flight,two-random-choices,latency-weighted,least-in-flight-watched,"
         f"libpq,{join_list(DEFAULT_BALANCER_ROUTES)}",

@@ -85,7 +85,7 @@ _ROUTE_FILE_NUMBERS = itertools.count()
 
 
 @contextlib.contextmanager
-def open_routes(
+def run_route_balancers(
     run: Run, cluster: Cluster, routes: Sequence[ReadRoutingMethod], p: Routing, connections: int, pids: list[int]
 ) -> Iterator[RouteTargets]:
     """Run the balancers and the replica health checker that the routes need, during the with-block.

@@ -21,7 +21,7 @@ from labkit.experiments.metrics_sampling import ExtraMetricSources, sample_host_
 from labkit.experiments.read_load import CATCHUP_TIMEOUT_S, PreparedReadLoad, prepare_read_load
 from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing
-from labkit.experiments.routing.route_setup import find_usable_routes, open_routes
+from labkit.experiments.routing.route_setup import find_usable_routes, run_route_balancers
 from labkit.experiments.routing.steady_state import measure_routes
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, save_logs
 from labkit.experiments.user_scripts import create_tables
@@ -117,7 +117,7 @@ def routing(parameters: Routing) -> Run:
             p, run, cluster, _estimate_run_duration_s(p, len(routes)), beside=extra_sampling, doing=activity
         ) as reads:
             _check_reads_only(reads)
-            with open_routes(run, cluster, routes, p, max(p.connections, p.pool), pids) as active:
+            with run_route_balancers(run, cluster, routes, p, max(p.connections, p.pool), pids) as active:
                 measure_routes(reads, routes, active, p)
                 for number, failure in replica_trials:
                     run_trial(reads, routes, active, failure, number, p)
@@ -144,14 +144,14 @@ def _run_failover_trials(
     Restart the balancers for each trial, because some of them detect the nodes' roles only when they start.
     """
     for number in range(p.trials):
-        with open_routes(reads.run, cluster, routes, p, p.pool, pids) as active:
+        with run_route_balancers(reads.run, cluster, routes, p, p.pool, pids) as active:
             run_trial(reads, routes, active, failure, number, p)
 
 
 def _check_reads_only(reads: PreparedReadLoad) -> None:
     """Raise BadInput if any script writes, because every route leads to replicas."""
     if isinstance(reads.script_workload, ScriptWorkload):
-        named = zip(reads.script_workload.scripts, reads.script_workload.writes_by_script, strict=True)
+        named = zip(reads.script_workload.scripts, reads.script_workload.script_write_flags, strict=True)
         if writing := [script.name for script, writes in named if writes]:
             raise BadInput(f"workload: {', '.join(writing)} writes, but all routes lead to read-only replicas; omit it")
 

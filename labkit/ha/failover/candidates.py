@@ -151,8 +151,8 @@ def choose_candidate(
     refusals = timeline_problems or rules.find_data_loss_refusals(
         chosen, survivors, sync_settings, primary_lsn if primary.is_wal_end_known else None, loss
     )
-    # If commits may not have waited for replicas, treat the replication as asynchronous. The size of the loss is then
-    # known only from the primary's WAL, so refuse to promote if that WAL cannot be read.
+    # Without proof that every commit waited for a synchronous replica, assume asynchronous replication. Only the
+    # primary's WAL then shows how much would be lost, so refuse to promote if that WAL cannot be read.
     if unproven and not primary.is_wal_end_known:
         reason = f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read"
         refusals.append(FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason))

@@ -118,7 +118,7 @@ def may_be_promoted(survivor: SurveyedReplica) -> bool:
 
 
 def pick_best_candidate(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
-    """Choose the replica to promote: the eligible one with the newest timeline and the most WAL, preferably undiverged.
+    """Choose the replica to promote: prefer one that has not diverged, then the newest timeline, then the most WAL.
 
     Ties are broken by priority, then by having no apply delay, then by the most WAL replayed, then by name. Replay
     matters because a promotion must finish it first, and a query may be blocking the replica that has replayed less.

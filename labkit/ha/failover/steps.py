@@ -237,7 +237,7 @@ class FailoverSteps:
         """Promote the candidate. If it crashes before its recovery ends, promote the next one that the rules allow.
 
         Raises ClusterError with the last lines of the server log, Refused if the next candidate would lose commits, and
-        WaitTimeout.
+        WaitTimeout if the promotion takes too long.
         """
         with self._track_step(failover_steps.PROMOTE) as details:
             crashed: dict[str, ClusterError] = {}

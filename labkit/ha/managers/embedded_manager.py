@@ -50,7 +50,7 @@ class EmbeddedManager(ABC, Generic[C]):
         """Validate a request, and return it adjusted to the manager's needs. Raises BadInput, ProviderUnavailable."""
 
     @abstractmethod
-    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> C:
+    def build_managed_cluster(self, cluster: Cluster, stored: ManagerRecord) -> C:
         """Wrap an embedded cluster, running or not, in this manager's ManagedCluster class."""
 
     @abstractmethod
@@ -73,7 +73,7 @@ class EmbeddedManager(ABC, Generic[C]):
         """Return the cluster, running or not; None if this manager has no cluster of that name."""
         cluster, stored = EmbeddedProvider().find(name), manager_record.read(name)
         return (
-            self.wrap_cluster(cluster, stored)
+            self.build_managed_cluster(cluster, stored)
             if cluster and stored and stored.manager == self.declaration.name
             else None
         )

@@ -218,7 +218,7 @@ def check_can_create_scratch_table(primary: Node) -> None:
 def check_free_connections(cluster: Cluster, writers: int) -> None:
     """Raise BadInput if the writers need more than half of the free connections on any server.
 
-    Every server is checked, because any may become the primary. Raises ClusterError.
+    Every server is checked, because any may become the primary. Raises ClusterError if one cannot be queried.
     """
     name, (free, limit) = min(
         ((node.name, server_limits.count_free_connections(node)) for node in cluster.nodes), key=lambda item: item[1]

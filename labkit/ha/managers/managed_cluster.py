@@ -155,7 +155,7 @@ class ManagedCluster(Cluster):
     def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> str:  # type: ignore[override]
         """Have the manager switch over to `to`, or to a node of its choice. Return the new primary's name.
 
-        Raises ClusterError with the manager's message if it refuses, WaitTimeout.
+        Raises ClusterError with the manager's message if it refuses, and WaitTimeout if it takes too long.
         """
         with self._operation("switchover"):
             primaries = [self.node(name) for name, role in self.roles().items() if role == "primary"]
@@ -213,7 +213,7 @@ class ManagedCluster(Cluster):
     def rejoin(self, node: Node | str, deadline_s: float = 120.0) -> None:  # type: ignore[override]
         """Make a node a replica again after a failover. Does nothing if the manager rejoins nodes automatically.
 
-        Raises ClusterError with the manager's message if it refuses, WaitTimeout.
+        Raises ClusterError with the manager's message if it refuses, and WaitTimeout if it takes too long.
         """
         name = self.node(node).name
         with self._operation(f"rejoin {name}"):
@@ -244,7 +244,8 @@ class ManagedCluster(Cluster):
     def inject_fault(self, fault: ManagedFault, node: Node) -> SignalTiming:
         """Inject a fault into a node, and return the time of the injection.
 
-        Raises BadInput if the cluster or its manager lacks a component that the fault needs; ClusterError.
+        Raises BadInput if the cluster or its manager lacks a component that the fault needs, and ClusterError if the
+        injection fails.
         """
         kind, links = fault.kind, self.links
         if reason := fault.why_unsupported(self.manager):

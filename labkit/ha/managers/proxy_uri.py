@@ -31,7 +31,10 @@ def build_writer_conninfo(through: str) -> str:
 
 
 def check_reaches_primary(through: str, primary: Node, table: str) -> None:
-    """Raise BadInput unless the proxy address reaches `primary` and can write to `table` there. Raises ClusterError."""
+    """Raise BadInput unless the proxy address reaches `primary` and can write to `table` there.
+
+    Raises ClusterError if the direct connection to `primary` fails.
+    """
     with primary.session() as connection:
         ((start_time, database, level, oid, _),) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table])
     try:

@@ -107,7 +107,7 @@ class RoleMonitor:
     def _try_execute(self, connection: sql.Connection, statements: bytes) -> bool:
         """Execute statements without a timeout, and return whether they succeeded without a warning.
 
-        Raises ClusterError if the monitor is stopped meanwhile, psycopg.Error.
+        Raises ClusterError if the monitor is stopped meanwhile, and psycopg.Error if the server does not respond.
         """
         warnings: list[object] = []  # if its wait for a replica is cancelled, a commit succeeds with a warning
         connection.pgconn.notice_handler = warnings.append

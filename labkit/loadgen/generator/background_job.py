@@ -45,7 +45,10 @@ class BackgroundJob(Generic[T]):
         target_selection.write_route_file(self.route, node.name)
 
     def wait_until(self, condition: Callable[[], bool], deadline_s: float, what: str) -> None:
-        """Wait until `condition` is true. Raises LoadError if the load ends first, or WaitTimeout."""
+        """Wait until `condition` is true.
+
+        Raises LoadError if the load ends first, and WaitTimeout if the wait takes too long.
+        """
 
         def is_condition_met() -> bool:
             if self.future.done():

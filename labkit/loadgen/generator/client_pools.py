@@ -41,7 +41,10 @@ _SESSION_ATTRS_BY_PASS = {"read-write": ("read-write",), "prefer-standby": ("sta
 
 
 def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller) -> list[NodeConnectionPool]:
-    """Build the connection pools of a load: one per target, or one for all `spec.clients`. Raises BadInput."""
+    """Build one connection pool per target node.
+
+    If `spec.clients` is set, build a single pool whose connections choose their own node. Raises BadInput.
+    """
     if spec.clients is None:
         node_pools = [
             NodeConnectionPool(i, t.name, transport.create_connections(t), poller, spec.fails_fast_if_node_down)

@@ -31,7 +31,7 @@ from labkit.loadgen.generator.connections import (
     RequestNotSent,
     open_all_connections,
 )
-from labkit.loadgen.generator.fast_path import FastPath
+from labkit.loadgen.generator.fast_path import InlinedReadLoop
 from labkit.loadgen.generator.live_stats import LiveStatsWriter
 from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.records import RequestRecorder, open_recorder
@@ -203,7 +203,7 @@ class LoadEngine:
         plain = not drain and isinstance(self._spec.arrivals, ClosedLoop) and not self._spec.arrivals.think_s
         plain = plain and not self._spec.arrivals.stages
         if plain and any(slot.bypasses_libpq for slot in by_fd.values()):
-            wait = FastPath(
+            wait = InlinedReadLoop(
                 by_fd, pools, pick, self._parameters, check, recorder, epoch, send, self._send_queued_requests
             ).wrap_poller_wait(wait)
         now = clock()

@@ -29,7 +29,7 @@ Events = list[tuple[int, int]]
 
 
 @dataclass(frozen=True)
-class FastPath:
+class InlinedReadLoop:
     """An inlined copy of the load generator's event loop for short reads. It leaves all other cases to that loop."""
 
     by_fd: Mapping[int, ConnectionSlot]

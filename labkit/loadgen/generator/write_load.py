@@ -51,7 +51,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
     def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
         """Wait until this many more transactions are acknowledged. If `serving` names a node, count only its commits.
 
-        Raises LoadError if the load ends first, or WaitTimeout.
+        Raises LoadError if the load ends first, and WaitTimeout if the wait takes too long.
         """
         earlier_records = client_write_log.count_records(self._ledger)
         where = f" on {self.serving}" if self.serving else ""

@@ -36,7 +36,7 @@ NODES, CONNECTIONS = "nodes that serve reads", "connections"
 CLOSED_LOOP, OPEN_LOOP = "closed loop", "open, constant rate"
 SELF_COMPARISON = ("A", "A again")  # the arm names of the A/A test, which compares a server with itself
 ACCESS_PATH_LABEL, POLICY, ROUTE = "way to them", "policy", "route"
-ROUND_ROBIN: Policy = "round-robin"  # the default policy; a load generator also uses it to query nodes directly
+ROUND_ROBIN: Policy = "round-robin"  # the default balancing policy; also the baseline route, without a balancer
 _RELATIVE_TOLERANCE = 0.01  # loads within 1 % count as equal, because a ramped load's mean users and rate vary
 
 

@@ -1,4 +1,4 @@
-"""Blocks: the entries in run.json for each unit of measurement. The experiment determines their type.
+"""Blocks: the entries in run.json for each period of load or trial. The experiment determines their type.
 
 Every block includes a breakdown of the host's CPU usage during the measurement.
 """
@@ -220,7 +220,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return 1.0
 
     @property
-    def records_queue_wait(self) -> bool:
+    def has_queue_wait_data(self) -> bool:
         return True
 
     @property

@@ -37,7 +37,7 @@ class ImportedBlock(LoadBlock):
         return self.one_in
 
     @property
-    def records_queue_wait(self) -> bool:
+    def has_queue_wait_data(self) -> bool:
         return self.waits_recorded
 
     @property

@@ -284,7 +284,7 @@ class ContainerServer:
     def copy_data_directory_to(self, folder: Path) -> None:
         """Copy the data directory out of the container, into a new folder that the current user owns.
 
-        Raises BadInput if the folder exists, and ClusterError.
+        Raises BadInput if the folder exists, and ClusterError if the copy fails.
         """
         with files.create_folder_atomically(folder, f"a copy of {self.name}") as target:
             engine.copy_from_container(self.container(), f"{DATA_DIRECTORY}/.", target)

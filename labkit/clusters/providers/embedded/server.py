@@ -342,7 +342,10 @@ class EmbeddedServer:
         return self._command()[1:]
 
     def copy_data_directory_to(self, folder: Path) -> None:
-        """Copy the data directory, preserving owner and modes. Raises BadInput if `folder` exists, and ClusterError."""
+        """Copy the data directory, preserving owner and modes.
+
+        Raises BadInput if `folder` exists, and ClusterError if the copy fails.
+        """
         with files.create_folder_atomically(folder, f"a copy of {self.state.name}") as target:
             command = ["cp", "-Rp", f"{self.state.data_directory}/.", str(target)]
             result = subprocess.run(command, capture_output=True, text=True, check=False)

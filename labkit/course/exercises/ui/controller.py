@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 from labkit._internal import paths
 from labkit._internal.error_text import escape_control_characters
-from labkit.course.exercises.on_runs.grading import RunParameterInputField
-from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
+from labkit.course.exercises.live_cluster.exercise import LiveClusterExercise
+from labkit.course.exercises.recorded_runs.grading import RunParameterInputField
 from labkit.course.exercises.rubric import CriterionResult
 from labkit.course.exercises.ui import registry, submissions
 from labkit.course.exercises.ui.view import ExerciseCardView, ExerciseTab, FeedbackLine, InputField, SolvedPanel

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from labkit._internal import files, interrupts, paths
-from labkit.course.exercises.on_runs.grading import RecordedRunExercise
+from labkit.course.exercises.recorded_runs.grading import RecordedRunExercise
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments import catalogue, quick_preset, run_by_name
 from labkit.results.store import Run, read_run

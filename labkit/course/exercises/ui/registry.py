@@ -7,13 +7,13 @@ from collections.abc import Collection, Mapping
 from functools import cache
 from typing import TYPE_CHECKING, TypeAlias, get_args
 
-from labkit.course.exercises.on_servers import EXERCISES
-from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
+from labkit.course.exercises.live_cluster import EXERCISES
+from labkit.course.exercises.live_cluster.exercise import LiveClusterExercise
 from labkit.course.exercises.rubric import Difficulty
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
-    from labkit.course.exercises.on_runs.grading import RecordedRunExercise
+    from labkit.course.exercises.recorded_runs.grading import RecordedRunExercise
 
 AnyExercise: TypeAlias = "LiveClusterExercise | RecordedRunExercise"
 
@@ -24,7 +24,7 @@ def all_exercises() -> Mapping[str, AnyExercise]:
 
     Within a lesson, exercises that repeat one of the lesson's own questions come last.
     """
-    from labkit.course.exercises.on_runs import RUN_EXERCISES  # imported here because it loads pandas
+    from labkit.course.exercises.recorded_runs import RUN_EXERCISES  # imported here because it loads pandas
 
     def sort_key(task: AnyExercise) -> tuple[str, bool, int, int]:
         is_repeat = not isinstance(task, LiveClusterExercise) and task.repeats_lesson_question

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from labkit.course.exercises.on_runs.grading import RunResultsTable
+from labkit.course.exercises.recorded_runs.grading import RunResultsTable
 
 
 @dataclass(frozen=True)

@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
-from labkit._internal import background_tasks, paths
+from labkit._internal import paths, running_demos
 from labkit.clusters.cluster import Cluster
-from labkit.course.exercises.on_runs.grading import RecordedRunExercise, RunResultsTable, require_parameter_digest
-from labkit.course.exercises.on_servers import psql_console
-from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
+from labkit.course.exercises.live_cluster import psql_console
+from labkit.course.exercises.live_cluster.exercise import LiveClusterExercise
+from labkit.course.exercises.recorded_runs.grading import RecordedRunExercise, RunResultsTable, require_parameter_digest
 from labkit.course.exercises.rubric import CriterionResult
 from labkit.course.exercises.ui import experiment_subprocess
 from labkit.course.exercises.ui.submissions import Submission
@@ -148,7 +148,7 @@ class RunExerciseWorkspace:
     def record_run(self, filled: Mapping[str, str], on_progress: Callable[[str], None]) -> None:
         self._process = experiment_subprocess.ExperimentSubprocess()
         with experiment_subprocess.prepare_run_parameters(self.task, filled) as values:
-            background_tasks.stop_all_tasks()
+            running_demos.stop_all_tasks()
             self.use_run(self._process.run_experiment(self.task.experiment, values, on_progress))
 
     def stop_experiment(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from labkit._internal import background_tasks, interrupts, progress
+from labkit._internal import interrupts, progress, running_demos
 from labkit.course.playground.settings import PlaygroundStartupOptions
 
 _BATCH_NOTE = "The playground appears here when this notebook is run by hand. `labkit playground` opens it too."
@@ -69,7 +69,7 @@ def playground(
 def _open_in_cell(options: PlaygroundStartupOptions) -> Playground:
     from labkit.course.playground.ui.widget import NotebookPlayground
 
-    background_tasks.stop_all_tasks("Another playground has replaced this one.")
+    running_demos.stop_all_tasks("Another playground has replaced this one.")
     cell = NotebookPlayground(options)
-    background_tasks.register_stop_callback(cell.end)
+    running_demos.register_stop_callback(cell.end)
     return _DisplayedPlayground(cell.end)

@@ -32,7 +32,7 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
     def validate_spec(self, spec: ManagedClusterSpec) -> ManagedClusterSpec:
         return spec
 
-    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
+    def build_managed_cluster(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
         folder = manager_record.read_cluster_state(cluster.name).servers
         return BuiltinCluster(cluster, folder, control.find_relays(folder) if stored.links else None)
 
@@ -53,7 +53,7 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
             cluster = embedded.find(cluster.name) or cluster
         if stored.links:
             control.start_relays(cluster_state.servers, {node.name: node.port for node in cluster.nodes})
-        managed = self.wrap_cluster(cluster, stored)
+        managed = self.build_managed_cluster(cluster, stored)
         if not any(node.control.running() for node in managed.nodes):
             startup_checks.check_one_primary(
                 managed, [n.name for n in managed.nodes if get_embedded_server(n).starts_as_primary]

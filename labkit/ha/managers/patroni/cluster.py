@@ -159,7 +159,7 @@ class PatroniCluster(ManagedCluster):
     def _switch_over(self, to: str, deadline_s: float) -> str:
         """POST /switchover with `to` as the candidate, or let Patroni choose. Return the new primary's name.
 
-        Raises ClusterError with Patroni's message if it refuses, WaitTimeout.
+        Raises ClusterError with Patroni's message if it refuses, and WaitTimeout if it takes too long.
         """
         if to:
             self.node(to)

@@ -54,7 +54,7 @@ class PatroniManager(EmbeddedManager[PatroniCluster]):
         )
         return {"stores": spec.stores, "ports": ports}
 
-    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
+    def build_managed_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:
         return PatroniDeployment(cluster, stored).cluster
 
     def adopt(self, cluster: Cluster, stored: ManagerRecord) -> PatroniCluster:

@@ -102,7 +102,7 @@ class PgAutoFailoverCluster(ManagedCluster):
     def _switch_over(self, to: str, deadline_s: float) -> str:
         """Have the monitor switch over to `to`, or to a node of its choice. Return the new primary's name.
 
-        Raises ClusterError with the monitor's message if it refuses, WaitTimeout.
+        Raises ClusterError with the monitor's message if it refuses, and WaitTimeout if it takes too long.
         """
         if to:
             self.node(to)

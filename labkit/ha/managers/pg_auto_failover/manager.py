@@ -78,7 +78,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
             "ports": {MONITOR: local_ports.find_free_ports(1, 0, [MONITOR], [node.port for node in cluster.nodes])[0]}
         }
 
-    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
+    def build_managed_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
         cluster_state = manager_record.read_cluster_state(cluster.name)
         user = server_account.choose_server_account()
         relays = control.find_relays(cluster_state.servers) if stored.links else None
@@ -93,7 +93,8 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
     def adopt(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
         """Create a monitor and register every node with it, keeping the synchronous replication setting.
 
-        Raises BadInput if pg_auto_failover does not support that setting, ClusterError, WaitTimeout.
+        Raises BadInput if pg_auto_failover does not support that setting, and ClusterError or WaitTimeout if it cannot
+        be applied.
         """
         cluster_state, user = manager_record.read_cluster_state(cluster.name), server_account.choose_server_account()
         primary = cluster.primary()
@@ -118,7 +119,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
             node.configure({"synchronous_standby_names": None, "primary_conninfo": None, "primary_slot_name": None})
         for node in [primary, *replicas]:
             node.control.stop()
-        managed = self.wrap_cluster(cluster, stored)
+        managed = self.build_managed_cluster(cluster, stored)
         monitor = managed.monitor
         postgres = binaries.PostgresBinaries(cluster_state.binaries, cluster_state.version, "")
         monitor.create(postgres, user, passwords[NODE_USER], STARTUP_TIMINGS)
@@ -155,7 +156,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
             return None
         if stored.links:
             _start_relays(cluster, stored)
-        managed = self.wrap_cluster(cluster, stored)
+        managed = self.build_managed_cluster(cluster, stored)
         try:
             if not all(agent.running() for agent in [*managed.stores, *managed.agents.values()]):
                 _start_cluster(managed)
@@ -167,7 +168,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
         """Remove pg_autoctl and the monitor, and leave the servers stopped and ready for the embedded provider."""
         background_agents.kill_all_agents(get_embedded_server(cluster.nodes[0]).state.folder.parent)
-        managed = self.wrap_cluster(cluster, stored)
+        managed = self.build_managed_cluster(cluster, stored)
         for node in cluster.nodes:
             server = managed.get_keeper_server(node.name)
             server.stop()

@@ -157,7 +157,10 @@ class KeeperManagedServer(EmbeddedServer):
         self.write_settings()
 
     def wait_started(self) -> None:
-        """Wait until the server process exists. Raises ClusterError if pg_autoctl exits, WaitTimeout."""
+        """Wait until the server process exists.
+
+        Raises ClusterError if pg_autoctl exits first, and WaitTimeout if the start takes too long.
+        """
 
         def has_server_started() -> bool:
             if not self.keeper.agent.running():

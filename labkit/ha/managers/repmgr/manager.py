@@ -68,7 +68,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
             self.add_relays_if_needed(spec), settings=_build_server_settings(spec, manager_record.read(spec.name))
         )
 
-    def wrap_cluster(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
+    def build_managed_cluster(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
         cluster_state = manager_record.read_cluster_state(cluster.name)
         user = server_account.choose_server_account()
         controls = {}
@@ -123,7 +123,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         if stored.links:
             cluster_state = manager_record.read_cluster_state(cluster.name)
             control.start_relays(cluster_state.servers, {node.name: node.port for node in cluster_state.nodes})
-        return self.wrap_cluster(cluster, stored)
+        return self.build_managed_cluster(cluster, stored)
 
 
 def _build_server_settings(spec: ManagedClusterSpec, stored: ManagerRecord | None) -> dict[str, str]:

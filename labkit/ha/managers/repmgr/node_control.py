@@ -150,7 +150,10 @@ class RepmgrNodeControl:
         self.agent.start([*command, "--daemonize=false", "--no-pid-file"], self.server.account, self._environment)
 
     def run_repmgr(self, *arguments: str, deadline_s: float = 120.0, accepted: tuple[int, ...] = (0,)) -> str:
-        """Run repmgr on this node and return its output. Raises ClusterError with its message, WaitTimeout."""
+        """Run repmgr on this node and return its output.
+
+        Raises ClusterError with its message if it fails, and WaitTimeout if it takes too long.
+        """
         command = [str(self.server.binaries / "repmgr"), "-f", str(self.folder / "repmgr.conf"), *arguments]
         path = f"{self.folder / 'bin'}:{processes.build_server_environment().get('PATH', '/usr/bin:/bin')}"
         extra = {**self._environment, "PATH": path}

@@ -262,7 +262,8 @@ class Session:
         """Run `query` on the node that `pick` chooses, and return (node, row, outcome).
 
         If the query cannot be sent, `pick` is called again and the query is retried. If it was sent but got no
-        response, the outcome is `no_response`. Pass FAIL for a read, and UNKNOWN for a write, which may have committed.
+        response, the outcome is the value of the argument `no_response`. Pass FAIL for a read, and UNKNOWN for a write,
+        which may have committed.
         """
         deadline = time.monotonic() + self._timeout_s
         while True:

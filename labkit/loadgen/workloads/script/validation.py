@@ -66,7 +66,7 @@ class ValidatedScripts:
     """The parameters with which each statement succeeded on the primary, by (script name, step index)."""
 
     @property
-    def writes_by_script(self) -> tuple[bool, ...]:
+    def script_write_flags(self) -> tuple[bool, ...]:
         """For each script, whether it writes."""
         return tuple(map(bool, self.write_reasons))
 
@@ -94,7 +94,7 @@ def validate_scripts(
     """Validate the scripts on each node. The first node must be the primary, which supplies values and types.
 
     Scripts that write on the primary are not tried on replicas. Ctrl-C also cancels the query on the server. Raises
-    BadInput with every error that a node reports, and ClusterError.
+    BadInput with every error that a node reports, and ClusterError if a node cannot be reached.
     """
     write_reasons: list[dict[str, None]] = [{} for _ in scripts]
     current: Sequence[Script] = scripts

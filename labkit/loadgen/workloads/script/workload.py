@@ -20,7 +20,7 @@ class ScriptWorkload:
     Attributes:
         name: the label in reports.
         variables: the initial (name, value) pairs of every connection's variables.
-        writes_by_script: for each script, whether it writes. It may be empty if none does.
+        script_write_flags: for each script, whether it writes. It may be empty if none does.
         writer: the name of the node that runs the scripts that write. If empty, every script runs on every node.
         readers: the names of the nodes that run all other scripts.
         session_statements: statements that every connection runs when it is opened.
@@ -30,7 +30,7 @@ class ScriptWorkload:
     scripts: tuple[Script, ...]
     weights: tuple[int, ...]
     variables: tuple[tuple[str, Value], ...] = ()
-    writes_by_script: tuple[bool, ...] = ()
+    script_write_flags: tuple[bool, ...] = ()
     writer: str = ""
     readers: tuple[str, ...] = ()
     session_statements: tuple[str, ...] = ()
@@ -40,12 +40,12 @@ class ScriptWorkload:
 
     @property
     def writes(self) -> bool:
-        return any(self.writes_by_script)
+        return any(self.script_write_flags)
 
     @property
     def write_share(self) -> float:
         """The share of requests that write."""
-        pairs = zip(self.weights, self.writes_by_script or [False] * len(self.weights), strict=True)
+        pairs = zip(self.weights, self.script_write_flags or [False] * len(self.weights), strict=True)
         return sum(weight for weight, writes in pairs if writes) / sum(self.weights)
 
     @property
@@ -54,7 +54,7 @@ class ScriptWorkload:
 
         The weight is omitted for the only read script or the only write script, where it has no effect.
         """
-        kinds = self.writes_by_script or (False,) * len(self.scripts)
+        kinds = self.script_write_flags or (False,) * len(self.scripts)
         return ",".join(
             f"{script.name}@{weight}" if kinds.count(kind) > 1 else script.name
             for script, weight, kind in zip(self.scripts, self.weights, kinds, strict=True)
@@ -65,7 +65,7 @@ class ScriptWorkload:
         shares = np.array(self.weights, dtype=float)
         if self.writer and target:
             read_share = 1 / len(self.readers) if target in self.readers else 0.0
-            shares *= np.where(self.writes_by_script, float(target == self.writer), read_share)
+            shares *= np.where(self.script_write_flags, float(target == self.writer), read_share)
         shares /= shares.sum()
         return shares
 

@@ -11,7 +11,7 @@ from typing import get_args
 from labkit._internal.names import BuiltInScript
 from labkit.analysis import frames
 from labkit.analysis.statistics import compare
-from labkit.course.exercises.on_runs.grading import (
+from labkit.course.exercises.recorded_runs.grading import (
     RecordedRunExercise,
     RunParameterInputField,
     RunResultsTable,

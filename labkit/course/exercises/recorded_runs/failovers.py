@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.course.exercises.on_runs.grading import (
+from labkit.course.exercises.recorded_runs.grading import (
     RecordedRunExercise,
     RunParameterInputField,
     RunResultsTable,

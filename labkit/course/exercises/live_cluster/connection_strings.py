@@ -15,7 +15,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import SCRAM
 from labkit.clusters.system import binaries, local_ports
-from labkit.course.exercises.on_servers.exercise import (
+from labkit.course.exercises.live_cluster.exercise import (
     ExerciseRows,
     LiveClusterExercise,
     count_rows,

@@ -9,8 +9,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from labkit.course.exercises.on_runs import capacity, consistency_and_routing, failovers, own_experiments, read_load
-from labkit.course.exercises.on_runs.grading import RecordedRunExercise
+from labkit.course.exercises.recorded_runs import (
+    capacity,
+    consistency_and_routing,
+    failovers,
+    own_experiments,
+    read_load,
+)
+from labkit.course.exercises.recorded_runs.grading import RecordedRunExercise
 from labkit.experiments.catalogue import EXPERIMENTS
 
 RUN_EXERCISES: Mapping[str, RecordedRunExercise] = {

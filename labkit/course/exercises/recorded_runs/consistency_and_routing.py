@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit._internal import names
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
-from labkit.course.exercises.on_runs.grading import (
+from labkit.course.exercises.recorded_runs.grading import (
     RecordedRunExercise,
     RunParameterInputField,
     RunResultsTable,

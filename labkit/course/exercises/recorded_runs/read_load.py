@@ -10,7 +10,7 @@ from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.paired_changes import build_arm_comparison_rows
-from labkit.course.exercises.on_runs.grading import (
+from labkit.course.exercises.recorded_runs.grading import (
     RecordedRunExercise,
     RunResultsTable,
     build_choice_check,

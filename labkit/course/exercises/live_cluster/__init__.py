@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from labkit.course.exercises.on_servers import broken_replicas, connection_strings, promotion, synchronous_commit
-from labkit.course.exercises.on_servers.exercise import LiveClusterExercise
+from labkit.course.exercises.live_cluster import broken_replicas, connection_strings, promotion, synchronous_commit
+from labkit.course.exercises.live_cluster.exercise import LiveClusterExercise
 
 EXERCISES: Mapping[str, LiveClusterExercise] = {
     exercise.name: exercise

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.course.exercises.on_servers.exercise import (
+from labkit.course.exercises.live_cluster.exercise import (
     RELOAD_DELAY_S,
     ExerciseRows,
     LiveClusterExercise,

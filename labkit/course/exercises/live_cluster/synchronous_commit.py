@@ -10,7 +10,7 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.course.exercises.on_servers.exercise import (
+from labkit.course.exercises.live_cluster.exercise import (
     RELOAD_DELAY_S,
     LiveClusterExercise,
     becomes_true_within,

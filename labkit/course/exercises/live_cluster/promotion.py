@@ -9,7 +9,7 @@ from labkit.clusters import promotion, sql
 from labkit.clusters.capabilities import Killable, SupportsFileDamage
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.course.exercises.on_servers.exercise import (
+from labkit.course.exercises.live_cluster.exercise import (
     ExerciseRows,
     LiveClusterExercise,
     has_all_exercise_rows,

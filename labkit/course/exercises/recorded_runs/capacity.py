@@ -8,7 +8,7 @@ import numpy as np
 
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
-from labkit.course.exercises.on_runs.grading import (
+from labkit.course.exercises.recorded_runs.grading import (
     RecordedRunExercise,
     RunResultsTable,
     build_choice_check,

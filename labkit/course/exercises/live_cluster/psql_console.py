@@ -21,7 +21,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import binaries
-from labkit.course.exercises.on_servers.exercise import REPLICAS, LiveClusterExercise
+from labkit.course.exercises.live_cluster.exercise import REPLICAS, LiveClusterExercise
 from labkit.ha import cluster_leases
 
 PSQL_TIMEOUT_S = 10.0
