@@ -19,7 +19,7 @@ MIN_CPUS = 0.01
 
 @dataclass(frozen=True)
 class ResourceUsage:
-    """The resource usage of a node's processes. Counters begin at the node's start; None means not measurable.
+    """The resource usage of a node. Counters are totals since the node started; None means not measurable.
 
     Attributes:
         cpu_s: CPU seconds, user and system.
@@ -110,7 +110,7 @@ class Isolatable(Protocol):
 
 
 class SupportsNetworkFaults(Protocol):
-    """A network that can partition, delay and heal the links of a node. `heal()` without a node heals all links."""
+    """A protocol for partitioning, delaying and healing a node's links. `heal()` without a node heals all links."""
 
     def partition(self, node: str) -> None: ...
 
@@ -193,7 +193,7 @@ class SupportsOfflineFileAccess(Protocol):
         ...
 
     def read_setting(self, name: str) -> str:
-        """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
+        """Read a setting from the configuration files. Raises ClusterError on failure or without a data directory."""
         ...
 
     def copy_data_directory_to(self, folder: Path) -> None:

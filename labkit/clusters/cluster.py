@@ -67,13 +67,14 @@ class Cluster(deprecation.LegacyAttributeSupport):
     """A primary and its replicas, from `labkit.up()`. Roles are queried from the servers on every call.
 
     Operations take a node or its name. They return once the change is in effect, and raise ClusterError if it cannot be
-    made. A load test that is running records them as events.
+    made. A running load test records each operation as an event.
 
     Attributes:
         name: the name to pass to `labkit.up` and `labkit.down`.
         provider: the name of the provider that supplies the servers.
         nodes: all servers in order, pg1 first, whichever role they have now.
-        version: the PostgreSQL version; `binaries` is the folder or image of its programs.
+        version: the PostgreSQL version.
+        binaries: the folder or Docker image that has PostgreSQL's programs.
         lost_commits: how many commits the last `failover` lost; None if they could not be counted.
     """
 
@@ -99,7 +100,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         return ClusterError("stopped", remedy=self.make_remedy("up", "starts it"))
 
     def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
-        """Return a suggested fix for an error message: the labkit command `verb`, such as "up", for this cluster."""
+        """Return a Remedy that tells the user to run the labkit command `verb`, such as "up", on this cluster."""
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
     def check_may_be_changed(self, verb: str) -> None:
@@ -219,7 +220,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
         sync_state from pg_stat_replication. Raises BadInput if k exceeds the number of running replicas, and
         ClusterError if a server fails. On a timeout, it restores the previous settings and raises WaitTimeout.
 
-        With `wait=False` it returns {} at once. The setting is applied even with too few replicas; commits then hang.
+        With `wait=False`, it returns {} at once and applies the setting even if too few replicas are running. Commits
+        then hang.
         """
         wanted = SyncReplicationSetting.from_arguments(mode, k, level)
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
@@ -250,7 +252,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
                     return name in sql.list_streaming_replicas(connection, flushed_lsn)
 
                 awaited = f"streaming from {primary.name}"
-                grace_s = min(deadline_s, 2.0)  # a reloaded setting takes effect within this time
+                grace_s = min(deadline_s, 2.0)  # time for a just reloaded primary_conninfo to take effect
                 with contextlib.suppress(WaitTimeout):
                     wait_until(is_streaming, grace_s, awaited, node)
                     continue
@@ -345,7 +347,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
             self._require_network("partitioned").partition(name)
 
     def heal(self, node: Node | str | None = None) -> None:
-        """End the partition and the delay of `node`, or of all nodes. Data already in flight still arrives late.
+        """End the network partition and delay of `node`, or of all nodes. Data in flight keeps its delay.
 
         For example, `cluster.heal("pg2")`.
         """
@@ -373,7 +375,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         }
 
     def check_not_partitioned(self, node: Node, consequence: str) -> None:
-        """Raise ClusterError if `node` is partitioned, with the message "the node is partitioned, so CONSEQUENCE"."""
+        """Raise ClusterError if `node` is partitioned. `consequence` tells the user what the partition prevents."""
         if node.name in self.partitioned():
             remedy = make_text_remedy(f"`cluster.heal({node.name!r})` ends the partition")
             raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)
@@ -401,14 +403,14 @@ class Cluster(deprecation.LegacyAttributeSupport):
             cluster.primary().kill()
             new = cluster.failover()
 
-        `to` is promoted; by default, the replica with the most WAL is. The old primary is fenced first: it is killed,
-        and configured to restart as a replica. A replica that is down, frozen or partitioned follows the new primary
-        only after you call `rejoin` for it. If you have already promoted a replica by hand, pass the old primary as
-        `old`.
+        `to` is the replica to promote; the default is the one with the most WAL. The old primary is fenced first: it is
+        killed, and configured to restart as a replica. A replica that is down, frozen or partitioned follows the new
+        primary only after you call `rejoin` for it. If you have already promoted a replica by hand, pass the old
+        primary as `old`.
 
-        Commits that waited for no replica may be lost, as in production: `lost_commits` counts them. Raises Refused,
-        with nothing changed, if synchronous commits may be lost, another replica has more WAL than `to`, or more than
-        16 MiB of WAL are missing; `accept_data_loss` promotes anyway.
+        Asynchronous commits may be lost, as in production: `lost_commits` counts them. Raises Refused, with nothing
+        changed, if synchronous commits may be lost, another replica has more WAL than `to`, or more than 16 MiB of WAL
+        would be lost. Pass `accept_data_loss=True` to promote anyway.
 
         If fewer replicas remain than synchronous_standby_names requires, labkit lowers the required number and logs a
         warning. `rejoin` raises the number again.
@@ -430,7 +432,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
             return entry_points.fail_over(self, successor, failed, policy, on_promoted)
 
     def switchover(self, to: Node | str | None = None) -> Node:
-        """Make `to`, or any replica, the primary without losing a commit, and return it. The old primary follows it.
+        """Promote `to` (default: any replica) without data loss, and return it. The old primary becomes a replica.
 
             new = cluster.switchover("pg2")
 
@@ -449,8 +451,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
 
             cluster.rejoin(old)
 
-        The node is healed, resumed, started or rewound as needed. Commits that only it has are discarded. Returns a
-        description of the steps taken, with the number of discarded commits.
+        The node is healed, resumed, started or rewound as needed. Its commits that the primary lacks are discarded.
+        Returns a description of the steps taken, with the number of discarded commits.
         """
         from labkit.ha.failover import entry_points
 

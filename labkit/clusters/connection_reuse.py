@@ -1,7 +1,7 @@
 """Connection reuse across `Node.session` calls. Opening a connection costs as much as fifty short statements.
 
-Connections are reused only within `reuse_connections`, and only in its thread. Code that runs there must leave no
-session state behind, such as a SET or a lock.
+Connections are reused only inside a `with reuse_connections()` block, by the thread that entered it. Code in that block
+must leave no session state behind, such as a SET or a lock.
 """
 
 from __future__ import annotations

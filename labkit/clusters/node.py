@@ -53,7 +53,7 @@ class Node:
 
     Attributes:
         name: pg1, pg2 and so on; it does not change with the role.
-        host: with `port`, the address for clients; `url` also has the credentials.
+        host, port: the address that clients connect to. `url` has the same address plus the credentials.
         control: the provider's handle on the process or container, which `kill`, `stop` and the like use.
     """
 
@@ -219,8 +219,8 @@ class Node:
     def connect(self, user: User = "admin", **kwargs: Any) -> Connection:
         """Open a connection in autocommit mode; `kwargs` are passed to psycopg.connect.
 
-        `connect_timeout` may be below two seconds if it is the only option. Raises ClusterError with the server's
-        message if the server is unreachable or rejects the connection.
+        psycopg's minimum `connect_timeout` is two seconds; a shorter one works here if it is the only keyword. Raises
+        ClusterError with the server's message if the server is unreachable or rejects the connection.
         """
         try:
             return self._open_connection(self.own_conninfo(user), **kwargs)
@@ -271,13 +271,14 @@ class Node:
             return sql.read_settings(connection, names)
 
     def configure(self, settings: Mapping[str, str | float | None], *, restart: bool = False) -> None:
-        """Change `settings` with ALTER SYSTEM, and reload; None resets one.
+        """Change `settings` with ALTER SYSTEM, and reload. A value of None resets that setting.
 
             node.configure({"work_mem": "64MB"})
             node.configure({"shared_buffers": "16MB"}, restart=True)
 
         Without `restart`, a warning names the settings that take effect only after a restart. Raises ClusterError if
-        the server refuses a setting, or does not start with it; it then runs with the earlier settings again.
+        the server rejects a setting. If the server fails to restart, it is started again with the earlier settings, and
+        ClusterError is raised too.
         """
         values = {name: None if value is None else str(value) for name, value in settings.items()}
         # Show only single-word values: a longer one, such as a connection string, may hold a password.

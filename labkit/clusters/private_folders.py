@@ -18,7 +18,7 @@ _LABKIT_ENTRIES = ("runs", "clusters", "docker", "attach", "balancers", "cache",
 
 
 def create_private_folder(folder: Path) -> None:
-    """Create `folder` in the data folder if needed, and deny other users access to all of labkit's files there.
+    """Create `folder` inside labkit's data folder ($LABKIT_DATA), and make all of labkit's files there private.
 
     The data folder itself may be a checkout or a home folder, so it is made private only if it holds nothing but
     labkit's files. Errors are ignored: the next write to the folder reports them.

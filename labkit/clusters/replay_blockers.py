@@ -112,8 +112,8 @@ def describe_replay_pause(required: Mapping[str, int], *, yet: bool = True) -> s
 def make_resume_remedy(required: Mapping[str, int], effect: str, node: str = "") -> Remedy:
     """Return the fix to suggest to the user for a replica whose WAL replay is paused.
 
-    The fix is normally pg_wal_replay_resume(). If settings are too low (`required`), that call would shut the server
-    down, so the fix is to increase them and restart.
+    The fix is normally pg_wal_replay_resume(). But if settings such as max_connections are lower than on the primary,
+    that call would shut the server down. The fix is then to raise them to the values in `required`, and restart.
     """
     if not required:
         return sql.make_resume_replay_remedy(effect, node)

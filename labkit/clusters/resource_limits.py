@@ -63,7 +63,7 @@ def _iter_cgroup_folders(controller: str) -> Iterator[Path]:
 
 
 def _read_number(path: Path, *, as_ratio: bool = False) -> float | None:
-    """Read a file's first number, divided by its second if `as_ratio`; None for `max` or a missing file."""
+    """Read a cgroup file's first number, divided by its second if `as_ratio`. None if it is missing or says `max`."""
     try:
         fields = path.read_text(encoding="utf-8").split()
         return float(fields[0]) / (float(fields[1]) if as_ratio else 1)

@@ -145,7 +145,7 @@ def read_settings(connection: Connection, names: Iterable[str]) -> dict[str, str
 
 
 def read_settings_fast(connection: Connection, names: Iterable[str]) -> dict[str, str]:
-    """Return the same as `read_settings`, but five times faster, for use during an outage.
+    """Return the same as `read_settings`, but five times faster, for use where every millisecond adds to an outage.
 
     Every name must exist on all server versions and be visible to all users.
     """
@@ -258,7 +258,7 @@ def list_inactive_slots(connection: Connection) -> list[InactiveSlot]:
 def list_streaming_replicas(connection: Connection, since: int) -> set[str]:
     """Return the application_name of each streaming replica that has been sent WAL up to LSN `since`.
 
-    The state `streaming` alone does not prove that a replica follows. A replica that has diverged, or needs WAL that
+    The state `streaming` alone does not prove that replication works. A replica that has diverged, or needs WAL that
     was removed, also shows that state briefly each time it reconnects. But it is never sent newer WAL.
     """
     query = "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming' AND sent_lsn >= %s::pg_lsn"

@@ -13,7 +13,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 
 GRACE_PERIOD_S = 2.0
-"""How long a replica gets to connect or catch up before it is diagnosed. A healthy replica needs less."""
+"""How long to wait for a replica to connect or catch up before looking for a cause. A healthy one needs less time."""
 _REPLICA_STATUS_QUERY = """
 SELECT pg_is_wal_replay_paused(),
        EXISTS (SELECT FROM pg_stat_wal_receiver WHERE coalesce(status = 'streaming', true)), -- NULL if unprivileged

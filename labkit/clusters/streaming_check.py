@@ -52,7 +52,7 @@ class StreamingCheck:
         return ""
 
     def explain_failure_after_recheck(self, source: str) -> str:
-        """Return why the replica can never stream, like `explain_failure`, but without needing repeated calls.
+        """Return why the replica can never stream. Unlike `explain_failure`, this detects missing WAL in one call.
 
         If the replica's position is older than the upstream's oldest WAL, wait _STALLED_S and check again: the replica
         may still have local WAL to replay.

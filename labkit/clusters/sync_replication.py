@@ -34,7 +34,7 @@ def apply_sync_setting(
     Each node lists the others in synchronous_standby_names; on a replica the setting has no effect until promotion.
     Three things are verified on the primary: the setting, pg_stat_replication.sync_state of every reachable replica,
     and a log line for each replica that became synchronous. The function also waits until earlier commits have reached
-    the k replicas that `wanted` requires.
+    k replicas, where `wanted` is FIRST k or ANY k.
 
     `cut` names the replicas that are partitioned from the primary. They are configured too, but come last in
     synchronous_standby_names, and are neither counted nor waited for.
@@ -120,8 +120,8 @@ def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: SyncReplic
     """Apply `wanted` to every reachable primary, even with too few replicas. Return the names of the changed nodes.
 
     A replica gets the new setting only if that does not raise the required number of synchronous replicas. A failover
-    reads this number on the replicas to rule out data loss. It may therefore rise there only once the primary enforces
-    it, which this function does not wait for. Raises BadInput, ClusterError.
+    reads this number on the replicas to rule out data loss. The replicas must therefore not get a higher number until
+    the primary enforces it, and this function does not wait for that. Raises BadInput, ClusterError.
     """
     wanted.check_satisfiable(len(nodes) - 1)
     roles, configured = {node: query_role_or_none(node) for node in nodes}, set()
@@ -140,7 +140,7 @@ def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: SyncReplic
 def wait_until_enforced(
     primary: Node, connection: sql.Connection, setting: SyncReplicationSetting, deadline_s: float
 ) -> None:
-    """Wait until the primary enforces `setting`, and until earlier commits have reached its k replicas too.
+    """Wait until the primary enforces `setting` (FIRST k or ANY k), and earlier commits have reached k replicas too.
 
     A failover relies on the setting to mean that every acknowledged commit is on k replicas. Raises WaitTimeout.
     """
@@ -172,7 +172,10 @@ def _is_sync_candidate(row: Mapping[str, object]) -> bool:
 
 @contextlib.contextmanager
 def restore_sync_settings_on_timeout(nodes: Sequence[Node]) -> Iterator[dict[str, SyncReplicationSetting]]:
-    """Yield each node's synchronous replication setting; restore it on WaitTimeout, so that commits do not hang."""
+    """Yield each node's current synchronous replication setting, and restore them if the block raises WaitTimeout.
+
+    Otherwise commits could hang, waiting for replicas that never became synchronous.
+    """
     before = {node.name: node.settings(_SETTINGS) for node in nodes}
     try:
         yield {name: _parse_settings(values) for name, values in before.items()}

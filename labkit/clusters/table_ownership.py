@@ -75,7 +75,7 @@ def is_created_by_labkit(connection: Connection, table: str) -> bool | None:
 def check_replaceable(connection: Connection, table: str) -> None:
     """Raise Declined if `table` exists and is the user's own, so that labkit must not replace it.
 
-    labkit may replace the tables that it created, and those that a workload's `setup` script created on its servers.
+    labkit may replace its own tables, and those that labkit_setup.made lists as created by a workload's `setup` script.
     """
     if is_created_by_labkit(connection, table) is False and not _is_created_by_setup(connection, table):
         remedies = [
@@ -95,7 +95,7 @@ def _is_created_by_setup(connection: Connection, table: str) -> bool:
 def check_not_reserved(connection: Connection, table: str, content: str = "") -> None:
     """Raise Declined if another labkit job has reserved `table`.
 
-    A job that passed the same `content` to `reserve_table` needs the same rows, and so is no conflict.
+    `content` describes the rows that the caller needs. A job that reserved the table for the same rows is no conflict.
     """
     if row := connection.execute(_OTHER_LOCK_HOLDERS, {"table": table, "content": content}).fetchone():
         where = f"server process {row[0]} on {connection.info.host}:{connection.info.port}"

@@ -57,7 +57,7 @@ class TimelineHistory:
         return timeline == 1 or timeline in self.forks
 
     def conflicts_with(self, other: TimelineHistory) -> bool | None:
-        """Return whether the two servers use one ID for different timelines; None if the WAL to compare is gone."""
+        """Return whether the servers use one ID for different timelines; None if the WAL needed to tell is gone."""
         pairs = [(fork, other.forks[number]) for number, fork in sorted(self.forks.items()) if number in other.forks]
         if any((ours.parent, ours.lsn) != (theirs.parent, theirs.lsn) for ours, theirs in pairs):
             return True
@@ -86,7 +86,10 @@ class TimelineHistory:
 
 
 def find_common_wal_end(source: sql.Connection, replica: sql.Connection) -> int | None:
-    """Return `TimelineHistory.common_wal_end` for two running servers, given superuser connections to them."""
+    """Return the LSN at which `source` left the timeline of `replica`. Both must be superuser connections.
+
+    Return None if both servers are on the same timeline, and 0 if `source` was never on the replica's.
+    """
     return read_server_history(source).common_wal_end(read_server_history(replica))
 
 

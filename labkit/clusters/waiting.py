@@ -32,9 +32,9 @@ def wait_until(
 ) -> T:
     """Poll until `condition` returns a true value, and return that value.
 
-    The pause between polls starts at `interval_s` and grows to a tenth of the time waited so far, because a poll often
-    opens new connections to every node. If `interval_s` is below the default, the pause does not grow, so that the
-    caller can time the end of the wait precisely.
+    The pause between polls starts at `interval_s` and grows to a tenth of the time waited so far. This back-off limits
+    the cost of polling, which often opens new connections to every node. If `interval_s` is below the default, the
+    pause does not grow, so that the caller can time the end of the wait precisely.
 
     Raises WaitTimeout after `deadline_s`. The error names the awaited event and the node, and includes the time waited
     and the last lines of the node's log.

@@ -52,7 +52,7 @@ class HostProbe(Probe):
         self._cpu_before: tuple[float, float] | None = None
 
     def reset_cpu_percent_baseline(self) -> None:
-        """Omit `cpu_percent` from the next reading, because the value would cover the time before the block began."""
+        """Omit `cpu_percent` from the next reading, where it would cover time before the measured period began."""
         self._cpu_before = None
 
     async def read(self) -> list[Reading]:
@@ -201,8 +201,8 @@ class LabkitCpuProbe(Probe):
 class KernelThreadProbe(Probe):
     """A probe of the CPU time of kernel threads: the cost of disk and network I/O that no process is charged for.
 
-    There are about sixty such threads on two cores, and over a thousand on a large machine. The probe limits its own
-    cost to 2 % of one core by reading them less often, and repeats its last value in between.
+    There are about sixty such threads on two cores, and over a thousand on a large machine. To keep its own cost below
+    2 % of one core, the probe skips readings when necessary, and repeats its last value instead.
     """
 
     node, name = KERNEL, "kernel threads"
@@ -241,7 +241,7 @@ DOCKER_PROXY = "docker-proxy"
 
 
 def find_docker_proxies(ports: Collection[int]) -> list[int]:
-    """Return the ids of the docker-proxy processes for these ports, whose CPU time is charged to the servers."""
+    """Return the pids of the docker-proxy processes that forward these ports. Their CPU time counts as the servers'."""
     pids = []
     for process in psutil.process_iter(["name", "cmdline"]):
         arguments = process.info["cmdline"] or []

@@ -18,7 +18,7 @@ class TimestampedReadings(list[Reading]):
 
 
 class Probe(ABC):
-    """One source of readings. `node` and `name` identify it in events."""
+    """One source of readings. `node` and `name` identify the probe in a run's events, such as `probe_failed`."""
 
     node: str
     name: str

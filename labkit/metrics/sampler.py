@@ -91,8 +91,8 @@ class SampleSchedule:
     def advance(self, began: float, ended: float) -> None:
         """Advance the schedule after a sample that lasted from `began` to `ended`.
 
-        A regular tick that became due during that sample is skipped. A tick that `align_to_block` scheduled runs late
-        instead.
+        If another sample became due meanwhile, it is skipped, unless `align_to_block` scheduled it: then it is taken
+        late.
         """
         was_due, elapsed_ticks = self.next_due <= began, 0
         while self._in_block and self._in_block[0] <= began:
@@ -109,13 +109,14 @@ class Sampler:
     """A context manager that samples `nodes`, the host and named processes into the run's `samples` table.
 
     `pids` maps the name of a process group, such as `generator`, to its process ids. The caller may add ids later. The
-    name appears in the table's `node` column. All other CPU use of this process and its children appears there as
-    `lab`. `probes` are extra probes to read at every tick, such as a ServicePoolProbe.
+    group's name appears in the table's `node` column. The CPU time of this process and its children, apart from those
+    groups and the servers, appears under the name `lab`. `probes` are extra probes to read at every tick, such as a
+    ServicePoolProbe.
 
-    A sample is due every `interval_s`. One that cannot be taken in time is skipped and counted. `align_to_block` moves
-    the ticks to the boundaries of a block, so that even a short block has a rate for every counter. A probe that fails
-    records no values and logs one `probe_failed` event (node, probe, reason). It is retried at every tick, and logs
-    `probe_recovered` when it succeeds.
+    A sample is due every `interval_s`. One that cannot be taken in time is skipped and counted. `align_to_block`
+    schedules samples at the start and end of a block, so that even a short block has the two samples needed to compute
+    a counter's rate. A probe that fails records no values and logs one `probe_failed` event (node, probe, reason). It
+    is retried at every tick, and logs `probe_recovered` when it succeeds.
 
     With `cpu_only`, the servers are not queried and nothing is written: only the CPU counters are kept, in memory.
 
@@ -209,7 +210,7 @@ class Sampler:
         self._wake_sampler_thread()
 
     def sample_between_loads(self) -> None:
-        """Take an extra sample between two loads, so that no sampling interval covers parts of both.
+        """Take an extra sample between two periods of load, so that no sampling interval overlaps both.
 
         Do nothing if a sample was just taken.
         """
@@ -318,7 +319,7 @@ class Sampler:
                 del self._in_flight[probe]
                 self._store_result(probe, *task.result())
             elif time.monotonic() - started_at >= PROBE_TIMEOUT_S:
-                # analysis/frames/node_outages.py matches this message in stored runs.
+                # Do not reword this message: analysis/frames/node_outages.py searches stored runs for it.
                 self._report_failure(probe, f"no answer within {PROBE_TIMEOUT_S:g} s")
         if time.monotonic() - self._flushed_at >= FLUSH_INTERVAL_S:
             self._write_buffered_samples()

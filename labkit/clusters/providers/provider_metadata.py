@@ -26,7 +26,7 @@ ProviderName = Literal["embedded", "docker", "attach"]
 
 
 class SupportsServerControl:
-    """The capability to configure, start and stop servers, because labkit owns them. It is a marker without methods."""
+    """A marker, without methods, for providers whose servers labkit owns and so may configure, start and stop."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class ProviderMetadata:
             two providers may have clusters of the same name.
         capabilities: the protocols of capabilities.py that the `control` of the provider's nodes implements. The set
             also has SupportsServerControl and SupportsReplicaRebuild if they apply to the provider.
-        limitation: why the provider lacks the other capabilities, for error messages.
+        limitation: the reason that an error message gives when the provider lacks a required capability.
     """
 
     name: ProviderName

@@ -148,7 +148,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
 
 
 def _repoint_to_sockets(cluster: Cluster) -> None:
-    """Change each primary_conninfo from TCP to the upstream's Unix socket, if `Node.replication_address` is one.
+    """Switch replicas from TCP to their upstream's Unix socket, where `Node.replication_address` names a socket.
 
     This upgrades clusters of older labkit releases, which always replicated over TCP.
     """
@@ -172,7 +172,7 @@ def check_settings_can_be_changed(cluster: Cluster, differing: Collection[str]) 
 
 
 def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection[str]) -> list[Node]:
-    """Reload the configuration of `nodes`, and return those that still need a restart.
+    """Reload the configuration of `nodes`, and return the nodes that still need a restart.
 
     `differing` names the settings that were changed.
     """

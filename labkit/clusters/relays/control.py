@@ -4,8 +4,9 @@
     relays.peer_address("pg1")  # the address of pg1 that the other nodes and the DCS are given
     relays.partition("pg1")  # also from another process, after control.find_relays(folder)
 
-All servers and agents of the cluster run below `folder`, each in a subfolder named after its node. The relay process
-(relay.py) identifies its clients by that subfolder. It runs as an agent in `folder`, and stops with the cluster.
+Each server and HA agent has its working directory in a subfolder of `folder` that is named after its node. The relay
+process (relay.py) uses that directory to tell which node opened a connection. The relay itself runs in the background
+in `folder`, and stops with the cluster.
 """
 
 from __future__ import annotations
@@ -155,9 +156,9 @@ def start_relays(
 ) -> Relays:
     """Start relays for these ports on 127.0.0.1, whether or not anything listens on them yet; idempotent.
 
-    Where the system has several loopback addresses, as Linux does, a relay keeps its target's port number and uses one
-    address per node: 127.0.2.1:20001 forwards to 127.0.0.1:20001. Running relays with the same targets are reused, and
-    faults left by a killed run are removed. Raises ClusterError, WaitTimeout.
+    Where the system has several loopback addresses, as Linux does, each node's relay gets its own address and keeps the
+    target's port number: 127.0.2.1:20001 forwards to 127.0.0.1:20001. Running relays with the same targets are reused,
+    and faults left by a killed run are removed. Raises ClusterError, WaitTimeout.
 
     Args:
         servers: the PostgreSQL port of each node.

@@ -6,8 +6,8 @@ control.py writes the routes file and the rules file in that folder, and starts 
 rules. One process serves all addresses of a cluster. It identifies each client through the operating system
 (connection_owner.py), so it can partition two nodes without understanding their protocol.
 
-Measured on loopback: 1 ms of CPU per MB in 8 kB messages, at least 5 µs per message, and 40 µs more per round trip. A
-change of the rules takes effect within 3 ms.
+The relay's cost, measured on loopback: forwarding 1 MB in 8 kB messages takes 1 ms of CPU, and any message takes at
+least 5 µs. A round trip takes 40 µs longer than without the relay. A change of the rules takes effect within 3 ms.
 
 A partition blackholes TCP sockets: incoming packets are dropped without an ACK, as if the cable were cut. The peer sees
 a real partition: it retransmits with backoff, and gives up when its own timeouts expire (tcp(7): keepalives,
@@ -15,8 +15,8 @@ TCP_USER_TIMEOUT). This uses a socket filter that accepts no packet (socket(7)).
 kernels require CAP_NET_ADMIN, which root has, for a filter on a TCP socket.
 
 Without the filter the kernel keeps sending ACKs, so only application-level timeouts expire. The difference can decide
-which node is primary: a pg_auto_failover agent that is partitioned from its monitor steps down after half a minute if
-its keepalives fail, and never otherwise.
+which node is primary: a pg_auto_failover primary that is partitioned from its monitor steps down after half a minute
+with the filter, because its TCP keepalives fail. Without the filter it never does.
 """
 
 from __future__ import annotations
@@ -439,7 +439,7 @@ def _find_primary(folder: Path, nodes: Iterable[str]) -> str | None:
     no delay.
     """
     data_dirs = {node: folder / node / "data" for node in nodes}
-    # Consider only nodes with a postmaster.pid. During pg_rewind or a base backup, a node has no standby.signal either,
+    # Consider only nodes with a postmaster.pid. A stopped node has no standby.signal during pg_rewind or a base backup,
     # and would be mistaken for a primary.
     started = [node for node, data in data_dirs.items() if (data / "postmaster.pid").exists()]
     primaries = [node for node in started if not (data_dirs[node] / "standby.signal").exists()]

@@ -7,8 +7,9 @@ Killing or pausing an agent also affects its child processes. The exception is a
 started, which is stopped separately, through its postmaster.pid. If the agent is itself a server, as pg_auto_failover's
 monitor is, its backends are affected too.
 
-labkit may be killed before it records a pid, and a killed agent may leave children. Such processes are found by the
-environment variable LABKIT_AGENT, which names their agent's record file.
+labkit may be killed before it records a pid, and a killed agent may leave children. To find such processes, labkit
+starts each agent with the environment variable LABKIT_AGENT, which names its record file and is inherited by its
+children.
 """
 
 from __future__ import annotations

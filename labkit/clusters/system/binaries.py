@@ -50,7 +50,7 @@ The major version is fixed, because another one could not start existing cluster
 `make generated`, and update the pin in constraints.txt.
 """
 DEBIAN_PACKAGE_SUFFIXES = {"pgautofailover": "auto-failover", "repmgr": "repmgr"}
-"""Extension that an HA manager needs -> the suffix of its Debian package's name."""
+"""Maps each extension that an HA manager needs to the SUFFIX of its Debian package, postgresql-VERSION-SUFFIX."""
 _SYSTEM_FOLDERS = (
     "/usr/lib/postgresql/*/bin",
     "/usr/pgsql-*/bin",

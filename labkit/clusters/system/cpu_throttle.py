@@ -136,10 +136,11 @@ def _enforce_quota(server: _ProcessTree, cpus: float, throttled_time_fd: int) ->
     print("ready", flush=True)
     stopped, throttled_s = False, 0.0
     while True:
-        # Align the periods of all servers, so that a round-robin client does not find them throttled one after another.
+        # Start the periods of all servers at the same instants. With staggered periods, a round-robin client could wait
+        # for one throttled server after another.
         period_end = (time.monotonic() // PERIOD_S + 1) * PERIOD_S
         used_s = server.cpu_s()
-        allowed_s = min(allowed_s, used_s) + budget_s  # unused budget is not carried over, but an overrun is
+        allowed_s = min(allowed_s, used_s) + budget_s  # discard unused budget, but deduct any overrun
         if stopped and allowed_s > used_s:
             server.resume()
             stopped = False

@@ -65,9 +65,9 @@ def read_port_range() -> range:
 
 
 def find_free_ports(count: int, base_port: int, nodes: Sequence[str], taken: Sequence[int] = ()) -> list[int]:
-    """Return `count` free ports on 127.0.0.1: consecutive from `base_port`, or from `read_port_range()` if it is 0.
+    """Return `count` free ports on 127.0.0.1, consecutive from `base_port`.
 
-    Raises ClusterError, BadInput.
+    If `base_port` is 0, choose them from `read_port_range()` instead. Raises ClusterError, BadInput.
     """
     if base_port:
         wanted = list(range(base_port, base_port + count))

@@ -75,7 +75,7 @@ def run_as_server_account(
     extra: Mapping[str, str] | None = None,
     deadline_s: float | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """Like `launch_detached`, but wait for the program and accept any exit status. Raises OSError, TimeoutExpired."""
+    """Run a program as `account` and return its result, whatever its exit status. Raises OSError, TimeoutExpired."""
     return subprocess.run(
         **account.subprocess_arguments(argv),
         cwd=folder,
@@ -265,10 +265,11 @@ def _find_live_process(pid: int) -> psutil.Process | None:
 
 
 def signal_simultaneously(processes: Sequence[psutil.Process], number: signal.Signals) -> SignalTiming:
-    """Send SIGKILL or SIGSTOP to all `processes` as simultaneously as privileges allow, and return when it happened.
+    """Send SIGKILL or SIGSTOP to all `processes` as simultaneously as possible, and return the time of the signals.
 
-    A real crash is instantaneous, whereas some processes keep working between the first signal and the last. That would
-    distort the measured data loss: once the WAL senders are dead, backends acknowledge rows that no replica receives.
+    A real crash stops all processes at once. With signals, some keep working between the first signal and the last,
+    which distorts the measured data loss: once the WAL senders are dead, backends acknowledge rows that no replica
+    receives.
 
     Signalling one process at a time is too slow, because each process that wakes up preempts labkit. PostgreSQL's
     processes share no process group, and a cgroup would need privileges. So on Linux, `_prepare_signal_trigger` sends

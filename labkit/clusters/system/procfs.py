@@ -41,7 +41,7 @@ def read_cwd(pid: int) -> str:
 
 
 def sum_own_cpu_ticks(fields: list[bytes]) -> int:
-    """Return the user and system CPU ticks of the process itself, from the fields of its `stat`."""
+    """Return a process's user plus system CPU ticks, without its children's. `fields` comes from `read_stat`."""
     return int(fields[11]) + int(fields[12])
 
 
@@ -58,7 +58,7 @@ def read_exact_cpu_s(pid: int) -> float:
 
 
 def sum_children_cpu_ticks(fields: list[bytes]) -> int:
-    """Return the CPU ticks of the children that a process has reaped, from the fields of its `stat`."""
+    """Return the CPU ticks of the children that a process has reaped. `fields` comes from `read_stat`."""
     return int(fields[13]) + int(fields[14])
 
 

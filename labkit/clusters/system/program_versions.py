@@ -14,7 +14,10 @@ from labkit.errors import ProviderUnavailable
 
 
 def check_all_programs(checks: Sequence[Callable[[], str]]) -> str:
-    """Run all checks and join their results with commas. Raises ProviderUnavailable, listing all missing programs."""
+    """Run each program's version check, and return the versions, separated by commas.
+
+    Raises one ProviderUnavailable that combines the errors of all failed checks.
+    """
     versions, missing = [], []
     for check in checks:
         try:

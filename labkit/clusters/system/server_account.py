@@ -201,7 +201,7 @@ def ensure_accessible_binaries(binaries: PostgresBinaries, account: ServerAccoun
 
 
 def rename_into_place(staging: Path, target: Path) -> None:
-    """Rename the folder `staging` to `target`, or delete it if another process has made `target`. Raises OSError."""
+    """Rename the folder `staging` to `target`; if another process was first, delete `staging`. Raises OSError."""
     try:
         staging.rename(target)
     except OSError:

@@ -76,7 +76,7 @@ def read_connection_strings(environment: Mapping[str, str], *, pools: bool = Fal
 
 
 def derive_replicas_parameter(environment: Mapping[str, str]) -> dict[str, int]:
-    """Return the number of replicas in LABKIT_ATTACH as a parameter: `{"replicas": 2}`; {} if it is invalid."""
+    """Return the number of replicas in $LABKIT_ATTACH, such as `{"replicas": 2}`; {} if the variable is invalid."""
     with contextlib.suppress(BadInput):
         return {"replicas": len(read_connection_strings(environment)) - 1}
     return {}

@@ -20,7 +20,7 @@ _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_coun
 
 
 class AttachedNode(Node):
-    """An attached server. It has none of labkit's roles, so every connection uses the login from LABKIT_ATTACH."""
+    """An attached server. It lacks labkit's database users, so all connections use the login in LABKIT_ATTACH."""
 
     is_isolation_lowered = False
     _honours_pgservice = True
@@ -123,6 +123,6 @@ class _AttachedControl:
 
 
 def refuse_operation(subject: str, verb: str) -> NoReturn:
-    """Raise the ClusterError "`subject` is attached, not owned by labkit: it cannot be `verb` from here"."""
+    """Raise a ClusterError that refuses to change the attached `subject`. `verb` is the action, such as "stopped"."""
     reason = f"{subject} is attached, not owned by labkit: it cannot be {verb} from here"
     raise ClusterError(reason, remedy=make_text_remedy("ask its owner"))

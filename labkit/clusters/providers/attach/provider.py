@@ -247,7 +247,7 @@ def _find_privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec)
 
 
 def _find_lag_problems(cluster: Cluster) -> list[str]:
-    """Return an error message for each replica that would not replay a new table within _MAX_LAG_S seconds."""
+    """Return an error message for each replica that is not expected to catch up within _MAX_LAG_S seconds."""
     target, problems = cluster.primary().lsn().flushed or 0, []
     for node in cluster.replicas():
         with node.session() as connection:

@@ -277,7 +277,7 @@ class ContainerServer:
         return engine.execute_in_sidecar(self.container(), [name, *arguments], self.network_name, PGPASSWORD=password)
 
     def read_setting(self, name: str) -> str:
-        """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
+        """Read a setting from the configuration files. Raises ClusterError on failure or without a data directory."""
         # -D is enough, because the container's entrypoint, node.sh, puts postgresql.conf into the data directory.
         return self.run_program("postgres", "-D", DATA_DIRECTORY, "-C", name).strip()
 
@@ -288,7 +288,7 @@ class ContainerServer:
         """
         with files.create_folder_atomically(folder, f"a copy of {self.name}") as target:
             engine.copy_from_container(self.container(), f"{DATA_DIRECTORY}/.", target)
-            (target / "postmaster.pid").unlink(missing_ok=True)  # the file could keep the copy from starting
+            (target / "postmaster.pid").unlink(missing_ok=True)  # PostgreSQL may refuse to start if it exists
 
     def delete_data_directory(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""
@@ -371,7 +371,7 @@ def _describe_kill(container: Container) -> list[str]:
 
 
 class ContainerNetwork:
-    """The network between a cluster's containers, by node name. A partition disconnects a container from it."""
+    """Network faults for a cluster's containers. Partitioning a node disconnects it from the Docker network."""
 
     def __init__(self, servers: Mapping[str, ContainerServer]) -> None:
         self._servers = servers

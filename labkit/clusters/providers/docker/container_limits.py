@@ -11,7 +11,7 @@ from labkit.errors import BadInput
 
 CPUS_VARIABLE, MEMORY_VARIABLE = "LABKIT_NODE_CPUS", "LABKIT_NODE_MEMORY"
 MIN_MEMORY_BYTES = 128 * MIB
-"""With less memory, a server is killed while it is being created."""
+"""The lowest memory limit for a container. Below it, a new server runs out of memory and is killed during setup."""
 _UNITS = {"": 1, "b": 1, "k": 2**10, "kb": 2**10, "m": MIB, "mb": MIB, "g": GIB, "gb": GIB}
 
 

@@ -225,7 +225,7 @@ def execute_in_sidecar(container: Container, command: list[str], network: str = 
 
 
 def execute_as_root(container: Container, folder: str, script: str) -> None:
-    """Run a shell script in a container's folder as root, with the capabilities to mount and to change attributes.
+    """Run a shell script as root in a container's folder, with the Linux capabilities that mount and chattr need.
 
     The container may be stopped. If it is running, the script runs in its mount namespace. Raises ClusterError if the
     script fails, or if the engine cannot grant these capabilities.

@@ -42,8 +42,8 @@ class ComposeProvider:
         """Create the cluster, or start an existing one and add its missing nodes; idempotent.
 
         The image and limits come from LABKIT_PG_IMAGE, LABKIT_NODE_CPUS and LABKIT_NODE_MEMORY; changing them recreates
-        the containers with the same data. Raises BadInput, ProviderUnavailable or ClusterError. After a failure, a new
-        cluster is removed, whereas the running servers of an existing one keep running.
+        the containers with the same data. Raises BadInput, ProviderUnavailable or ClusterError. On failure, a cluster
+        that this call created is removed. In an existing cluster, the servers that were running keep running.
         """
         startup_checks.check_spec(spec)
         engine = Engine()

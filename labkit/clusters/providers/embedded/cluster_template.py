@@ -18,7 +18,7 @@ from labkit.clusters.system import local_ports, server_account
 
 
 class ClusterTemplate:
-    """A stopped cluster from which clones are copied. The constructor creates it, and raises as `Provider.up` does.
+    """A stopped cluster from which clones are copied. The constructor creates it, and can fail like `Provider.up`.
 
     A clone has the same files as a new cluster after `labkit down`, so `up` starts it without initdb. Unlike separately
     created clusters, all clones share one system identifier and the same passwords.
@@ -33,7 +33,10 @@ class ClusterTemplate:
         self._folder = state.get_cluster_folder(paths.clusters_folder(), name)
 
     def create_clone(self, clusters: Path, name: str, replicas: int | None = None) -> None:
-        """Create the cluster `name` in the folder `clusters` as a clone, on new ports. It may have fewer `replicas`."""
+        """Copy the template to a new cluster `name` in the folder `clusters`, on new ports.
+
+        `replicas` is how many of the template's replicas to copy; the default is all of them.
+        """
         node_count = 1 + (self.replicas if replicas is None else replicas)
         kept, left_out = self._recorded.nodes[:node_count], self._recorded.nodes[node_count:]
         cluster_folder = state.get_cluster_folder(clusters, name)
@@ -68,7 +71,7 @@ class TemplateCloner:
         self._template: ClusterTemplate | None = None
 
     def start_clone(self, name: str, replicas: int) -> Cluster:
-        """Bring up a new clone with `replicas` replicas. Raises as `Provider.up` does."""
+        """Bring up a new clone with `replicas` replicas. Raises the same errors as `Provider.up`."""
         provider = EmbeddedProvider()
         if self._template is None or self._template.replicas != replicas:
             provider.down(self.template_name, purge=True)

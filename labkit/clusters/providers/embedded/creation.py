@@ -34,7 +34,7 @@ DEADLINE_S = 1800.0
 INITIALIZATION_SETTINGS = {"fsync": "off", "shared_buffers": "16MB", "wal_keep_size": "0", "wal_recycle": "off"}
 """The settings of a new primary while labkit creates its roles and database.
 
-They postpone fsync, and keep pg_wal small, because the data directory is then copied to every replica.
+They turn fsync off for now. They also keep pg_wal small, because the data directory is copied to every replica next.
 """
 _FSYNC_THREADS = 8  # fsync in parallel, because a file system serves concurrent calls with one disk flush
 
@@ -257,7 +257,7 @@ def fsync_in_background(nodes: Sequence[NodeState]) -> Iterator[None]:
 def _fsync_paths(paths: Sequence[Path]) -> None:
     for path in paths:
         try:
-            # Another user owns these folders, so neither follow a symlink nor block on a FIFO.
+            # The servers' user could have put a symlink or a FIFO here, so do not follow links or block on open.
             descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         except FileNotFoundError:  # a starting server removes some files
             continue

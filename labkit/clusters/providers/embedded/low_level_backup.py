@@ -1,7 +1,7 @@
 """A base backup without pg_basebackup: the files of a running primary on this machine, copied in backup mode.
 
-It follows "Making a Base Backup Using the Low Level API" in PostgreSQL's manual. Files that change during the copy are
-repaired by replaying the WAL from the start of the backup to its end, which is copied last.
+It follows "Making a Base Backup Using the Low Level API" in PostgreSQL's manual. The WAL written during the backup is
+copied last. Replaying it repairs the files that changed while they were being copied.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _copy_folder(source: Path, target: Path) -> None:
 
 
 def _chown_tree(folder: Path, account: ServerAccount) -> None:
-    """Make `account` the owner of a folder tree. The folder itself comes last, so the account cannot enter early."""
+    """Make `account` the owner of a folder tree. Change the top folder last, to keep `account` out until then."""
     for path in folder.iterdir():
         if path.is_dir():
             _chown_tree(path, account)

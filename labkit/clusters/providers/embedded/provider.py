@@ -59,8 +59,8 @@ class EmbeddedProvider:
     def up(self, spec: ClusterSpec) -> Cluster:
         """Create the cluster, or start an existing one and add its missing nodes; idempotent.
 
-        Raises BadInput, ProviderUnavailable or ClusterError. After a failure, a new cluster is removed, whereas the
-        running servers of an existing one keep running.
+        Raises BadInput, ProviderUnavailable or ClusterError. On failure, a cluster that this call created is removed.
+        In an existing cluster, the servers that were running keep running.
         """
         startup_checks.check_spec(spec)
         with startup_checks.lock_cluster(paths.clusters_folder(), spec.name, self.lock_deadline_s):
@@ -123,8 +123,8 @@ class EmbeddedProvider:
             with primary.session() as connection:
                 target.check_base_backup(connection)
             target.stop("immediate")
-            # Delete the node's data, but keep `ready` set in cluster.json. If the rebuild were interrupted with `ready`
-            # cleared, the next `up` would delete the node, which by then may be streaming and hold the only copy of a
+            # Delete the node's data, but keep its `ready` flag set in cluster.json, because `up` deletes nodes without
+            # that flag. After an interrupted rebuild, the node may already be streaming and hold the only copy of a
             # commit.
             target.delete_data_directory()
             pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target.state])
@@ -256,9 +256,9 @@ class EmbeddedProvider:
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = postgres.folder, postgres.version
         OnDemandRelays(recorded.servers, self._build_cluster(recorded, recorded.nodes).nodes).remove()
-        # If another process has taken a node's port, give the node a new one. Do this before `check_one_primary`: if
-        # that check fails, the user must rejoin the old primary, which then needs a free port. Under an HA manager the
-        # ports cannot change, because they are stored in its DCS.
+        # If another process has taken a node's port, give the node a new one. Do this before `check_one_primary`: if it
+        # finds two primaries, the user must rejoin the old one, which needs a free port to start. Under an HA manager
+        # the ports cannot change, because they are stored in its DCS.
         if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
         settings_changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
@@ -307,7 +307,10 @@ class EmbeddedProvider:
         return cluster
 
     def reassign_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
-        """Give a free port to each stopped node whose port is taken. Raises ClusterError if `spec` has a base port."""
+        """Give a free port to each stopped node whose port is taken.
+
+        If the user chose the ports with `spec.base_port`, raise ClusterError for a taken port instead.
+        """
         servers = [get_embedded_server(node) for node in self._build_cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:

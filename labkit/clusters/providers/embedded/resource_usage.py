@@ -38,7 +38,7 @@ _SHARED_SEGMENT_PATTERN = re.compile(rb"^(\S+) rw-s .* /dev/zero \(deleted\)$", 
 """A postmaster's main shared memory segment, as it appears in /proc/PID/maps."""
 _PSS_SHMEM = re.compile(rb"^Pss_Shmem: +(\d+) kB$", re.MULTILINE)
 _SCAN_PAUSE_FACTOR = 100
-"""The pause between two scans of all backends' Pss_Shmem, as a multiple of a scan's duration. Scans are slow."""
+"""Summing all backends' shared memory (Pss_Shmem) is slow. Wait this many times its duration before repeating it."""
 
 
 class UsageMeter:

@@ -32,9 +32,8 @@ STOP_DEADLINE_S = 60.0
 _BACKUP_LABEL = "backup_label"
 """A file that exists only in a data directory copied from another server, by a base backup or pg_rewind.
 
-`start` creates standby.signal whenever backup_label exists. The reason is that pg_rewind leaves no standby.signal, and
-labkit creates it in a separate step. A server that was started between the two steps would otherwise become a second
-primary on the same timeline.
+pg_rewind leaves no standby.signal; labkit creates it afterwards. A server that is started in between would become a
+second primary on the same timeline. To prevent that, `start` creates standby.signal whenever backup_label exists.
 """
 _EXTRA_HBA_FILE = "more_hba.conf"
 _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
@@ -145,7 +144,7 @@ class EmbeddedServer:
             raise ClusterError("the server rejects its settings", node=self.state.name, log_tail=result.stderr)
 
     def add_hba_lines(self, lines: str) -> None:
-        """Add permanent lines to pg_hba.conf, effective from the next reload. Raises as `write_settings` does."""
+        """Add permanent lines to pg_hba.conf, effective at the next reload. Can fail like `write_settings`."""
         (self.state.folder / _EXTRA_HBA_FILE).write_text(lines, encoding="utf-8")
         self.write_settings()
 
@@ -330,7 +329,7 @@ class EmbeddedServer:
         return result.stdout
 
     def read_setting(self, name: str) -> str:
-        """Read a setting from the server's configuration files. Raises ClusterError, also if the data is gone."""
+        """Read a setting from the configuration files. Raises ClusterError on failure or without a data directory."""
         # Check that the data directory exists. `postgres -C` succeeds without it, because postgresql.conf is stored
         # elsewhere, but it would then miss any change by ALTER SYSTEM.
         if "PG_VERSION" not in self.list_files("."):
@@ -352,7 +351,7 @@ class EmbeddedServer:
             if result.returncode:
                 reason = f"its data cannot be copied: {result.stderr.strip().splitlines()[-1]}"
                 raise ClusterError(reason, node=self.state.name)
-            (target / "postmaster.pid").unlink(missing_ok=True)  # the file could keep the copy from starting
+            (target / "postmaster.pid").unlink(missing_ok=True)  # PostgreSQL may refuse to start if it exists
 
     def delete_data_directory(self) -> None:
         """Delete the data directory. Raises ClusterError if the server runs."""

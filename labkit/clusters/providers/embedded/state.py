@@ -131,7 +131,7 @@ def generate_and_save_passwords(
 
 
 def add_passwords(clusters: Path, name: str, roles: list[str]) -> dict[str, str]:
-    """Add passwords for the `roles` that have none, and return all. Raises ClusterError if the file is damaged."""
+    """Generate the missing passwords of `roles`; return all passwords. Raises ClusterError if their file is damaged."""
     return generate_and_save_passwords(clusters, name, roles, read_passwords(clusters, name))
 
 
