@@ -88,7 +88,7 @@ def make_module_callable(module: str, home: str) -> None:
 
     Use this when a package has both a submodule and a function called `x`. Importing the submodule overwrites
     `package.x`, so the order of imports would decide which of the two the user gets. A callable module serves as both.
-    Type checkers see the function in the stub file.
+    The package's .pyi file declares `x` as a function, for type checkers.
     """
     sys.modules[module].__class__ = _CallableModule
     vars(sys.modules[module])["_function_module"] = home

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 __version__ = "0.4.0"
 FULL_NAME = "postgres-labkit"
 SLIM_NAME = "postgres-labkit-slim"
-"""The same code, with only the dependencies that analysis needs."""
+"""The distribution that has the same code as `FULL_NAME`, but only the dependencies for analysing runs."""
 _LEGACY_NAME = "labkit"
 """The former distribution name. A checkout that was updated with `git pull` keeps it until it is reinstalled."""
 

@@ -26,9 +26,9 @@ Otherwise the child would hold the lock or pipe after this process has ended.
 def write_atomically(file: Path, content: str | bytes, *, mode: int = 0o666, durable: bool = True) -> None:
     """Replace a file's content atomically: a reader sees the old or the new content, never a partial write.
 
-    Text is written as UTF-8. `mode`, less the umask, applies from the moment of creation. With `durable`, the data is
-    fsynced before the rename, so that a machine crash also leaves one of the two versions. Raises OSError, and then
-    leaves the file unchanged.
+    Text is written as UTF-8. The file is created with the permissions `mode`, less the umask. With `durable`, the data
+    is fsynced before the rename, so that the write is atomic even if the machine crashes. If OSError is raised, the
+    file is unchanged.
     """
     temporary = file.with_name(f"{file.name}.tmp")
     temporary.unlink(missing_ok=True)  # A killed process may have left this file, with another mode.
@@ -85,7 +85,7 @@ def hold_lock(file: Path, refusal: Callable[[str], LabkitError], deadline_s: flo
     If another process still holds the lock after `deadline_s` seconds, raises the error that `refusal(pid)` returns.
     The pid is `unknown` if the holder has not written it yet. Raises LabkitError if the folder is not writable.
 
-    The file is never deleted, because two processes could then lock different files of the same name.
+    Never delete the lock file: one process could lock the deleted file while another locks a new file of that name.
     """
     if not HAS_LOCKS:
         raise LabkitError("this operation needs Linux or macOS; on this system labkit only reads and analyses runs")

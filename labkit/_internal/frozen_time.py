@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 
 _DEADLINE_MODULES = ("labkit.", "psycopg.", "subprocess")
-"""The modules that enforce labkit's deadlines."""
+"""The modules that must see the real time, because they enforce labkit's timeouts."""
 
 
 def _get_freezegun_ignore_lists() -> list[tuple[str, ...]]:
-    """Return the ignored modules of each active `freeze_time`."""
+    """Return, for each active `freeze_time`, the modules that it exempts from the frozen time."""
     return getattr(sys.modules.get("freezegun.api"), "ignore_lists", [])
 
 

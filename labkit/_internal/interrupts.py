@@ -36,7 +36,7 @@ class _SigtermState:
     raised: bool = False
     """Whether a SIGTERM is already being handled, in which case further ones are ignored."""
     cleanups: list[Callable[[str], object]] = field(default_factory=list)
-    """The callbacks of `register_cleanup`."""
+    """The callbacks that were registered with `register_cleanup`."""
 
 
 _state = _SigtermState()
@@ -77,7 +77,7 @@ def defer_sigterm() -> Iterator[None]:
 def register_cleanup(cleanup: Callable[[str], object]) -> None:
     """Register a callback that releases a long-lived resource, such as a demo's servers, on SIGTERM.
 
-    `run_cleanups` calls it with a text that says why, such as "SIGTERM ended its process".
+    The callback receives the reason for the cleanup, such as "SIGTERM ended its process".
     """
     _install_handler()
     _state.cleanups.append(cleanup)

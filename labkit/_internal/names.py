@@ -39,7 +39,10 @@ LIBPQ: Final = "libpq"
 """The routing method in which libpq chooses a host for each connection."""
 
 ReplicaCondition = Literal["alike", "slowed", "behind"]
-"""The replicas' state in a comparison of routing methods: identical, one with half its CPU time, or one lagging."""
+"""The state of the replicas while routing methods are compared.
+
+alike: all are identical. slowed: one replica gets half its CPU time. behind: one replica lags.
+"""
 
 RouteFault = Literal["killed", "paused", "behind", "failover", "patroni-failover"]
 """A fault injected while reads are routed to replicas. In `failover` and `patroni-failover` the primary is lost, and

@@ -67,7 +67,7 @@ def jupyter_root_folder() -> Path:
 
 
 def reference_data_folder() -> Path:
-    """Return data/reference/, which holds results as CSV: labkit's own, and those of the study that it reproduces."""
+    """Return data/reference/, which holds CSV results from labkit and from the study that labkit reproduces."""
     return project_folder() / "data" / "reference"
 
 

@@ -27,7 +27,10 @@ def find_neighbour_indices(count: int, percents: Sequence[float]) -> tuple[Index
 
 
 def interpolate_percentiles(neighbour_values: npt.NDArray[np.floating], fractions: FloatArray) -> FloatArray:
-    """Interpolate percentiles along the last axis, from the values and fractions of `find_neighbour_indices`."""
+    """Interpolate each percentile between its two neighbouring values, along the last axis.
+
+    `find_neighbour_indices` returns `fractions` and the indices at which to read `neighbour_values`.
+    """
     low, high = np.split(neighbour_values.astype(np.float64), 2, axis=-1)
     return np.asarray(low + (high - low) * fractions)
 

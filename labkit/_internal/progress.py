@@ -262,7 +262,7 @@ class _ProgressLogLines:
 
 
 def _write_to_job_log(line: str) -> bool:
-    """Write a line to papermill's stderr. Return False unless this process is the Jupyter kernel of a batch job."""
+    """Write a line to papermill's stderr if this process is a batch job's kernel. Return whether it was written."""
     if _get_ipython_kernel() and not _kernel_accepts_input():
         # In a kernel, sys.stderr goes to the cell, but its file descriptor goes to the job's log.
         with contextlib.suppress(io.UnsupportedOperation):

@@ -28,7 +28,7 @@ ASYNC = "async"
 )
 @dataclass(frozen=True, eq=False)
 class SyncReplicationSetting(str):
-    """A synchronous replication setting. It is also a string, such as `ANY 1`, which omits the level.
+    """A synchronous replication setting. Its string value, such as `ANY 1`, does not include synchronous_commit.
 
     Attributes:
         mode: the replicas that a commit waits for: none (`off`), the first `k` connected (`FIRST`), or any `k` (`ANY`).

@@ -30,7 +30,7 @@ _LATIN = ("cp1252", "cp1250")
 _OTHER_SCRIPTS = ("cp1251", "cp866", "koi8_r", "cp932", "gb18030", "cp949", "big5", "cp1253")
 _SAMPLE_WORDS = 2000
 _BYTES_FOR_LANGUAGE = 100
-"""The minimum sample size at which letter frequencies identify a language."""
+"""The minimum bytes of text from which letter frequencies can identify its language, and so its encoding."""
 
 
 @dataclass
@@ -99,8 +99,8 @@ def _guess_encoding(lines: list[bytes]) -> str:
 
     words = dict.fromkeys(word for line in lines for word in re.findall(rb"[@-\xff]+", line) if not word.isascii())
     sample = b" ".join(list(words)[:_SAMPLE_WORDS])
-    # In Latin-script text, non-ASCII bytes are isolated accented letters. In other scripts they make up whole words, so
-    # count the bytes in runs of three or more.
+    # In Latin-script text, non-ASCII bytes are isolated accented letters. In other scripts, such as Cyrillic, they make
+    # up whole words. To tell the two apart, count the non-ASCII bytes in runs of three or more.
     bytes_in_words = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
     non_ascii_bytes = len(re.findall(rb"[\x80-\xff]", sample))
     candidates: tuple[str, ...] = _OTHER_SCRIPTS if 2 * bytes_in_words > non_ascii_bytes else _LATIN

@@ -1,6 +1,7 @@
 """One-line IPython messages, instead of tracebacks, for an interrupt inside labkit and for a cell run out of order.
 
-`labkit lab` loads this module into its kernels as an extension. Elsewhere, a notebook's parameter check installs it.
+`labkit lab` loads this module into its kernels as an extension. In other kernels, the handler is installed when a
+notebook's parameters are validated.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
                     click.echo(f"  {AUDIT_CLASS_LABELS[name]:<36} {format_integer(count):>12}")
                 for name in audit.DEFECT_CLASSES:
                     _print_key_ranges(name, getattr(result, name))
-        # Count the transactions that never got a result. If the run is unreadable, that error was printed above.
+        # Count the transactions with no recorded outcome. Ignore RunUnreadable, which was already printed above.
         with contextlib.suppress(RunUnreadable):
             in_flight = audit.count_transactions_without_outcome(run)
         if in_flight:

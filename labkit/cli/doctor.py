@@ -69,7 +69,7 @@ def run_checks() -> list[DoctorCheckResult]:
 
 
 def _check_optional_programs() -> list[DoctorCheckResult]:
-    """Check the optional third-party programs, HA managers and load balancers, and their dependencies."""
+    """Check the optional third-party programs (HA managers and load balancers) and their dependencies."""
     programs: list[tuple[str, str, str | ProviderUnavailable]] = [
         (name, MANAGER_DECLARATIONS[name].title, result)
         for name, result in managers.report_installed_managers().items()

@@ -70,8 +70,8 @@ def exercise_command(chosen: str | None, name: str, discard: bool, hint: bool) -
     else:
         from labkit.experiments.catalogue import EXPERIMENTS  # imported late, because it loads pandas
 
-        # Suggest a notebook that records the run which the exercise needs. That is normally the exercise's lesson. The
-        # last lesson records no run, so its exercises suggest the experiment's own notebook.
+        # Suggest a notebook in which to record the required run: normally the exercise's lesson. The last lesson
+        # records no run, so for its exercises suggest the experiment's notebook instead.
         notebook = EXPERIMENTS[task.experiment].notebook if task.lesson == outline.LESSONS[-1] else task.lesson
         arguments = "".join(f" -p {parameter}" for parameter in task.parameters)
         click.echo(f"\nMake a run:   labkit run {task.experiment}{arguments}, or its notebook, {notebook}")
@@ -139,7 +139,8 @@ def check_command(
 def _report_check_errors(name: str, as_json: bool) -> Iterator[None]:
     """Report any error in the with-block as "the solution could not be checked".
 
-    A grading script still gets JSON, and the exit code is never 1, which would mean "not solved".
+    With --json, the error is printed as JSON, for grading scripts. The exit code is never 1, which would mean "not
+    solved".
     """
     try:
         yield

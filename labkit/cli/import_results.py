@@ -125,7 +125,7 @@ def _is_k6_log(argument: str) -> bool:
 
 
 def _reject_inapplicable_options(is_inapplicable: Callable[[str], bool], reason: str) -> None:
-    """Raise BadInput for each option on the command line whose name satisfies `is_inapplicable`."""
+    """Raise BadInput listing every option that the user passed and for which `is_inapplicable(name)` is true."""
     context = click.get_current_context()
     options = {option.name or "": option for option in context.command.params if isinstance(option, click.Option)}
     given = [name for name in options if context.get_parameter_source(name) is ParameterSource.COMMANDLINE]

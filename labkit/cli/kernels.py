@@ -14,9 +14,10 @@ _MAX_FOLDER_BYTES = 60
 
 
 class PrivateKernel(ServerKernelManager):  # type: ignore[misc]
-    """A kernel on Unix sockets, in a folder of mode 0700 that is removed with this object, or when Jupyter ends.
+    """A kernel that listens on Unix sockets in a temporary folder of mode 0700.
 
-    Jupyter's default socket folder is below the home folder, where the paths can exceed the length limit.
+    The folder is removed with this object, or when Jupyter ends. Jupyter's default folder, below the home folder, is
+    not used because its path can be too long for a Unix socket.
     """
 
     def __init__(self, **traits: Any) -> None:

@@ -27,7 +27,7 @@ from labkit.clusters import private_folders
 from labkit.results import cleanup, layout, run_names
 
 _SHORT_EXPERIMENT_WIDTH = 17  # experiment names are cut to this width if the table is too wide
-_MAX_NAME_WIDTH = 22  # a longer run name overflows its column; if truncated, it could not be copied
+_MAX_NAME_WIDTH = 22  # a longer run name overflows its column, so that users can still copy all of it
 RunListRow = dict[str, Any]
 """A run's entry in the list, as JSON values. Always includes `state`."""
 
@@ -150,7 +150,7 @@ def _build_run_table_line(path: Path, name: str, row: RunListRow) -> _RunTableLi
 
 
 def _format_run_table(lines: Sequence[_RunTableLine], width: int) -> list[str]:
-    """Lay out the table in `width` columns. To fit, shorten times and experiment names first, then the results."""
+    """Fit the table into `width` characters. Shorten times and experiment names first, then the results."""
     name_width = min(_MAX_NAME_WIDTH, max(len(line.name) for line in lines))
     experiment_width = max(len("EXPERIMENT"), *(len(line.experiment) for line in lines))
     label_width = max(len(line.label) for line in lines)

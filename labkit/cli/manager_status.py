@@ -29,7 +29,8 @@ def read_manager_status(
 ) -> tuple[dict[str, Any], list[LabkitError]]:
     """Return the manager's view of the cluster as JSON values, and a list of problems.
 
-    `roles` are the roles that the servers themselves report. It is a problem if they disagree with the manager.
+    `roles` are the roles that the servers themselves report. A role that differs from the manager's view is listed as a
+    problem.
     """
     record = manager_record.read(cluster.name)
     status: dict[str, Any] = {

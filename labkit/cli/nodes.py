@@ -50,7 +50,7 @@ def rebuild_replicas_command(node: str | None, name: str, provider_name: str) ->
         primary = cluster.find_rebuild_source(node) if node else cluster.primary()
         for replica_name in [node] if node else [other.name for other in cluster.nodes if other is not primary]:
             target = cluster.node(replica_name)
-            # Check first, so that a node that cannot be rebuilt keeps running.
+            # Check before stopping the node, so that it keeps running if it cannot be rebuilt.
             rejoining.check_can_rebuild(target, primary)
             if (discarded := rejoining.count_discarded_commits(cluster, target, primary)) != 0:
                 confirm_discarding_commits(target, primary, discarded)

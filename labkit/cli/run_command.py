@@ -103,8 +103,7 @@ def run_experiment_command(
         click.echo(f"{interrupts.describe_interrupt(error)}; {hint}", err=True)
         click.get_current_context().exit(interrupts.interrupt_exit_code(error))
     summary_output.print_result_and_exit_on_failure(recorded, page, as_json=as_json, full=full, verdicts=verdicts)
-    # Apply the parameter `fail_if`. It can make this call raise RunError if the run is invalid, or if other programs
-    # disturbed it by using the CPU.
+    # Depending on `fail_if`, raise RunError if the run is invalid or if other programs competed with it for the CPU.
     catalogue.verdicts(recorded, parameters.fail_if)
 
 

@@ -53,7 +53,7 @@ class DemoView:
 
 
 class Demo(ABC):
-    """A demo on temporary servers. As the last line of a cell it displays a widget, whose Start button runs it."""
+    """A demo on temporary servers. In a notebook it is displayed as a widget, whose Start button runs it."""
 
     title: ClassVar[str]
     introduction: ClassVar[str]
@@ -174,8 +174,8 @@ class DemoRunner:
 def _register_exit_hooks() -> None:
     # At exit, Python first waits for threads and load generator processes, and only then runs atexit handlers. That is
     # too late to stop the demo, so use the threading module's exit hook, which runs before the wait.
-    # That hook runs its handlers in reverse order of registration, and the process pool registers one when it is
-    # imported. Import the pool first, so that our handler stops the demo before the pool waits for its processes.
+    # Its handlers run last in, first out. Importing concurrent.futures.process registers the handler that waits for the
+    # processes, so import it first: our handler then runs earlier.
     importlib.import_module("concurrent.futures.process")
     getattr(threading, "_register_atexit", atexit.register)(
         running_demos.stop_all_tasks, "Stopped, because Python is exiting."

@@ -23,7 +23,7 @@ _TIMEOUT_S = 10.0
 
 @dataclass(frozen=True)
 class PoolMeasurement:
-    """The throughput and mean times of one combination of load and pool size, over the last few seconds."""
+    """The recent throughput, mean wait for a connection and mean query time at one load and pool size."""
 
     load: int
     connections: int
@@ -77,7 +77,7 @@ class PoolDemo(Demo):
         return DemoButton(label, lambda: self._set_load(load or self.load, connections or self.connections))
 
     def measure_current_load(self) -> PoolMeasurement | None:
-        """Measure the current load and pool size, and store the result. Return None in the first second."""
+        """Measure and store the performance at the current load and pool size. Return None in the first second."""
         seconds = list(self._readers.stats_by_second("pool").values())[-_WINDOW_S:]
         if not (responses := sum(second.ok for second in seconds)):
             return None

@@ -70,7 +70,7 @@ class DemoReadLoads:
 
 @contextlib.contextmanager
 def open_demo_read_loads(cluster: Cluster, statement: str, timeout_s: float) -> Iterator[DemoReadLoads]:
-    """Yield the readers for a temporary cluster. They are idle until `start_loads`, and stop on exit."""
+    """Yield a `DemoReadLoads` for the cluster. Its loads start with `start_loads`, and are stopped on exit."""
     folder = paths.clusters_folder() / cluster.name / "readers"
     folder.mkdir()
     with GeneratorPool() as generators:

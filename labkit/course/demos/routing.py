@@ -61,7 +61,8 @@ class ReplicaFailureDemo(Demo):
                 finally:
                     if self._replica.is_frozen():
                         self._replica.resume()
-                    # Stop the readers before the health check, which writes the file that tells them where to read.
+                    # Stop the readers first: they take their list of healthy replicas from a file that the health check
+                    # maintains.
                     self._readers.stop()
 
     def _set_replica_state(self, state: _ReplicaState) -> None:

@@ -1,5 +1,5 @@
 """Graded exercises for students.
 
-`live_cluster` has those that are solved on a live cluster, and `recorded_runs` those that are answered from a run.
-`ui` presents both kinds and stores the student's progress.
+Exercises in `live_cluster` are solved on running servers. Exercises in `recorded_runs` are answered from the results of
+an experiment. `ui` presents both kinds and stores the student's progress.
 """

@@ -27,8 +27,8 @@ def _answer_max_sustainable_rate(run: Run) -> MeasuredAnswer:
 def _answer_latency_growth_source(run: Run) -> MeasuredAnswer:
     """Answer whether query time or queueing time grew more under overload.
 
-    The trial at the highest sustainable rate is compared with the slowest trial. The first trial that missed the
-    latency limit would be a poor choice, because it may have failed only through noise.
+    Compare the trial at the highest sustainable rate with the trial that has the highest p99. Do not use the first
+    trial that missed the latency limit: noise alone could have caused that miss.
     """
     trials = blocks(run).dropna(subset=["p99_ms"])
     passed = next(iter_rows(trials[trials["holds"]].sort_values("offered_per_s", ascending=False)))

@@ -20,7 +20,10 @@ _WAITING, _WORKING = "waiting for a connection", "being answered"
 
 
 def _read_throughput_changes(run: Run) -> list[KeyFigure]:
-    """Return the throughput comparisons. Raises LookupError if there are none, as at a fixed request rate."""
+    """Return the comparisons of the replicas' throughput with that of the primary alone.
+
+    Raises LookupError if the run has none, for example because it used a fixed request rate.
+    """
     if frames.is_open(run):
         raise LookupError(REPLICAS)
     rows = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")

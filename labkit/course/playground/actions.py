@@ -211,7 +211,8 @@ def explain_action_refusal(state: ClusterState, verb: str, server: str) -> str:
 def explain_setting_change_refusal(state: ClusterState, switch: str) -> str:
     """Return the reason why the user cannot change the setting `switch` now, or an empty string if they can.
 
-    Patroni distributes the replication settings through etcd, so they cannot reach a frozen or partitioned primary.
+    Under Patroni, replication settings cannot be changed while a primary is frozen or partitioned, because that primary
+    could not read them from etcd.
     """
     primaries = [primary for primary in state.primaries if primary.has_primary_role and primary.state != "dead"]
     unreachable = next((primary for primary in primaries if primary.unreachable_reason), None)

@@ -44,7 +44,7 @@ class ClusterControl:
     """
 
     manager = ""
-    """The name of the HA manager that promotes and rejoins servers; empty if the user does."""
+    """The name of the HA manager that promotes and rejoins servers; empty if the user does this by hand."""
 
     def __init__(self, cluster: Cluster, links: Relays) -> None:
         self.cluster, self.links = cluster, links
@@ -117,7 +117,7 @@ class ClusterControl:
     def set_sync_replication(self, replication: SyncReplicationSetting, primaries: Sequence[Node]) -> None:
         """Apply the synchronous replication setting, without waiting for a replica to connect.
 
-        `primaries` is unused here. `PatroniClusterControl` waits until those servers have applied the setting.
+        Only the override in `PatroniClusterControl` uses `primaries`: it waits until they have applied the setting.
         """
         del primaries
         self.cluster.synchronous(replication.mode, replication.k, replication.level, wait=False)
@@ -144,8 +144,8 @@ class UnmanagedClusterControl(ClusterControl):
         def is_from_other_thread(record: logging.LogRecord) -> bool:
             return record.thread != thread
 
-        # Suppress the failover's warning about lost commits. It also counts commits that were never acknowledged, so
-        # its number would contradict the playground's count of lost orders.
+        # Suppress the failover's warning about lost commits. The warning includes commits that were never acknowledged,
+        # so it would contradict the playground's count of lost orders.
         thread = threading.get_ident()
         log.addFilter(is_from_other_thread)
         try:

@@ -80,7 +80,7 @@ class ClusterState:
     """The state of the cluster and its clients at one moment.
 
     Attributes:
-        primaries: the current primaries, newest last. While there is none, it holds the last server that was primary.
+        primaries: the current primaries, newest last. If there is no primary, the last server that was primary.
         audit: the result of the latest check for lost orders.
         audit_is_current: false once the user has acted on a server since that check began.
         is_table_full: whether the writers are paused because the orders table has reached its size limit.

@@ -93,7 +93,7 @@ def _describe_missing_orders(server: ServerState) -> RichText:
     if server.state == "up" or not server.lacks:
         return ()
     if server.needs_rejoin and not server.has_primary_role:
-        # Use plain text, because red would suggest data loss.
+        # Do not highlight this count in red, which would suggest data loss.
         return (f"{format_count(server.lacks, 'order')} behind",)
     if not server.follows or server.needs_rejoin:
         return ()

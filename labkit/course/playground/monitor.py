@@ -45,8 +45,8 @@ this size in half an hour.
 """
 _POLL_TIMEOUT_S = 0.06
 _MAX_LATE_KEYS = 30
-# How long a replica may go without streaming before it counts as needing a rejoin. This must be long enough to connect,
-# which takes seven round trips even at the longest network delay.
+# How long a replica may go without streaming before it counts as needing a rejoin. Connecting takes seven round trips,
+# which must fit in this time even at the longest network delay.
 _CONNECT_GRACE_S = 4.0
 _READ_WINDOW_S = 1.5
 _MAX_LISTED_ORDERS = 40
@@ -55,8 +55,8 @@ _AUDIT_TIMEOUT_S = 10.0
 _QUERY_TIMEOUT_S = 3.0
 _REPLAY_TIMEOUT_S = 0.05
 _RETRY_INTERVAL_S = 0.2
-# A poll must time out on a frozen server, so it uses `sql.query_with_timeout`. That function sends only plain text,
-# so the statements are prepared with SQL-level PREPARE.
+# A poll must time out on a frozen server, so it uses `sql.query_with_timeout`. That function cannot bind parameters, so
+# the statements are prepared with the SQL command PREPARE.
 _PREPARE_SQL = f"""
 PREPARE place (bigint) AS
 SELECT concat_ws('|', pg_is_in_recovery(), EXISTS (SELECT FROM {TABLE} WHERE key = $1),
@@ -109,10 +109,10 @@ class NodeProbe:
 
         Args:
             newest: the key of the last acknowledged order. It is looked up first; if it is missing, the read is stale.
-            floor: after a reconnect, fetch all keys from this one on and ignore `first` and `earlier`, because the
+            floor: the lowest key that is still tracked. After a reconnect, all keys >= `floor` are fetched, because the
                 server may have lost orders in the meantime.
-            first: fetch all keys from this one on.
-            earlier: lower keys to look up as well.
+            first: on an existing connection, only the keys >= `first` and those in `earlier` are fetched.
+            earlier: keys below `first` that the server still lacked at the last poll.
         """
         if time.monotonic() < self._retry_at:
             return None
@@ -515,7 +515,7 @@ class ClusterMonitor:
             if is_idle and not any_server_has_lost_orders and tracker.forget_oldest_keys(keys):
                 for polled in self._servers.values():
                     polled.polled_orders >>= keys
-                # If this DELETE fails, the next one removes these orders too.
+                # A failure of this DELETE is harmless: the next DELETE covers these orders too.
                 self._pool.submit(_delete_old_orders, self._servers[self._latest_primary].node, tracker.floor)
         return tracker.max_row_count >= MAX_ORDERS
 

@@ -103,7 +103,7 @@ class OrderTracker:
             self.newest = next(iter(self.highest_keys(self.acknowledged_not_lost, 1)), None)
 
     def forget_oldest_keys(self, keys: int) -> bool:
-        """Raise `floor` by `keys`, so that the oldest orders are no longer tracked individually, and return True.
+        """Stop tracking the lowest `keys` order keys individually, by increasing `floor`, and return True.
 
         If a server still lacks one of these orders, change nothing and return False.
         """

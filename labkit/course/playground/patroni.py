@@ -1,4 +1,4 @@
-"""The playground's cluster under Patroni, which promotes and rejoins servers. The page shows its lease in etcd."""
+"""The playground's cluster under Patroni, which promotes and rejoins servers. The page shows the leader lease."""
 
 from __future__ import annotations
 
@@ -114,7 +114,8 @@ class PatroniClusterControl(ClusterControl):
                 "Patroni to apply the synchronous replication setting",
             )
             if replication.mode != "off" and 0 < len(reachable_primaries) < len(reachable):
-                # Patroni records the synchronous replica in etcd one HA loop later. It cannot fail over until then.
+                # Patroni cannot fail over until it has recorded the synchronous replica in etcd, which happens one HA
+                # loop after it applies the setting.
                 wait_until(
                     self._deployment.has_sync_standby,
                     _APPLY_TIMEOUT_S,

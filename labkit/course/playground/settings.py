@@ -47,7 +47,7 @@ SWITCHES = (
     MultipleChoiceSetting("readers", "Readers query", {"copies": "the replicas", "primary": "the primary"}, "copies"),
 )
 DELAY_MS = {"room": 0.0, "country": 8.0, "continent": 100.0}
-"""The network delay in each direction, for each value of the distance switch."""
+"""The one-way network delay for each option of the UI's `distance` setting."""
 DEFAULT_QUESTS = ("lose", "keep", "wait", "split", "mend")
 QUESTS = (*DEFAULT_QUESTS, "behind", "past", "fresh")
 

@@ -58,7 +58,10 @@ def build_guess_widget(questions: Sequence[Question], guesses: dict[int, str], o
 
 @dataclass(frozen=True)
 class GuessResult:
-    """A question, the student's guess and the measured answer. An inconclusive run adds the sample run's answer."""
+    """A question, the student's guess and the measured answer.
+
+    If the student's run was inconclusive, the answer from a sample run is included too.
+    """
 
     question: Question
     guess: str
@@ -81,7 +84,7 @@ class GuessResult:
 
     @property
     def is_good_guess(self) -> bool:
-        """Whether the guess was the right choice, or near the number."""
+        """Whether the guess is the correct choice or, for a numeric question, close to the measured value."""
         value = self.answer.value
         if value is None or isinstance(value, str):
             return self.guess == value

@@ -40,7 +40,7 @@ class Question:
     neutral_value: float | None = None
     """The value that means "no difference", such as 1 for a ratio.
 
-    If the result is clearly above this value, a guess counts as close only if it is above too. The same holds below.
+    If the result clearly differs from this value, a guess counts as close only if it differs in the same direction.
     """
 
 
@@ -52,12 +52,12 @@ class Lesson:
     experiment: str
     """The name of the lesson's experiment; empty if it runs none."""
     main_parameters: Mapping[str, str]
-    """The parameters that the notebook lists first, with their comments. An empty comment uses the parameter's help."""
+    """The parameters that the notebook lists first, each mapped to its comment, or to "" to show its help text."""
     questions: tuple[Question, ...]
     quick_s: int
     """The approximate duration of the lesson's short version on 2 cores, in seconds."""
     defaults: Mapping[str, Scalar] = field(default_factory=dict)
-    """Defaults that override the experiment's."""
+    """Parameter defaults for this lesson, which override the experiment's defaults."""
     quick: Mapping[str, Scalar] | None = None
     """The parameters of the short version. None means the experiment's quick.yaml."""
     interactive_defaults: Mapping[str, Scalar] = field(default_factory=dict)
@@ -65,7 +65,10 @@ class Lesson:
     build_chart: Callable[..., Chart | None] | None = None
     """Builds the lesson's chart. None means the experiment's chart."""
     sample: str = ""
-    """Part of the ID of the sample run to show if the student's own run is inconclusive. Empty selects the newest."""
+    """Selects the sample run to show if the student's own run is inconclusive.
+
+    The value is a substring of the sample run's ID. If it is empty, the newest sample run is used.
+    """
 
     @property
     def parameter_class(self) -> type[ServerParameters]:
@@ -75,7 +78,7 @@ class Lesson:
         """Return the parameter values that make the lesson's run short, which apply with `quick=True`."""
         if self.quick is not None:
             return dict(self.quick)
-        # The preset's values are strings, so parse them.
+        # The values in quick.yaml are loaded as strings, so parse them.
         preset = quick_preset.load_preset(self.parameter_class)
         parsed = self.parameter_class.build(preset).as_dict()
         return {name: parsed[name] for name in preset}

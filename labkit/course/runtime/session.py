@@ -329,7 +329,10 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
 def _describe_short_or_full_version(
     parameters: ServerParameters, is_short: object, given: notebook_parameters.NotebookParameterValues
 ) -> str:
-    """Describe whether the short or full lesson will run, with each value that differs from the parameter cell."""
+    """Return a sentence that says whether the short or the full version of the lesson will run.
+
+    The sentence lists each parameter whose effective value differs from the value in the notebook's parameter cell.
+    """
     values = parameters.as_dict()
     lines = [name for name in values if name in given.in_cell - given.injected and given.values[name] != values[name]]
     version = "short" if quick_preset.parse_quick_switch(is_short) else "full"

@@ -34,7 +34,8 @@ _SPHINX_SETTINGS: dict[str, Any] = {
     "project": "labkit",
     "html_title": "labkit",
     "extensions": ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"],
-    # Each lesson's page is Markdown saved under the notebook's file name, so that links to the notebook reach it.
+    # Parse .ipynb files as Markdown. A lesson's page keeps its notebook's file name, so that links to the notebook lead
+    # to the page.
     "source_suffix": {".md": "markdown", ".ipynb": "markdown"},
     "root_doc": "index",
     "html_theme": "furo",
@@ -151,7 +152,7 @@ def _write_reports(
 def _write_lessons(
     source: Path, course: Mapping[Path, Mapping[str, Run]], outputs: Mapping[NotebookJob, Path | str]
 ) -> list[str]:
-    """Write each lesson's page, with the output of its sample runs if it has any and was executed successfully.
+    """Write each lesson's page. Include cell outputs if its notebook was executed successfully on sample runs.
 
     Return a warning for each lesson that failed to execute.
     """

@@ -35,8 +35,8 @@ def copy_pages(source: Path) -> list[str]:
             pages.append(name)
             links = _LINK.findall(original.read_text(encoding="utf-8"))
             linked = [target for link in links if "://" not in link and (target := _resolve_link(original, link))]
-            # Keep `pages` in reading order. The README links to the first lesson, which lists the other lessons in
-            # course order. So visit a page's links next, except for a page in docs/, whose links are visited last.
+            # Keep `pages` in reading order by following links depth-first: the README links to the first lesson, which
+            # lists the others in course order. Links from pages in docs/ go to the end of the queue instead.
             pending = [*pending, *linked] if original.parent.name == "docs" else [*linked, *pending]
         if original.suffix == ".ipynb":
             continue
@@ -67,7 +67,7 @@ def wrap_in_raw_html_block(content: str) -> str:
 def _find_project_file(name: str) -> Path | None:
     """Return the project file with this relative path, or None.
 
-    Two places are searched, because an installed labkit keeps its code outside the project folder.
+    Search the project folder and then the package's parent folder, where an installed labkit keeps its code.
     """
     places = [paths.project_folder() / name, paths.PACKAGE.parent / name]
     return next((place for place in places if place.is_file()), None)

@@ -22,7 +22,7 @@ _STANDARD_FOLDERS = {"data", "runs", *catalogue.EXPERIMENTS}
 
 @dataclass(frozen=True)
 class RunWithMachineName:
-    """A run and the machine name under which the site lists it. A student's folder name serves as the machine name."""
+    """A run and the machine name under which the site lists it, such as the name of a student's folder."""
 
     run: Run
     machine: str
@@ -133,7 +133,8 @@ def _infer_machine_name(root: Path, runs_folder: Path) -> str:
     """Derive a machine name from the path of `runs_folder`. `root` is the folder that the user specified.
 
     Use the name of the first folder below `root`, skipping generic names such as `data` and `runs`. With the root
-    `class`, the path `class/ann/data/runs` gives `ann`. If all of those names are generic, search upwards from `root`.
+    `class`, the path `class/ann/data/runs` gives `ann`. If every folder below `root` has a generic name, try `root`
+    itself and then its parents.
     """
     for known_folder, machine in ((paths.sample_runs_folder(), SAMPLES_MACHINE), (paths.runs_folder(), LOCAL_MACHINE)):
         if runs_folder.is_relative_to(known_folder.resolve()):

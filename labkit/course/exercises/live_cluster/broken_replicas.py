@@ -81,7 +81,7 @@ def _check_replicas_stream_with_slots(cluster: Cluster, _: Sequence[str]) -> lis
             used = connection.execute(_COUNT_ACTIVE_SLOTS).fetchone()
             return used is not None and used[0] >= len(replicas)
 
-        # After primary_slot_name is set, the replica streams without the slot for a moment.
+        # Retry: after primary_slot_name is set, the replica needs a moment to start using the slot.
         uses_slots = becomes_true_within(all_replicas_use_slots, RELOAD_DELAY_S)
     return [
         CriterionResult(

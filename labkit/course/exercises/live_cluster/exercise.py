@@ -46,8 +46,9 @@ class LiveClusterExercise:
 
     Attributes:
         prepare: sets up the problem on the healthy cluster. Raises ClusterError.
-        check: grades the solution by querying the servers, without undoing it. The second argument is the student's
-            answer, with one value per name in `answer`. Raises ClusterError, and BadInput for an invalid answer.
+        check: grades the solution by querying the servers, without undoing the student's changes. The second argument
+            is the student's answer, with one value per name in `answer`. Raises BadInput if the answer is invalid, or
+            ClusterError if a server operation fails.
         first_sql: a statement with which the student can start exploring.
         caution: the solution's drawbacks in production, shown once the exercise is solved.
     """

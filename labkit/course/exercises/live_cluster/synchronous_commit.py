@@ -126,7 +126,7 @@ def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[CriterionR
 
 
 def _is_commit_blocked_after_reload(primary: Node, min_wait_s: float) -> bool:
-    """Return whether a commit blocks, retrying while a recent reload may not have reached every server process."""
+    """Return whether a commit blocks. After a recent reload, retry until the new settings have had time to apply."""
     with primary.session() as connection:
         row = connection.execute("SELECT extract(epoch FROM clock_timestamp() - pg_conf_load_time())").fetchone()
     assert row is not None

@@ -29,4 +29,4 @@ RUN_EXERCISES: Mapping[str, RecordedRunExercise] = {
         *own_experiments.EXERCISES,
     )
 }
-"""All exercises on recorded runs by name, with `lesson` filled in."""
+"""All exercises on recorded runs by name. One that names no `lesson` gets its experiment's notebook."""

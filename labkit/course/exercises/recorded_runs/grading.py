@@ -54,9 +54,10 @@ class RecordedRunExercise:
     Attributes:
         worksheet: builds the table of results that the student sees.
         parameter_fields: the input fields that the student fills in before starting a run from the lesson.
-        preset_overrides: `name=value` pairs that override the experiment's quick preset in such a run.
+        preset_overrides: `name=value` pairs that override the experiment's quick.yaml when the student starts a run
+            from the lesson.
         answer: the names of the fields in which the student types the answer.
-        parameters: `name=value` pairs that the run must have.
+        parameters: the experiment parameters, as `name=value`, with which the run must be recorded.
         caution: a caveat that is shown once the exercise is solved.
         lesson: the file name of the lesson's notebook. The default is the experiment's notebook.
         repeats_lesson_question: whether the lesson already answers this question. Such an exercise is listed last.
@@ -141,7 +142,7 @@ def build_prediction_check(
     """Build the grading function for a prediction that the student stored in the run parameter named `parameter`.
 
     `measured(run)` returns the lower and upper bound of the measured value. The prediction may be off by a factor of
-    `PREDICTION_FACTOR`. Only the part that exceeds `above` is compared: with `above=1` and a measured ratio of 1.4,
+    `PREDICTION_FACTOR`. Both values are compared after subtracting `above`: with `above=1` and a measured ratio of 1.4,
     predictions from 1.2 to 1.8 are accepted. `hint` is offered after a wrong prediction.
     """
 

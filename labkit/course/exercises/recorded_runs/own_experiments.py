@@ -102,8 +102,8 @@ def _check_own_script(run: Run, _: Sequence[str]) -> list[CriterionResult]:
 
 def _list_own_script_names(run: Run) -> list[str]:
     """Return the file names of the student's own scripts in the run's `workload` parameter."""
-    # Exclude built-in workloads. Only those use labkit's users table, so a run that recorded this table as its dataset
-    # measured built-in workloads.
+    # Exclude the built-in workloads. `run.record.dataset` describes labkit's users table, which only they use, so if it
+    # is set, the measured workloads are built in.
     measured = [block.workload.partition(",")[0] for block in run.blocks_of(LoadBlock) if run.record.dataset]
     requested = [re.sub(r"@\d+$", "", word.strip()) for word in str(run.parameters.get("workload") or "").split(",")]
     return [Path(name).name for name in requested if name and name not in (*get_args(BuiltInScript), *measured)]

@@ -95,7 +95,7 @@ def _format_interval(low: float, high: float) -> str:
 def _build_throughput_change_worksheet(run: Run) -> RunResultsTable:
     """Tabulate the throughput with and without replicas.
 
-    Use the estimates from the run's summary chart. With plain means, the table would contradict that chart.
+    Use the same estimates as the run's summary chart. Arithmetic means would differ from the chart's values.
     """
     rows = [
         [

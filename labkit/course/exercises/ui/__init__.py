@@ -1,5 +1,5 @@
 """The student's interface to the exercises.
 
-It has the notebook widget with its controller, and what the widget shares with the CLI: the ordered registry of
-exercises and the log of submissions.
+This package holds the notebook widget and its controller. It also holds the registry of exercises and the log of
+submissions, which the CLI uses too.
 """

@@ -79,8 +79,8 @@ class ExerciseCardController:
     def handle_click(self, click: ButtonClick) -> None:
         """Handle a click, and return when its action has finished.
 
-        While another action is running, all clicks except Hint and Stop are ignored. The exception is while an
-        exercise's tab is opening: a click then waits until the tab is open, and is handled afterwards.
+        While another action is running, all clicks except Hint and Stop are ignored. But if the running action is
+        opening an exercise's tab, the click waits for it to finish and is then handled.
         """
         state = self._states[self._name]
         if click.verb == "hint":

@@ -104,7 +104,10 @@ atexit.register(ClusterExerciseWorkspace.delete_cluster)
 
 
 class RunExerciseWorkspace:
-    """The run against which an answer is graded, and its worksheet. `unsuitable_reason` says why no run qualified."""
+    """The run against which an answer is graded, and the table of its results that the student sees.
+
+    If none of the student's runs suits the exercise, `unsuitable_reason` says why.
+    """
 
     def __init__(self, task: RecordedRunExercise, lesson_run: Run | None) -> None:
         self.task = task

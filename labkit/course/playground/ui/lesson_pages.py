@@ -1,4 +1,4 @@
-"""The pages behind the playground's lesson links when there is no Jupyter: the report of each lesson's sample run.
+"""Renders the report of each lesson's sample run. Outside Jupyter, the playground's lesson links open these.
 
 A separate process renders each page, so that the playground's own process stays responsive:
 

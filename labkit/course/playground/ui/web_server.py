@@ -54,7 +54,8 @@ _SECURITY_HEADERS = [
 class TokenAuth:
     """Authenticates browsers with an access token. A browser can also obtain the token with a one-time ticket.
 
-    Both travel in the URL. A cookie would leak, because a browser sends a host's cookies to all of its ports.
+    The token and the ticket are passed in the URL. A cookie would leak, because a browser sends a host's cookies to all
+    of its ports.
     """
 
     def __init__(self, port: int) -> None:

@@ -1,4 +1,4 @@
-"""The playground's notebook widget, which relays messages between its views and the playground's process.
+"""The playground's notebook widget, which relays messages between the browser and the playground's process.
 
 Messages travel through the kernel, so the widget works wherever the notebook does: behind JupyterHub, over SSH or
 offline.

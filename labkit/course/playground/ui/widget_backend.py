@@ -1,8 +1,8 @@
 """The process behind the notebook widget: `python -m labkit.course.playground.ui.widget_backend`.
 
-The playground runs outside the kernel, where a busy cell would stall it. Standard input carries the options and then
-the widget's messages, one line of JSON each; standard output carries messages to the widget. The playground stops when
-standard input closes, so it ends with the kernel however that exits. No port is opened for the page.
+The playground has its own process, because inside the kernel a busy cell would stall it. Standard input carries the
+options and then the widget's messages, one line of JSON each; standard output carries messages to the widget. The
+playground stops when standard input closes, so it ends even if the kernel is killed. No port is opened for the page.
 """
 
 from __future__ import annotations
