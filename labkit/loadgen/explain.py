@@ -28,7 +28,7 @@ MAX_EXECUTIONS_PER_SERVER = 60
 _CONTROL_QUERY = (
     f"SELECT (SELECT count(*) FROM generate_series(1, {CONTROL_ROWS} + 0 * n)) FROM generate_series(1, {{}}) n"
 )
-# With a small work_mem, the control query would spill to a temporary file and measure I/O.
+# The control query must use only CPU. With a small work_mem, it would spill to a temporary file and measure I/O.
 _CONTROL_SETTINGS = "SET LOCAL work_mem = '4MB'; SET LOCAL jit = off"
 _MAX_CONTROL_MS = 200.0
 _CONCURRENT_SAMPLES, _CONCURRENT_SAMPLE_MS = 6, 250.0
@@ -36,7 +36,7 @@ _CONCURRENT_SAMPLES, _CONCURRENT_SAMPLE_MS = 6, 250.0
 
 A sample must be longer than the 100 ms period in which a container's CPU quota is enforced.
 """
-# TIMING is off: reading the clock for every row would cost more than the differences to be measured.
+# TIMING is off: reading the clock for every row would cost more than the primary-replica difference being measured.
 _JSON_OPTIONS = "ANALYZE, BUFFERS, TIMING OFF, VERBOSE, FORMAT JSON"
 _TEXT_OPTIONS = "ANALYZE, BUFFERS, TIMING OFF, COSTS OFF"
 _ALL_VISIBLE_SHARE = """
@@ -86,8 +86,9 @@ def explain_on_primary_and_replica(
 ) -> StatementExplained:
     """Run EXPLAIN ANALYZE repeatedly on each server as the application user, alternating which server is first.
 
-    Stop after `seconds`, or up to `overtime_s` later while there are too few executions for a confidence interval. Each
-    execution is a read-only transaction that is rolled back, and at most `max_per_s` run per second.
+    Stop after `seconds`. If there are still too few executions for a confidence interval, continue for up to
+    `overtime_s` more. Each execution is a read-only transaction that is rolled back, and at most `max_per_s` run per
+    second.
 
     Raises BadInput if a server rejects the statement or exceeds `timeout_s`, ReplayConflict if recovery conflicts
     prevent every execution on the replica, and ClusterError if a server fails.
@@ -97,8 +98,8 @@ def explain_on_primary_and_replica(
         _open_session(primary, timeout_s) as on_primary,
         _open_session(replica, timeout_s, is_replica=True) as on_replica,
     ):
-        # Start with the replica, which rejects any statement that writes. On the primary, a read-only transaction is
-        # not enough protection: EXPLAIN ANALYZE can still create a table in it.
+        # Start with the replica, which rejects any statement that writes. The primary would not: there, EXPLAIN ANALYZE
+        # can create a table even in a read-only transaction.
         sessions, is_warm, next_pair_at = [on_replica, on_primary], False, 0.0
         while on_replica.execution_count < MAX_EXECUTIONS_PER_SERVER:
             end = deadline + overtime_s * (0 < on_replica.execution_count < MIN_EXPLAIN_EXECUTIONS)
@@ -197,7 +198,7 @@ class _ExplainSession:
         self._begin_statements = [
             "BEGIN READ ONLY",
             f"SET LOCAL statement_timeout = {round(1000 * timeout_s)}",
-            "SET LOCAL lock_timeout = 1000",  # other sessions queue behind a statement that waits for a lock
+            "SET LOCAL lock_timeout = 1000",  # keep lock waits short: other sessions queue behind a waiting statement
             *(["SET LOCAL client_encoding = 'UTF8'"] if has_encoding else []),
         ]
         # Some platforms do not support client_connection_check_interval.
@@ -215,7 +216,7 @@ class _ExplainSession:
     def repeats(self) -> int:
         """How many repetitions of the CPU-only control query take about as long as the statement being explained.
 
-        A shorter query could finish between other processes' time slices, and so hide CPU contention.
+        A shorter control query could finish without ever being preempted, and so would not reveal CPU contention.
         """
         return max(1, round(min(self._min_ms, _MAX_CONTROL_MS) / self._min_control_ms))
 

@@ -11,7 +11,7 @@ from labkit.loadgen.dataset.rows import DatasetSpec, UserNames, generate_copy_te
 
 if TYPE_CHECKING:
     from labkit.loadgen.dataset.seeding import drop_seeded_tables, find_seeded_users, seed, warm_caches
-else:  # imported lazily: code that only reads runs needs this package's locales, and may not have psycopg
+else:  # import seeding.py lazily, so that code that only analyses results can get the locales without psycopg
     __getattr__, _, _ = lazy_loader.attach(
         __name__, submod_attrs={"seeding": ["find_seeded_users", "drop_seeded_tables", "seed", "warm_caches"]}
     )

@@ -215,7 +215,7 @@ def _build_word_pools(locale: str, seed: int) -> _WordPools:
 
 
 def _cache_faker_weights(fake: Faker) -> None:
-    """Patch Faker to cache the cumulative weights of its name lists. It samples the same names, 2 s faster."""
+    """Patch Faker to cache the cumulative weights of its name lists. This saves 2 s; the names stay the same."""
     person = fake.provider("faker.providers.person")
     original, cache = person.random_element, {}
 

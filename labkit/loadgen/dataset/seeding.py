@@ -58,9 +58,9 @@ class _HasLocalDataDirectory(Protocol):
 def seed(cluster: Cluster, spec: DatasetSpec, progress: _ProgressFactory = Progress) -> SeedingStats:
     """Load exactly the rows of `spec` into the users table, and wait until every node is ready to be measured.
 
-    The table is replaced in one transaction. The spec is recorded last, so the next call repeats a seeding that was
-    interrupted at any point. Seeding the same spec again changes nothing. Raises ClusterError if the disk is too small
-    or a server reports an error.
+    The table is replaced in one transaction. The spec is written to the table labkit_dataset last, so if seeding is
+    interrupted, the next call starts again. Seeding the same spec again changes nothing. Raises ClusterError if the
+    disk is too small or a server reports an error.
     """
     primary = cluster.primary()
     with primary.connect() as connection:
@@ -163,7 +163,7 @@ def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:
     Otherwise the first arm would be measured with cold caches, and later arms with warm ones.
 
     `is_own` is true for servers that labkit created. On those, also fill shared_buffers and run CHECKPOINT, so that a
-    replica does not write its pending restartpoint during the load. Raises ClusterError.
+    replica performs any pending restartpoint now and not during the load. Raises ClusterError.
     """
     for node in nodes:
         with node.session() as connection:

@@ -129,8 +129,8 @@ class OpenLoop:
 
     Latency is measured from the scheduled arrival, so it includes any time spent queueing behind a stalled server. An
     arrival that would exceed `max_in_flight` outstanding requests is dropped and counted. `stages` change the rate over
-    time. With constant arrivals, `phase` makes every request earlier by that fraction of the interval between two
-    requests, so that parallel generators do not send at the same moments.
+    time. With evenly spaced arrivals, every request is sent earlier by `phase` (0 to 1) times the spacing, so that
+    parallel generators do not send at the same moments.
     """
 
     rate: float
@@ -143,7 +143,7 @@ class OpenLoop:
         return RampSchedule(self.rate, self.stages)
 
     def split(self, n: int) -> list[OpenLoop]:
-        """Split into n loads, each with 1/n of the rate. With constant arrivals, the loads take turns to send."""
+        """Split into n loads, each with 1/n of the rate. With evenly spaced arrivals, they send round-robin."""
         return [
             OpenLoop(
                 self.rate / n,
@@ -159,8 +159,7 @@ class OpenLoop:
         """Yield ascending arrival times in seconds. The sequence ends only if the rate falls to 0 and stays there.
 
         Arrival k occurs when the integral of the rate reaches k (constant arrivals) or the k-th point of a unit-rate
-        Poisson process. By the time-rescaling theorem, the latter gives an inhomogeneous Poisson process with that
-        rate.
+        Poisson process. By the time-rescaling theorem, the latter gives Poisson arrivals that follow the changing rate.
         """
         unit_arrivals = self._generate_unit_rate_arrivals(rng)
         unit_arrival = next(unit_arrivals)

@@ -43,7 +43,7 @@ S = TypeVar("S", bound=TargetProvider, covariant=True)
 
 @runtime_checkable
 class RoutingStrategy(Protocol):
-    """A set of nodes with its own policy for routing requests. A load on any other targets uses round-robin."""
+    """A target provider that decides how requests are routed. Providers without `apply_routing` get round-robin."""
 
     def apply_routing(self, load: LoadSpec) -> LoadSpec:
         """Return a copy of the load spec that uses this routing."""
@@ -81,7 +81,7 @@ def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
 
 @dataclass(frozen=True)
 class ScheduledBlock(Generic[S]):
-    """A block that has not run yet: its position in the schedule, workload, targets, arrival process and duration.
+    """A block (one timed period of load) that has not run yet. `cell` is its position in the run's schedule.
 
     `checked_share` is the fraction of an HTTP service's responses that are verified in full.
     """
@@ -97,7 +97,7 @@ class ScheduledBlock(Generic[S]):
 
 @dataclass(frozen=True)
 class BlockRunner:
-    """Runs the blocks of a run in sequence. Use `dataclasses.replace` to continue with other settings."""
+    """Runs the blocks of a run in sequence. To change a setting, copy the runner with `dataclasses.replace`."""
 
     run: Run
     generators: GeneratorPool
@@ -174,8 +174,8 @@ class BlockRunner:
             if live:
                 live.end_block(files)
         self.bar.update(progress_before_s + length_s)
-        # Move the client's log of write transactions into the run's tables. After Ctrl-C this does not happen, and
-        # the analysis reads the log file instead.
+        # Move the client's log of write transactions into the run's tables. Ctrl-C skips this step; the analysis then
+        # reads the log file instead.
         if spec.ledger is not None:
             client_write_log.move_write_log_to_table(spec.ledger, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)
@@ -188,7 +188,7 @@ class BlockRunner:
 def build_block_record(
     run: Run, spec: LoadSpec, cell: BlockSchedulePosition, shards: Sequence[LoadStats], **extra: Any
 ) -> LoadBlock:
-    """Build a block record from a load and its shards' results. `extra` holds the experiment's own block fields."""
+    """Build a block's run.json entry from the workers' results. `extra` holds experiment-specific fields."""
     merged = merge_shard_results(shards)
     if spec.policy != "round-robin":
         cell = cell.with_changes(policy=spec.policy)

@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 _RETRY_DELAY_NS = (100_000_000, 900_000_000)
 """The minimum and maximum of the random delay before a client that found no node tries again.
 
-With ten clients, this gives one attempt about every 50 ms, which is too few logins to saturate the replicas.
+Ten clients together then retry about every 50 ms, so their logins do not saturate the replicas.
 """
 
 _WARMUP_EXECUTIONS = 8
-"""A connection is warm after this many executions. PostgreSQL replans a prepared statement in the first six."""
+"""The executions that warm up a connection. PostgreSQL replans a prepared statement in its first six executions."""
 
 _SESSION_ATTRS_BY_PASS = {"read-write": ("read-write",), "prefer-standby": ("standby", "any"), "primary": ("primary",)}
 """The target_session_attrs to use in each pass over the hosts. As in libpq, prefer-standby takes two passes."""
@@ -128,8 +128,9 @@ class _RotatingIdleList(list[ConnectionSlot]):
 
     Reusing a single connection would be faster, but round-robin keeps the results comparable with pgbench's.
 
-    The rotation is limited to `active` connections, because the warm-up has too few requests to warm more. A backend
-    that is not warm still replans the prepared statement, which would add to the measured latency.
+    The rotation is limited to `active` connections, because the warm-up phase has too few requests to warm up more of
+    them. On a cold connection, PostgreSQL would still replan the prepared statement, which would add to the measured
+    latency.
     """
 
     def __init__(self, active: int) -> None:

@@ -75,7 +75,7 @@ class _ClockProbe:
 
     def result(self) -> tuple[str, ClockOffset]:
         host, reading = self.future.result()
-        # If the callback has not run yet, use the current time. That only widens the error bound.
+        # If the response's arrival time is not recorded yet, use the current time, which only widens the error bound.
         latest = self._received_ns[0] if self._received_ns else time.monotonic_ns()
         earliest = self._sent_ns + int(_PROBE_SLEEP_S * 1e9)
         return host, ClockOffset(reading - (earliest + latest) // 2, (latest - earliest) // 2 + 1)

@@ -110,7 +110,7 @@ class ConnectionSlot(ABC):
         """Response bytes that were read from the socket without libpq and have not been processed yet."""
         self.result: Any = None
         self.warning = ""
-        """The WARNING that the server sent, if any. A load with a write log clears it before each request."""
+        """The WARNING that the server sent, if any. Loads that log their writes reset this before each request."""
 
     @property
     def bypasses_libpq(self) -> bool:
@@ -139,7 +139,7 @@ class ConnectionSlot(ABC):
 
     @abstractmethod
     def classify_failure(self, result: Any, now: int) -> RequestFailure | None:
-        """Examine a response that failed the quick check. Return the failure, or None if it is correct after all."""
+        """Examine a response that the event loop could not accept at once. Return the failure, or None if it is OK."""
 
     @abstractmethod
     def disconnect(self) -> None:
@@ -287,7 +287,7 @@ class NodeConnectionPool:
         """Register the connection's current socket with the poller; libpq may have replaced the socket."""
         fd = slot.fileno()
         if fd == slot.fd:
-            # A new socket may reuse the old one's descriptor, and is then not registered yet.
+            # `modify` fails if a new socket has reused the old descriptor number. In that case, register it below.
             with contextlib.suppress(FileNotFoundError):
                 self._poller.modify(fd, mask)
                 return
@@ -299,7 +299,7 @@ class NodeConnectionPool:
     def _unregister_socket(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> None:
         if by_fd.get(slot.fd) is slot:
             del by_fd[slot.fd]
-            # If libpq closed the socket itself, epoll has already dropped it, but poll has not.
+            # If libpq has closed the socket, unregistering it fails with epoll, but is still needed with poll.
             with contextlib.suppress(OSError, KeyError):
                 self._poller.unregister(slot.fd)
 

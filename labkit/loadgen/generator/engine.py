@@ -1,9 +1,10 @@
 """The load engine: a single-threaded event loop over nonblocking connections.
 
 All users, connections and timers live in this loop, so there are no locks and a request costs little more than its two
-system calls. A request is issued (`start`), waits for a connection to the node that the routing policy picked, is sent,
-and has its response checked and recorded. In a closed-loop load, its user then issues the next one. Errors never escape
-the loop: each becomes a record with outcome `fail` or `unknown`, and a broken connection is reopened.
+system calls. A request's latency counts from the time it is issued (`start`). The request waits for a connection to the
+node that the routing policy picked, and is sent. Its response is checked and recorded. In a closed-loop load, its user
+then issues the next one. Errors never escape the loop: each becomes a record with outcome `fail` or `unknown`, and a
+broken connection is reopened.
 """
 
 from __future__ import annotations
@@ -378,8 +379,8 @@ class LoadEngine:
         Such requests fail instantly, so without a pause the loop would spin. The pause is 1 ms times the number of
         users, clamped to `_REFUSAL_BACKOFF_NS`.
 
-        A pause would also lower the load on the nodes that are still healthy. So each request that does reach a node
-        exempts a few refused requests from the pause, and users pause only while hardly any request gets through.
+        A pause would also lower the load on the nodes that are still healthy. To avoid that, each request that reaches
+        a node lets a few refused requests skip the pause. Users thus pause only while hardly any request gets through.
         """
         sent = self._recorder.record_count - self._sqlstates[records.CANNOT_CONNECT]
         new_exemptions, self._last_sent_count = 2 * len(self._pools) * (sent - self._last_sent_count), sent

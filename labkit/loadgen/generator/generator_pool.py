@@ -146,7 +146,7 @@ class GeneratorPool:
         while_waiting: Callable[[], None] = lambda: None,
         on_start: Callable[[int], None] | None = None,
     ) -> list[LoadStats]:
-        """Split a load among all workers, start the shards together and return their results. See `run` for errors."""
+        """Run an equal share of a load on each worker, and return the results. Raises the errors of `run_shards`."""
         if self.shards > 1 or not self.is_local:
             self._initialise_on_workers(spec)
         if not self.is_local:
@@ -156,7 +156,7 @@ class GeneratorPool:
         return self.run_shards(spec.split(self.shards), while_waiting, on_start)
 
     def _initialise_on_workers(self, spec: LoadSpec) -> None:
-        """Run the workload's lazy initialisation on every worker. A data set of a million users takes about 1 s."""
+        """Make every worker prepare the workload's data before the load, which takes about 1 s per million users."""
         key = (spec.workload, uses_http(spec.targets))
         if key in self._initialised:
             return
@@ -176,8 +176,8 @@ class GeneratorPool:
         `on_start` gets the monotonic time at which the load starts, as soon as that is known. It is not called if
         another program generates the load.
 
-        Raises LoadError if a node cannot be reached or a generator dies, LoadInterrupted on Ctrl-C or
-        SIGTERM, after the generators have finished early and written their records.
+        Raises LoadError if a node cannot be reached or a generator dies. On Ctrl-C or SIGTERM, lets the generators stop
+        and write their records, and then raises LoadInterrupted.
         """
         futures: list[Future[Any]]
         uses_barrier = (
@@ -336,7 +336,7 @@ def _raise_root_cause(futures: Sequence[Future[Any]]) -> None:
 def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple[LoadStats, bytes]:
     """Run one shard on a machine without a shared file system. Return its result and its records as Parquet bytes.
 
-    Raises LoadError, also if this machine's clock offset was not measured.
+    Raises LoadError if the load fails, or if `clocks` has no clock offset for this machine.
     """
     host = read_host_id()
     if host not in clocks:
@@ -357,7 +357,7 @@ def _strip_local_paths(spec: LoadSpec) -> LoadSpec:
 
 
 def _store_shard_result(outcome: LoadStats | tuple[LoadStats, bytes], spec: LoadSpec) -> LoadStats:
-    """Return a shard's result, after writing the records of a remote shard to `spec.part`."""
+    """Return a shard's result. For a remote shard, first save its request records to the Parquet file `spec.part`."""
     if isinstance(outcome, LoadStats):
         return outcome
     result, part = outcome

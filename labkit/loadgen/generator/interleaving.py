@@ -34,7 +34,7 @@ Adjacent slices are correlated, but batches are nearly independent, as a confide
 """
 MIN_TIME_SLICE_S, MAX_TIME_SLICE_S = 0.02, 0.2
 _REQUESTS_PER_TURN = 8
-"""A time slice lasts at least this many mean service times, so that ramp-up and drain are a small part of it."""
+"""A time slice lasts at least as long as this many requests in a row, so that starting and stopping cost little."""
 _MIN_WARMUP_S = 0.2
 _WARMUP_SLICES = 4
 
@@ -94,8 +94,8 @@ class _PausableEngine(LoadEngine):
     def run_time_slice(self, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
         """Run the load for one time slice, wait for the last responses, and return (correct responses, seconds).
 
-        If `lead_in_s` is set, the load first runs for that long without being measured. The wait for the last responses
-        is then not measured either.
+        If `lead_in_s` is set, the load first runs for that long without being measured. With a lead-in, the final wait
+        for responses is also left out of the measurement.
         """
         responses, began_ns = self._count_successes(), time.monotonic_ns()
         self._to = began_ns + int((lead_in_s + length_s) * 1e9)

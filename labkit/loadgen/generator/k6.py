@@ -48,7 +48,7 @@ _POLL_INTERVAL_S = 0.05
 _EXIT_INTERRUPTED = 105  # k6's exit code after SIGINT
 _PATH_SAMPLE_SIZE = 10_000
 _PERCENTILES = (*range(100), *(99 + tenth / 10 for tenth in range(1, 10)), 99.99, 100)
-"""k6 reports these percentiles, which are dense enough to estimate the pooled percentiles of several rounds."""
+"""The latency percentiles that k6 reports: enough of them to estimate the percentiles of several rounds combined."""
 _STATISTICS = ",".join(["avg", *(f"p({percent:g})" for percent in _PERCENTILES)])
 _REQUEST_ERROR = re.compile(rb'msg="Request Failed" error="((?:[^"\\]|\\.)*)"')
 
@@ -113,7 +113,7 @@ def _sample_url_paths(spec: LoadSpec) -> list[str]:
 class _K6Process:
     """A running k6 process, as a context manager.
 
-    k6 exits even if this process is killed, because it writes its progress to a pipe every second and the pipe breaks.
+    If labkit is killed, k6 exits too: it writes its progress to a pipe every second, and that pipe then breaks.
     """
 
     def __init__(self, command: list[str]) -> None:

@@ -35,7 +35,8 @@ _TIME_TICKS_S = (1, 2, 5, 10, 20, 30, 60)
 def is_in_jupyter() -> bool:
     """Return whether this process is a notebook kernel started by a Jupyter server, so that a user is watching.
 
-    papermill starts its kernel without a session, and a script started from a notebook is not a kernel.
+    Both tests are needed: papermill's kernel lacks JPY_SESSION_NAME, and a script started from a notebook inherits that
+    variable but is not a kernel.
     """
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     has_session = "JPY_SESSION_NAME" in os.environ
@@ -117,7 +118,7 @@ class LiveView:
             self._handle.update(_HtmlOutput(markup))
 
     def close(self) -> None:
-        """Remove the live chart after the run. The final charts replace it, and it would not export correctly."""
+        """Remove the live chart after the run: the final charts replace it, and it breaks in an exported notebook."""
         if self._handle is not None:
             self._handle.update({"text/plain": ""}, raw=True)
 

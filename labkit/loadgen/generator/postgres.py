@@ -80,7 +80,7 @@ class HostSelector:
     def list_candidate_hosts(self) -> list[tuple[int | None, str]]:
         """Return the hosts to try as (node index, conninfo). The last one is tried first.
 
-        If the index is None, the connection keeps its current `node`.
+        An index of None leaves the connection's node index (`ConnectionSlot.node`) unchanged.
         """
         return [(None, self._conninfo)]
 
@@ -248,7 +248,7 @@ class PostgresConnection(ConnectionSlot):
     def is_alive(self) -> bool:
         with contextlib.suppress(OperationalError):
             self.consume()
-            return not self.busy() and self._is_usable  # An idle connection may get a notice or a ParameterStatus.
+            return not self.busy() and self._is_usable  # The input may be only a notice or a ParameterStatus.
         return False
 
     def classify_failure(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:

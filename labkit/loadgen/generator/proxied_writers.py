@@ -1,8 +1,8 @@
 """Writers behind a pooler, a proxy or a virtual IP, where each transaction may reach a different server.
 
 These writers use no prepared statements and no session settings. Each INSERT returns pg_postmaster_start_time(). This
-function needs no privilege, and identifies a server even where address and port do not, as with a pooler on each
-server's machine.
+function needs no privilege. It also tells servers apart when they all report the same address and port, as they do if a
+pooler runs on each server's machine.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class ServerIdentifier:
         self._lookup_thread: threading.Thread | None = None
 
     def get_cached_target_index(self, start_time: bytes) -> int:
-        """Return the index of the server with this postmaster start time if cached, otherwise `self.unknown`."""
+        """Return the target index of the server with this start time if cached, otherwise that of UNKNOWN_SERVER."""
         return self._index_by_start_time.get(start_time, self.unknown)
 
     def identify(self, start_time: bytes, callback: Callable[[int], None]) -> None:

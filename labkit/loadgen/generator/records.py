@@ -81,8 +81,9 @@ class RequestRecorder:
     ) -> None:
         """Create the buffer. Without a `writer`, the records are discarded.
 
-        `keep_fresh` keeps each record in memory until `take_new_records` has returned it. `scripts` is a second writer
-        and the script names; that writer gets a copy of each record, with the name of the script that it ran.
+        `keep_fresh` keeps each record in memory until `take_new_records` has returned it. `scripts` is a pair (second
+        writer, script names). The second writer gets a copy of each record, labelled with the script that the request
+        ran.
         """
         self.buffer = bytearray(_CAPACITY * self.record_size)
         self.limit = len(self.buffer)

@@ -210,7 +210,7 @@ class ScriptConnection(PostgresConnection):
                     return  # The next result has not arrived yet.
                 result, self._last_result = self._last_result, None
                 failure = self._check_result(result, self.queued.popleft())
-                self._failure = self._failure or failure  # the server skips the statements after the first error
+                self._failure = self._failure or failure  # keep the first error: the server skips later statements
             elif result.status != _SYNC:
                 self._last_result = result
             else:

@@ -1,4 +1,4 @@
-"""Reads the connection limits and timeouts of the load's database role, which apply if stricter than labkit's."""
+"""Reads the connection limits and timeouts that servers impose on the load's role. A load must stay within them."""
 
 from __future__ import annotations
 

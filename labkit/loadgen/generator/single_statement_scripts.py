@@ -120,7 +120,8 @@ class PresampledLookups:
         (statement,) = script.statements
         statement_name = make_statement_name(number, len(script.steps) - 1)
         step = StatementStep(statement, statement_name, 0, in_pipeline=False, script=script.name)
-        # Always use libpq if the workload writes. Also use it for `-- expect column`, since it reads all rows faster.
+        # Always use libpq if the workload writes, or if the statement has an `-- expect column` check. That check reads
+        # every row, which is faster with libpq.
         if self.workload.writes or not all(isinstance(expectation, ExpectedRows) for expectation in statement.expects):
             step.prepared.libpq_countdown = sys.maxsize
         while not statement.variables:
@@ -138,7 +139,7 @@ def presample_lookups(workload: ScriptWorkload) -> PresampledLookups | None:
     """Return a request source that samples the scripts' values in advance, or None if the workload does not allow it.
 
     Each script must be one statement whose variables are uniformly random integers. Every script must also be able to
-    run on every node, so the workload must not reserve its writes for a `writer` node.
+    run on every node, so `workload.writer` (the one node that gets all writes) must be unset.
     """
     if workload.writer:
         return None

@@ -95,8 +95,9 @@ class LoadSpec:
     def fails_fast_if_node_down(self) -> bool:
         """Whether a request fails at once, instead of waiting, if its node refuses connections.
 
-        This is false for loads that can move to another node: those with `clients`, and write loads with a `route`
-        file. Their requests wait for the next attempt to connect, so the load resumes as soon as a node accepts it.
+        This is false for loads that can move to another node: loads whose `clients` choose their own nodes, and write
+        loads that a `route` file can reroute. Their requests wait for the next attempt to connect, so the load resumes
+        as soon as a node accepts connections.
         """
         return self.clients is None and not (self.route and self.workload.writes)
 

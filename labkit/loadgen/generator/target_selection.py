@@ -53,8 +53,9 @@ def write_route_file(path: Path, *names: str) -> None:
 def build_node_picker_factory(spec: LoadSpec) -> Callable[[Sequence[NodeConnectionPool]], NodePicker]:
     """Return a function that takes connection pools and builds a picker, which chooses the pool for each request.
 
-    The picker follows the load's routing policy, and is seeded for reproducibility. If the workload has a `writer`
-    node, that node gets the fraction `write_share` of the requests, and the policy spreads the rest over the `readers`.
+    The picker follows the load's routing policy, and is seeded for reproducibility. If the workload sends all writes to
+    one node (`writer`), that node gets the share of requests that write, and the policy spreads the rest over the
+    workload's `readers`.
     """
     rng, load = random.Random(spec.seed), spec.workload
     if not isinstance(load, ScriptWorkload) or not load.writer:

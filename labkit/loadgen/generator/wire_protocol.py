@@ -22,8 +22,8 @@ from labkit.loadgen.generator.connections import ConnectionSlot
 MAX_DIRECTLY_PARSED_ROWS: Final = 24
 """The most rows that are parsed without libpq. Beyond about 20 rows, libpq is faster than this module."""
 _MAX_REQUEST_BYTES: Final = 1024  # A request of this size always fits into an empty socket buffer in one write.
-# Read less than 8 KiB at a time. The server sends at most 8 KiB at once, and on macOS the socketpair that
-# `hand_back_to_libpq` uses holds no more.
+# Read less than 8 KiB at a time. The server sends at most 8 KiB at once. Also, `hand_back_to_libpq` passes the bytes
+# through a socketpair, which holds only 8 KiB on macOS.
 MAX_READ_BYTES: Final = 8000
 _MAX_TEMPLATES: Final = 4096
 _ENCODE_BATCH_SIZE: Final = 128  # Encoding a batch of this many requests takes about 0.1 ms.
@@ -98,14 +98,14 @@ class PreparedStatement(dict[Any, bytes]):
 EncodedRequest = tuple[Any, Sequence[bytes] | None, int, PreparedStatement, bytes, bytes]
 """A request that was encoded in advance. Its fields are:
 
-0. the request as the workload's checker takes it;
+0. the original request, which is passed to the workload's result checker;
 1. the parameter values;
 2. the script number;
 3. the prepared statement;
 4. the protocol messages to send;
 5. the key: the expected value of the result's first column, or b"" if any value will do.
 
-Once the checker has accepted one single-row response, later single-row responses are checked only against their key.
+After the checker has accepted a first single-row response, later ones are only compared with their key (field 5).
 """
 
 

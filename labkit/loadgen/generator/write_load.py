@@ -49,7 +49,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
         self.serving = node.name
 
     def wait_acknowledged(self, transactions: int = 1, deadline_s: float = 40.0) -> None:
-        """Wait until this many more transactions are acknowledged. If `serving` names a node, count only its commits.
+        """Wait for this many more acknowledged commits. If the writers are routed to a node, count only its commits.
 
         Raises LoadError if the load ends first, and WaitTimeout if the wait takes too long.
         """

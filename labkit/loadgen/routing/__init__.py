@@ -54,7 +54,7 @@ class ServingNodes:
 
 @dataclass(frozen=True)
 class ServiceEndpoint:
-    """An HTTP service as the target of a load: its URL, the number of HTTP connections, and the nodes `behind` it."""
+    """An HTTP service as a load's target: its URL, the HTTP connection count, and the nodes it queries (`behind`)."""
 
     url: str
     connections: int

@@ -12,8 +12,8 @@ from labkit._internal import names
 class Arm(str):
     """A set of nodes that serve reads: optionally the primary, plus a number of replicas or `all` of them.
 
-    The requested connections are divided among the arm's nodes. With `more_connections`, the arm gets the requested
-    number once per replica in the cluster, as if each replica had its own pool of that size.
+    The requested connections are divided among the arm's nodes. With `more_connections`, the requested number is first
+    multiplied by the cluster's replica count, as if each replica had its own pool of that size.
 
     An arm is also a `str` that equals its name.
     """

@@ -18,8 +18,8 @@ from labkit.errors import ClusterError
 from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
 
 POLL_INTERVAL_S, RESPONSE_TIMEOUT_S = 0.1, 1.0
-# The connect timeout is much longer than the poll interval, but does not delay noticing that a hung server is back:
-# the server accepts the pending connection as soon as it resumes.
+# The connect timeout is much longer than the poll interval, but a hung server's recovery is still noticed at once: the
+# server accepts the pending connection as soon as it resumes.
 _CONNECT_TIMEOUT_S = 2
 _FIRST_POLL_TIMEOUT_S = 25.0
 _ROLE_AND_LSN_SQL = f"SELECT pg_is_in_recovery() || ' ' || coalesce({CURRENT_LSN_SQL}, '0/0')".encode()

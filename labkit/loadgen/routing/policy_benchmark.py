@@ -30,9 +30,9 @@ class _IdleNode:
 def measure_node_selection_costs(nodes: int = 2) -> list[NodeSelectionTiming]:
     """Measure the cost of one pick for each policy, single-threaded and under contention. Takes about 0.6 s.
 
-    Thread CPU time is measured, so other programs have little effect. The policies take turns batch by batch, so the
-    remaining noise affects them equally. The time of an empty loop is subtracted. The cost includes the function call
-    and the CPU time that threads spend waiting for each other.
+    Thread CPU time is measured, so other programs have little effect. The policies are interleaved in short batches, so
+    the remaining noise affects them equally. The time of an empty loop is subtracted. The cost includes the function
+    call and the CPU time that threads spend waiting for each other.
     """
     picks = {name: make_node_picker(name, [_IdleNode()] * nodes) for name in get_args(Policy)}
     loop_ns = min(_time_pick_batch(None) for _ in range(_SINGLE_THREAD_BATCHES)) / _PICKS_PER_BATCH

@@ -43,10 +43,10 @@ def select_eligible_replicas(
 def watch_replicas(
     nodes: Sequence[Node], replicas: Sequence[Node], path: Path, max_lag_bytes: int | None
 ) -> Iterator[None]:
-    """During the with-block, keep the file at `path` listing the replicas that the load generator may use.
+    """During the with-block, keep an up-to-date list of the replicas that a load may use in the file `path`.
 
-    A replica gets no requests while it has not responded for half a second, or lags by more than `max_lag_bytes`. None
-    disables the lag check.
+    A replica gets no requests while it has not responded for half a second, or lags by more than `max_lag_bytes`. With
+    `max_lag_bytes=None`, lag is ignored.
     """
     names, stop_event = [node.name for node in replicas], threading.Event()
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -10,7 +10,8 @@ send such a token, so the application queries it and stores it (in a cookie, a h
   the commit. The session then reads from the primary, until a read there returns a new LSN.
 - With a read on the primary, it calls the same function, in the same statement as the read.
 - With a read on a replica, it calls pg_last_wal_replay_lsn() in the same statement. A commit becomes visible just
-  before the replay LSN passes it. Any other replica must therefore have replayed beyond this LSN, not just up to it.
+  before the replay LSN advances past it, so the read may have seen a commit beyond this LSN. Any other replica must
+  therefore have replayed beyond this LSN, not just up to it.
 """
 
 from __future__ import annotations
@@ -153,8 +154,8 @@ class _ReadPolicyRouters:
     async def pick_caught_up_replica(self, session: SessionState) -> int:
         """Pick a replica that has replayed up to the LSN that the session requires, or else the primary.
 
-        The session's current replica is tried first, because switching costs a query. Another replica may lack rows
-        that the session has already read, so its replay LSN must be checked.
+        The session's current replica is tried first. Switching costs a query for the other replica's replay LSN,
+        because that replica may lack rows that the session has already read.
         """
         replicas = self._servers.replicas
         for replica in (
@@ -191,7 +192,7 @@ class _ReadPolicyRouters:
         return self._servers.primary
 
     async def pick_after_any_replica_replayed(self, session: SessionState) -> int:
-        """Use every replica as soon as one of them has replayed the session's write. This is deliberately wrong.
+        """Pick any replica once one of them has replayed the session's write. Deliberately wrong: others may lag.
 
         GitLab's load balancer once had this bug (gitlab-org/gitlab, issue 413203).
         """

@@ -20,7 +20,7 @@ class GetUserWorkload(base.ReadWorkload):
     statement = f"SELECT {base.USER_COLUMNS} FROM users WHERE id = $1"
     types = (base.UUID_OID,)
     endpoint = base.HttpEndpoint("One user.", ("/user/get/{id}", "/v1/user/{id}"), {"id": UUID}, single_row=True)
-    # The default k6 script uses a fixed list of URLs, whose few rows would stay cached. This one picks from all users.
+    # get_user.js picks from all users. The default k6 script's fixed URL list would read a few rows that stay cached.
     k6_script = "get_user.js"
 
     def generate_requests(self, rng: base.Rng) -> Iterator[base.Parameters]:

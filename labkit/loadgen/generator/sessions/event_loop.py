@@ -25,7 +25,7 @@ from labkit.results.schema import LoadStats
 
 _POLL_INTERVAL_S = 0.01
 _GRACE_S = 1.0  # how long to wait for the last responses, since a commit may be waiting for a replica
-_SCRIPT_GRACE_S = 0.4  # how long to wait for running scripts; short, so that Ctrl-C soon frees attached servers
+_SCRIPT_GRACE_S = 0.4  # the wait for running scripts; short, so that Ctrl-C soon ends queries on attached servers
 _CONNECT_TIMEOUT_S = 30.0
 _MAX_PARALLEL_CONNECTS = 8
 

@@ -123,8 +123,8 @@ class NodeConnections:
         if self._nodes.replay_lsns[replica] >= lsn:
             return True
         # Let a timeout raise an error, instead of using NO_THROW, which reports it in a result row. To fetch that row,
-        # asyncpg would prepare the statement, at the cost of a second round trip. It would do so on every call, because
-        # WAIT FOR takes no parameters and so its text always differs.
+        # asyncpg would prepare the statement, at the cost of a second round trip. The prepared statement could not be
+        # reused: WAIT FOR takes no parameters, so each LSN gives a different SQL text.
         statement = f"WAIT FOR LSN '{format_lsn(lsn)}' WITH (TIMEOUT '{max(1, round(timeout_s * 1000))}ms')"
         try:
             await self.open(replica)
@@ -164,7 +164,7 @@ class NodeConnections:
     async def fetch_row(self, node: int, statement: str, *arguments: object) -> Sequence[Any]:
         """Run a statement and return its first row.
 
-        Raises NotConnected if nothing was sent, and otherwise one of the errors in CONNECT_ERRORS.
+        Raises NotConnected if the statement could not be sent, or one of CONNECT_ERRORS if it fails after being sent.
         """
         await self.open(node)
         prepared, timeout_s = self._prepared[node].get(statement), self._nodes.timeout_s

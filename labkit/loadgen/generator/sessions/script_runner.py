@@ -90,7 +90,7 @@ class ScriptRunner:
         self._is_open[node] = True
 
     async def run(self, node: int, kind: ScriptKind) -> tuple[()]:
-        """Run the next read or write script, if any. Raises NotConnected if nothing was sent, or ScriptFailed."""
+        """Run the next script of this kind, if any. Raises ScriptFailed, or NotConnected if nothing was sent."""
         if kind in self._scripts.next_script_by_kind:
             self._busy_node = node
             try:
@@ -174,4 +174,4 @@ class _AsyncScriptConnection(ScriptConnection):
         self.wakes_ns = time.monotonic_ns() + int(seconds * 1e9)
 
     def on_partial_send(self) -> None:
-        """Do nothing: the session checks for unsent data before each wait."""
+        """Do nothing: `ScriptRunner` checks for unsent data before it waits on the socket."""

@@ -154,9 +154,9 @@ class Session:
             await self._read_reply_and_original(self._rng.randrange(self._shared_register_count))
 
     async def _write_reply_register(self) -> None:
-        """Read the previous session's shared row, then store the version that was read in this session's shared row.
+        """Read the shared row of session n - 1, then record the version seen in the shared row of this session, n.
 
-        The write then depends causally on that row, as a reply depends on the original message.
+        The write thus depends causally on the other session's write, as a reply depends on the original message.
         """
         key = self._number
         original = await self.read_register(key - 1) if key else 0

@@ -1,4 +1,4 @@
-"""The specification of a sessions load: picklable data that is sent to the worker process."""
+"""The specification of the read-consistency load: picklable data that is sent to the worker process."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ class SessionWorkload:
 
     Attributes:
         think_s: how long a session waits before each read and write.
-        registers: the number of shared registers, at most the number of sessions.
+        registers: the number of shared registers (test rows with a version counter), at most the number of sessions.
         reloads: how many times a session rereads the register that it has just written.
         levels: the synchronous_commit levels, assigned to the sessions round-robin.
-        after_write_s, wait_s, poll_s: settings of the read policy, see `session_policies.make_read_router`.
+        after_write_s, wait_s, poll_s: for the read policy, how long to read from the primary after a write, how long to
+            wait for a replica to catch up, and how often to poll it. See `session_policies.make_read_router`.
         timeout_s: the timeout of one statement, and of one script.
         scripts: scripts that run on the same node as each register access: a read-only script with each read, and a
             writing script with each write.
@@ -56,8 +57,9 @@ class SessionLoadSpec(SessionWorkload):
     Attributes:
         nodes: all participating nodes, the primary first. A session has its own connection to each node that it uses.
         route: the file that names the current primary, which receives the writes.
-        observed: the node of each observer. A node that is listed twice gets two observers.
-        sessions_part, snapshots_part: the Parquet files for the records.
+        observed: the node of each observer, a client that repeatedly reads all shared test rows. A node that is listed
+            twice gets two observers.
+        sessions_part, snapshots_part: the Parquet files for the sessions' operations and the observers' reads.
         epoch_ns: the run's epoch on the monotonic clock. Recorded times are relative to it.
         ready_file: created when every connection is open and the load starts.
     """

@@ -24,7 +24,7 @@ from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.loadgen.routing.node_polling import RESPONSE_TIMEOUT_S, NodePoller
 
 _MAX_CLIENTS = 64
-"""The connection limit per port. Even with nine nodes, the process stays below the usual 1,024 open files."""
+"""The connection limit of each node's health check port. Nine nodes then stay below the usual 1,024 open files."""
 
 
 def serve_health_checks(nodes: Mapping[int, str]) -> None:

@@ -89,8 +89,8 @@ class Balancer:
         `connections`: the limit on concurrent clients per endpoint. Further clients wait.
         `base_port`: the first of the endpoints' consecutive ports. 0 selects any free ports.
 
-        Raises BadInput and ProviderUnavailable, or ClusterError with the balancer's own message if it rejects its
-        configuration.
+        Raises BadInput for an invalid argument, and ProviderUnavailable if the balancer is missing or too old. If the
+        balancer rejects its configuration, raises ClusterError with the balancer's own message.
         """
         version, mode, nodes = self.check_installed_version(mode), mode or self.modes[0], _list_upstreams(cluster)
         if max_lag_bytes is not None and self.spec.health_checks == "none":

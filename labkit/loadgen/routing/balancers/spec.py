@@ -63,8 +63,8 @@ class BalancerSpec:
 class ProcessSpec:
     """The arguments and configuration files of one balancer process.
 
-    `files` maps file names to contents; only the balancer's user can read them. `part` distinguishes several processes
-    of one balancer.
+    `files` maps file names to contents; only the balancer's user can read them. `part` is a label for this process,
+    needed if the balancer runs several.
     """
 
     arguments: Sequence[str]
@@ -74,7 +74,7 @@ class ProcessSpec:
 
 @dataclass(frozen=True)
 class BackendStatus:
-    """A node behind an endpoint, as the balancer reports it. Its role may be wrong until `checked` is true."""
+    """A node behind an endpoint, as the balancer reports it. `checked` is false until the balancer knows its role."""
 
     endpoint: str
     node: str
@@ -96,9 +96,9 @@ class FrontendEndpoint:
 class UpstreamNode:
     """The details of a node that a balancer configuration needs.
 
-    `private_host` is the node's Unix socket directory, if it has one. Balancers that store passwords connect there,
-    because PgBouncer and Pgpool-II send a cleartext password to any TCP listener that requests one. `app` and `admin`
-    hold the connection keywords of those users.
+    `private_host` is the node's Unix socket directory, if it has one. PgBouncer and Pgpool-II connect there, because
+    over TCP they would send their stored password in cleartext to any listener that requests it. `app` and `admin` hold
+    the connection keywords of the application user and the admin user.
     """
 
     name: str

@@ -1,8 +1,8 @@
-"""A balancer's working directory, executable and ports, and the sidecar process that stops it when labkit exits.
+"""A balancer's working directory, executable and ports, and the sidecar that stops the balancer when labkit exits.
 
 The directory is next to the servers' directories, so that `labkit down` finds leftover processes. The sidecar (`python
 -m labkit.loadgen.routing.balancers`) stops the balancer as soon as labkit exits, even by SIGKILL. If the sidecar is
-killed too, the next start cleans up.
+killed too, the leftover processes and files are removed when the balancer is next started.
 """
 
 from __future__ import annotations

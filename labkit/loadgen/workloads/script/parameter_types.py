@@ -43,7 +43,7 @@ def find_most_common_type(texts: Iterable[bytes | None]) -> int:
 
 
 def choose_types_for_values(prepared: tuple[int, ...], parameters: Sequence[bytes | None]) -> tuple[int, ...]:
-    """Return the type OIDs to send `parameters` with: the prepared types, except where a value needs another."""
+    """Return the type OIDs to send `parameters` with: the `prepared` type of each, unless its value needs another."""
     types = prepared
     for index, text in enumerate(parameters):
         current = prepared[index]

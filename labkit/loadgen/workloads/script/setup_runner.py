@@ -148,7 +148,8 @@ def _execute_statements(
     with primary.session(client_encoding="UTF8") as connection:
         protected_objects = _find_objects_not_created_by_setup(connection).keys() if replaces else set()
         # labkit refuses a DROP that would also remove a user's own objects. Find such a DROP before anything changes,
-        # by trying all DROPs in a transaction that is rolled back. Refusing later would leave some tables emptied.
+        # by trying all DROPs in a transaction that is rolled back. A refusal halfway through the file would come after
+        # other tables had already been dropped.
         if replaces:
             predictable = itertools.takewhile(lambda step: not _DROP_OR_SEARCH_PATH.search(step.sql), script.statements)
             with contextlib.suppress(psycopg.Error), connection.transaction(force_rollback=True):

@@ -32,7 +32,7 @@ TOKEN: Final = re.compile(
 _LINE: Final = re.compile(r"(?:\\\r?\n|[^\n])*")
 _ROUTINE: Final = re.compile(r"create (?:or replace )?(?:function|procedure)\b")
 _TYPED_LITERAL_NAMES: Final = ("date", "interval", "time", "timestamp", "timestamptz")
-"""Types whose constants may be written as the type's name followed by a string."""
+"""Types whose literals may be written as the type's name followed by a string, as in `date '2024-01-31'`."""
 
 
 class StatementBuilder:
@@ -61,8 +61,8 @@ class StatementBuilder:
 
     def colon_follows_value(self, at: int) -> bool:
         """Return whether a colon at `at` follows a value or name, as in SQL's `a[1:n]` or `json_object('a':b)`."""
-        # After a word or ")", a space decides: the colon in `a[i:n]` is SQL, but the one in `LIMIT :n` or
-        # `DISTINCT ON (a) :x` starts a variable.
+        # Directly after a word or ")", a colon is SQL, as in `a[i:n]`. With a space in between, it starts a variable,
+        # as in `LIMIT :n` or `DISTINCT ON (a) :x`.
         if self._last_kind == "word" or self._last_token == ")":
             return self._last_end == at
         is_number = self._last_token[:1].isdigit()
@@ -216,7 +216,7 @@ class SqlParser(ABC):
         return self._finish_statement(builder, at)
 
     def _parse_colon(self, token: re.Match[str], builder: StatementBuilder) -> None:
-        """Parse `:name` as a variable, or as plain SQL if the name is unknown and the colon fits, as in `a[1:n]`."""
+        """Parse `:name` as a variable, unless the name is unknown and SQL allows a colon here, as in `a[1:n]`."""
         name, at = token["variable"], token.start()
         follows_value = builder.colon_follows_value(at)
         is_slice_bound = builder.in_brackets and (

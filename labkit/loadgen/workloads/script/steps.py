@@ -83,7 +83,7 @@ class Statement:
         return sql
 
     def format_position(self, position: bytes | str | None) -> str:
-        """Convert the 1-based error position from a server to "line:column" in the script, or "line" without one."""
+        """Convert a server's 1-based error position to "line:column" in the script, or to "line" if it is None."""
         if not position or not self.source_map:
             return str(self.line)
         at = int(position) - 1
@@ -141,7 +141,7 @@ class SleepCommand:
 class JumpStep:
     """A jump to the step with index `to`. The parser turns \\if blocks into jumps.
 
-    If the condition `unless` is set and true, the script continues with the next step instead.
+    `unless` is an optional condition. If it evaluates to true, the jump is not taken.
     """
 
     unless: Expression | None

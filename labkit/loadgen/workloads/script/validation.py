@@ -37,7 +37,7 @@ _LOCK_TIMEOUT_MS: Final = 1000
 _WRITES_ALLOWED: Final = b"SELECT 'off' IN (current_setting('transaction_read_only'), \
 current_setting('default_transaction_read_only'))"
 _STATIC_ERROR_CLASSES: Final = (b"42", b"0A", b"3F")
-"""Error classes that do not depend on variable values: syntax or access rule, unsupported feature, invalid schema."""
+"""SQLSTATE classes of errors that occur with any variable values: syntax or access, unsupported feature, bad schema."""
 _UNRELATED_ERROR_CLASSES: Final = (b"34", b"40")
 """SQLSTATE classes for an unknown cursor and a transaction conflict. A valid statement may get them in a dry run."""
 _INTEGER_OIDS: Final = (20, 21, 23)  # OIDs of int8, int2, int4
@@ -312,7 +312,7 @@ class _ScriptValidator:
         types = (parameter_types.UNTYPED,) * len(literal_types)
         if literal_types == types or self._can_prepare(step.sql, literal_types):
             return literal_types
-        if not self._can_prepare(step.sql, types):  # the statement fails without types too, so they are not the cause
+        if not self._can_prepare(step.sql, types):  # it also fails untyped, so the types are not the cause
             return literal_types
         for index, kind in enumerate(literal_types):
             candidate = (*types[:index], kind, *types[index + 1 :])

@@ -38,7 +38,7 @@ def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
 def _list_backends(config: BalancerConfig) -> Iterator[BackendStatus]:
     """Read the backends from the admin API, "GET /clusters".
 
-    Their health checks count as done once "GET /ready" returns LIVE.
+    The backends count as health-checked once "GET /ready" returns LIVE.
     """
     with closing(http.client.HTTPConnection("envoy")) as connection:
         connection.auto_open = False

@@ -25,13 +25,13 @@ _WRITER_APP_NAME = "labkit-write"
 
 
 def _build_processes(config: BalancerConfig) -> Iterator[ProcessSpec]:
-    """Yield the Pgpool-II process. The primary gets the reads of a replica that lags by over `max_lag_bytes`."""
+    """Yield the Pgpool-II process. If a replica lags by over `config.max_lag_bytes`, its reads go to the primary."""
     app, admin = config.nodes[0].app, config.nodes[0].admin
     text = _CONFIG_TEMPLATE.format(
         host=config.host,
         port=config.read_port,
         sockets="socket_dir" if config.version.startswith("4.3.") else "unix_socket_directories",
-        connections=2 * config.connections + _ADMIN_CONNECTIONS,  # twice the limit, as readers and writers share a port
+        connections=2 * config.connections + _ADMIN_CONNECTIONS,  # the read and write endpoints share this one limit
         statement="on" if config.mode == "statement" else "off",
         database=app["dbname"],
         app=app["user"],
