@@ -1,7 +1,7 @@
 """The protocol of the analysis functions that the methods of `Run` call.
 
-The functions depend on the code of the run's experiment, which this package must not import, so
-`labkit/_layer_hooks.py` registers them. `import labkit` loads this module: keep its imports light.
+This package must not import experiment code, which the functions need. So `labkit/_layer_hooks.py` registers them from
+outside. `import labkit` loads this module: keep its imports light.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _load: Callable[[], RunAnalysisApi]
 
 
 def register_loader(loader: Callable[[], RunAnalysisApi]) -> None:
-    """Register the function that imports and returns the `RunAnalysisApi`. It is called when an analysis is needed."""
+    """Register the function that imports and returns the `RunAnalysisApi`. The loader is called on demand."""
     global _load
     _load = loader
 

@@ -41,7 +41,7 @@ class AnalysisMixin:
 
     @property
     def trials(self) -> list[AuditedBlock]:
-        """The run's blocks as trials, each with `verdict`, `counts`, `rto_ms` and `fault_ns`.
+        """The failover trials, each with its data-loss audit (`verdict`, `counts`), outage (`rto_ms`) and `fault_ns`.
 
         Raises RunUnreadable unless it is a run of failover, durability-matrix or managed-failover.
         """
@@ -50,9 +50,9 @@ class AnalysisMixin:
     def report(self, path: str | Path | None = None) -> Path:
         """Write the run's report as one HTML page, and return its path.
 
-        Without a `path` the page is written into the run's directory. If that is read-only, or the run is a sample of
-        an installed labkit, the page goes into `reports/` of the data folder. Raises RunUnreadable if nothing was
-        measured, and BadInput if the page cannot be written.
+        Without a `path` the page is written into the run's directory. If that directory is read-only, or the run is a
+        sample that ships with an installed labkit, the page goes into `reports/` in the data folder. Raises
+        RunUnreadable if nothing was measured, and BadInput if the page cannot be written.
         """
         return analysis_hook.load_analysis_api().write_report(self, path)
 
@@ -63,7 +63,7 @@ class AnalysisMixin:
         round, block: int.
         latency_ms: float, from the intended send time; NaN if the request's end was not recorded.
         outcome: category, `ok`, `fail` or `unknown`; for a write also `ok-with-warning`.
-        second: float, the intended send time, with the arm's rounds laid end to end.
+        second: float, the intended send time, counted as if the arm's rounds had run back to back.
         phase: category, anything else that distinguishes the blocks of an arm, such as a scenario; mostly empty.
         vus, offered_per_s: float, the virtual users or the request rate of a read load; else NaN.
         in_table: bool, whether `table()` counts the request.
@@ -82,7 +82,7 @@ class AnalysisMixin:
         round: int.
         second: float, the middle of the interval.
         requests_per_s: float, the rate of correct responses received in the interval.
-        errors_per_minute, p50_ms, p90_ms, p99_ms: float, over the requests that were due in the interval.
+        errors_per_minute, p50_ms, p90_ms, p99_ms: float, over the requests scheduled to be sent in the interval.
 
         The latencies are NaN if no request succeeded. A read load has more columns; see `frames.per_second`.
         """

@@ -1,4 +1,4 @@
-"""The client-side write log (the *ledger*): a record of each transaction before it is sent, and of its outcome.
+"""The client-side write log: a record of each transaction before it is sent, and of its outcome.
 
 The load generator appends to a file outside the database: one fixed-size record before each transaction and one after.
 Each record is written unbuffered, so killing labkit loses none. The file is fsynced once a second, so a machine crash
@@ -39,7 +39,7 @@ _MAGIC = b"labkit ledger 1\n"
 
 
 class WriteLogFile:
-    """The writer of the client-side transaction log. Times are ns since the run's epoch. `close` fsyncs the file.
+    """The writer of the client-side transaction log. Times are ns since the run started. `close` fsyncs the file.
 
     If `most_transactions` is given, the file is replaced by an empty one after that many transactions. The older
     records are then lost, unless a `WriteLogTail` is following the file.
@@ -114,8 +114,8 @@ class WriteLogTail:
     def read_new(self) -> list[WriteLogEntry]:
         """Return the complete records added since the last call, in order. Raises RunUnreadable."""
         try:
-            # Look up the inode before reading. If the file has been replaced by now, the read below gets all that is
-            # left in the old file.
+            # Look up the inode before reading. If it shows that the writer has replaced the file, the old file is
+            # already complete, so the read below misses none of its records.
             current_inode = self._path.stat().st_ino
             if self._file is None:
                 self._file = os.open(self._path, os.O_RDONLY)

@@ -36,7 +36,7 @@ def hash_lines(file: Path) -> AppendOnlyFileDigest:
 
 
 def verify_lines(file: Path, recorded: AppendOnlyFileDigest, *, ended: bool) -> None:
-    """Raise RunDamaged if the recorded lines have changed, or if the run has `ended` and lines were added."""
+    """Raise RunDamaged if an append-only file's recorded lines changed, or lines were added after the run `ended`."""
     content = _read_bytes(file)
     if recorded.bytes and not file.exists():
         raise make_damage_error(file, "is missing")
@@ -54,7 +54,7 @@ def hash_run_record(content: str | bytes) -> str:
 
 
 def make_damage_error(file: Path, damage: str, advice: str = "restore it from a copy of the run") -> RunDamaged:
-    """Build the RunDamaged error for a file. `damage` follows the file's name, as in "is missing"."""
+    """Build the RunDamaged error for a file. `damage` is the text after the file's name, such as "is missing"."""
     return RunDamaged(f"{file} {damage}; results that depend on this file are unknown", remedy=make_text_remedy(advice))
 
 

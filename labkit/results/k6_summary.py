@@ -39,12 +39,12 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
     """Read the request statistics from a k6 summary, or the iteration statistics if the test sent no HTTP requests.
 
     Args:
-        tags: count only requests with these k6 tags, such as `phase:measured`. The test needs a threshold on each
-            tagged metric, or its summary does not separate them.
+        tags: count only requests with these k6 tags, such as `phase:measured`. k6 reports a metric by tag only if the
+            test defines a threshold on that tagged metric.
         measured_s: how long those requests were sent; by default the duration of the test.
 
-    Only the percentiles in the summary are returned, and k6's default has no p99. Raises BadInput with the file and the
-    field.
+    Only the percentiles in the summary are returned; by default k6 omits p99. Raises BadInput if the summary is
+    invalid, naming the file and the field.
     """
     summary = _K6Summary(file, _read_metrics(file), tags)
     over_http = summary.metric("http_reqs") is not None

@@ -44,12 +44,12 @@ def block_prefix(block: int, view: View | None = None) -> str:
 
 
 def optional_block_prefix(block: int | str | None, view: View | None = None) -> str:
-    """Return the file name prefix of a block number, or "" (all blocks) for None. A string is returned unchanged."""
+    """Return a block's file name prefix, or "" (any block) if `block` is None. A string is returned unchanged."""
     return "" if block is None else block if isinstance(block, str) else block_prefix(block, view)
 
 
 def parquet_file_path(folder: Path, table: Table, name: str) -> Path:
-    """Return the path of a part, one of a table's Parquet files."""
+    """Return the path of one of a table's Parquet files."""
     return folder / table / f"{name}{_PART}"
 
 
@@ -84,7 +84,7 @@ def is_shard(part: Path, of: Path) -> bool:
 
 
 def write_log_path(folder: Path, block: int) -> Path:
-    """Return the path of the client-side transaction log (ledger) of a block in progress."""
+    """Return the path of the client-side transaction log of a block in progress."""
     return folder / LEDGERS / f"{block_prefix(block)}{_LEDGER}"
 
 
@@ -105,7 +105,7 @@ def parse_block_number(path: Path) -> int | None:
 
 
 def list_block_files(folder: Path) -> list[Path]:
-    """Return the files of all blocks, finished or not: Parquet files, transaction logs and writers' route files."""
+    """Return the files of all blocks, finished or not: Parquet files, write logs and the writers' target files."""
     return [file for name in (*BLOCK_TABLES, LEDGERS) for file in sorted((folder / name).glob(f"{_BLOCK}*"))]
 
 

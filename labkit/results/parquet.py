@@ -1,8 +1,8 @@
-"""A run's tables and their columns, stored as write-once Parquet files ("parts"). No other module uses Parquet.
+"""A run's tables and their columns, stored as write-once Parquet files. No other module uses Parquet.
 
-Every page has a checksum, which is verified on reading. When a block ends, the digests of its parts are recorded in
-run.json. A part that changes afterwards is damaged and is not used. If a run has digests, a part without one is not
-used either, because its origin is unknown. docs/run_format.md describes the tables.
+Every page has a checksum, which is verified on reading. When a block ends, the digests of its files are recorded in
+run.json. A file that changes afterwards counts as damaged and is not read. If the run has digests, a file without one
+is not read either, because its origin is unknown. docs/run_format.md describes the tables.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
         {
             "block": pa.int32(),  # number of the block in run.json
             "node": TEXT,
-            "start_ns": pa.int64(),  # the intended (open loop: scheduled) send time, since the run's epoch
+            "start_ns": pa.int64(),  # the intended (open loop: scheduled) send time, since the run started
             "wait_ns": pa.int64(),  # from start_ns until a connection was free and the request was sent
             "latency_ns": pa.int64(),  # from start_ns until the response was read; includes wait_ns
             "outcome": TEXT,  # ok, fail, unknown
@@ -61,7 +61,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "way_out_ns": pa.int64(),  # from when the service had its response ready until the client read it
         }
     ),
-    # `scripts` is not written by remote load generators, nor in the routing experiment's fault trials.
+    # The table `scripts` is missing for remote load generators and for the routing experiment's fault trials.
     "scripts": pa.schema(  # each request's script, in a load of several scripts; "" if it was never sent
         {"block": pa.int32(), "script": TEXT, "start_ns": pa.int64(), "latency_ns": pa.int64(), "outcome": TEXT}
     ),
@@ -71,7 +71,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "key": pa.int64(),  # key of the transaction's first row; its other rows have consecutive keys
             "rows": pa.int32(),
             "node": TEXT,  # the node that the transaction was sent to
-            "intent_ns": pa.int64(),  # the time just before the transaction was sent, since the run's epoch
+            "intent_ns": pa.int64(),  # the time just before the transaction was sent, since the run started
             "done_ns": pa.int64(),  # when the writer learned the outcome; -1 if labkit was killed first
             "outcome": TEXT,  # ok, ok-with-warning, fail, unknown
             "sqlstate": TEXT,
@@ -97,13 +97,13 @@ SCHEMAS: dict[Table, pa.Schema] = {
     ),
     "positions": pa.schema(  # one row per poll of a node; a missing LSN or timeline is -1
         {
-            "block": pa.int32(),  # the trial's block number; a routing trial has several, and uses its first
-            "asked_ns": pa.int64(),  # the time just before all nodes were queried, since the run's epoch
+            "block": pa.int32(),  # the trial's block number; for a routing trial, the first of its blocks
+            "asked_ns": pa.int64(),  # the time just before all nodes were queried, since the run started
             "t_ns": pa.int64(),  # when the node's response was read
             "node": TEXT,
             "role": TEXT,  # primary, replica
             "timeline": pa.int32(),  # the timeline that a primary writes or a replica receives
-            "received": pa.int64(),  # a promoted primary keeps reporting its last received and replayed LSNs
+            "received": pa.int64(),  # receive LSN; a promoted node keeps reporting its last receive and replay LSNs
             "replayed": pa.int64(),
             "flushed": pa.int64(),  # a primary's flush LSN
             "inserted": pa.int64(),  # primary only: the WAL insert position, in memory
@@ -121,7 +121,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "key": pa.int32(),  # the register's key
             "version": pa.int64(),  # the version written or read, counted from 1; 0: the register did not exist
             "node": TEXT,  # the node that the operation was sent to
-            "start_ns": pa.int64(),  # the time just before the operation was sent, since the run's epoch
+            "start_ns": pa.int64(),  # the time just before the operation was sent, since the run started
             "end_ns": pa.int64(),  # when the response was read; always after start_ns
             "outcome": TEXT,  # ok, fail, unknown
             # For a write, the version of register `key - 1` that the session had read just before; else 0. The check of
@@ -139,7 +139,8 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "versions": pa.list_(pa.int32()),  # versions of registers 0, 1, …; 0: the register did not exist
         }
     ),
-    # The metrics of each kind of node. Names that end in _total are cumulative.
+    # The values of the column `metric`, for each kind of source in the column `node`. Names that end in _total are
+    # cumulative.
     #   a server
     #     CPU          cpu_seconds_total, throttled_seconds_total, cpu_limit_cores
     #     memory       memory_bytes, cached_bytes
@@ -174,10 +175,10 @@ class RowGroupLocation:
     new="reserve_file_path", has="has_table", table="read_table", batches="iter_batches", damaged="find_damaged_files"
 )
 class RunTables:
-    """The tables of a run directory. Each is a folder of Parquet files ("parts"), and every block has its own parts.
+    """The tables of a run directory. Each is a folder of Parquet files, and every block has its own files.
 
-    If `record` has digests, each part is verified once, before it is first read. A part that has no digest is not
-    trusted, unless this object created it.
+    If `record` (run.json) has digests, each file is verified once, before it is first read. A file that has no digest
+    is not trusted, unless this object created it.
     """
 
     def __init__(self, folder: Path, record: RunRecord[Any] | None = None) -> None:
@@ -188,8 +189,8 @@ class RunTables:
     def reserve_file_path(self, table: Table, part: int | str | None = None, view: View | None = None) -> Path:
         """Return the path for a new Parquet file of `table`.
 
-        `part` is a block number, a file name, or None for the next number. `view` is the node that rows were read from.
-        Raises RunUnreadable if the file already exists.
+        `part` determines the file's name: a block number, a name, or None to number the files in sequence. `view` is
+        the node that rows were read from. Raises RunUnreadable if the file already exists.
         """
         if part is None:
             part = f"{len(layout.list_parquet_files(self._folder, table)):05d}"
@@ -255,7 +256,7 @@ class RunTables:
     def collect_digests(self, without: Sequence[Path] = ()) -> dict[str, str]:
         """Return the digest of each Parquet file by name, except for the files in `without`.
 
-        Digests that run.json already has are reused. Those of files that this object has created since are computed.
+        Digests already in run.json are reused. New digests are computed only for files that this object created.
         """
         excluded = {self._get_relative_name(file) for file in without}
         by_part = {name: digest for name, digest in self._digests.items() if name not in excluded}
@@ -475,7 +476,7 @@ class ParquetFileWriter:
         try:
             self._writer.write_batch(batch)
         except OSError as error:
-            self._write_error = error  # Without this, close() would keep a file that has no footer.
+            self._write_error = error  # Remember the error, or close() would keep a file that has no footer.
             raise
         self.rows += batch.num_rows
 

@@ -52,7 +52,7 @@ def _is_existing_run_name(label: str) -> bool:
 
 
 def validate_label_applies_to_new_run(parameters: Mapping[str, object], label: str, note: str) -> list[str]:
-    """Return error messages if a label or note is given with `run_id` or `resume`, which create no new run."""
+    """Return errors if a label or note would be ignored, because `run_id` or `resume` selects an existing run."""
     selectors = [name for name in ("run_id", "resume") if parameters.get(name)]
     given = [name for name, text in (("label", label), ("note", note)) if text]
     return [

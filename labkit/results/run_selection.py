@@ -1,8 +1,8 @@
 """Selection of recorded runs by name or label, for programs that want their results.
 
 In this module, `latest` skips runs that have no results. The CLI commands use `store.open_run` instead, in which
-`latest` is always the newest run. They need that to audit or resume an interrupted run, and to avoid reporting an older
-run in place of one that crashed.
+`latest` is always the newest run. The commands must be able to audit or resume an interrupted run, and must not report
+an older run in place of one that crashed.
 """
 
 from __future__ import annotations

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _MAX_MIB = 64
-# A file on a compressing file system also takes less space than its size, so only extreme cases count as sparse.
+# A sparse file takes less disk space than its size. File system compression has the same effect, so only extreme cases
+# count as sparse.
 _SPARSE_MIN_BYTES, _SPARSE_RATIO = GIB, 10
 _LOADED_INTO_MEMORY = (layout.RECORD, layout.EVENTS, layout.SUMMARY)
 _NAME_FIELDS = frozenset({"experiment", "workload", "arm", "name", "node", "nodes", "old", "new", "cluster", "fault"})
@@ -36,7 +37,7 @@ _MAY_HOLD_CONTROL = re.compile(rb"\\|\x7f|\xc2[\x80-\x9f]")
 def check_run_folder(folder: Path) -> None:
     """Raise RunUnreadable if a run contains a symlink, a pipe, a device, sparse files, or an oversized JSON file.
 
-    labkit creates none of these. A symlink could expose the reader's own files, and reading any of the rest may hang.
+    labkit creates none of these. A symlink could expose the reader's own files, and reading the other kinds could hang.
     """
     _check_name(f"{folder.parent.name}/{folder.name}", folder)
     folders, length, stored = [folder], 0, 0
@@ -77,7 +78,7 @@ def check_directory_entry(path: Path) -> None:
 def escape_control_characters_in_json(content: bytes, where: Path | str) -> bytes:
     """Return the JSON with control characters in its strings escaped; server messages and logs may contain some.
 
-    Raises RunUnreadable if a key or a name field contains one.
+    Raises RunUnreadable if a control character is in a JSON key or in a name, such as that of a node or arm.
     """
 
     def escape_value(value: Any, key: str) -> Any:

@@ -115,7 +115,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
 
     @property
     def blocks(self) -> tuple[Block, ...]:
-        """The recorded blocks, in order. A block is one unit of measurement, such as a load or a trial."""
+        """The recorded blocks, in order. A block is one period of load or one trial."""
         return tuple(self.record.blocks)
 
     def blocks_of(self, kind: type[B]) -> list[B]:
@@ -141,7 +141,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         return self.record.epoch.monotonic_ns
 
     def now_ns(self) -> int:
-        """Return the nanoseconds since the run's epoch, on the monotonic clock. Valid only while the run executes."""
+        """Return the nanoseconds since the run started, on the monotonic clock. Valid only while the run executes."""
         return time.monotonic_ns() - self.epoch_ns
 
     def update(self, **facts: Unpack[UpdatableRunFields]) -> None:
@@ -156,7 +156,8 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     def record_blocks(self, *blocks: Block) -> None:
         """Add blocks to run.json. Each replaces an existing block with the same number.
 
-        Raises TypeError if one is not a block of this experiment, or has a field that its type does not declare.
+        Raises TypeError if an argument is not a block of this experiment, or has a field that its type does not
+        declare.
         """
         for block in blocks:
             if not isinstance(block, BLOCK_CLASSES.get(self.experiment, Block)):
@@ -200,7 +201,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
 
     @contextlib.contextmanager
     def hold_lock(self) -> Iterator[None]:
-        """Lock the run for this process, until the with-block or the process ends. Raises RunError if it is locked."""
+        """Lock the run until the with-block or this process ends. Raises RunError if the run is already locked."""
         remedy = make_text_remedy("wait until it ends, or stop it")
         busy = RunError(f"{self.id} is running in another process", remedy=remedy)
         with files.hold_lock(self.path / layout.LOCK_FILE, lambda _: busy):
@@ -408,7 +409,7 @@ class RunStore:
 
 
 def read_run(path: Path) -> Run:
-    """Open the run in a directory. Raises RunUnreadable for a damaged or too new run.json, or a symlink in the run."""
+    """Open the run in a directory. Raises RunUnreadable if run.json is damaged or too new, or the run has a symlink."""
     sanitize.check_run_folder(path)
     return Run(path, json_files.read_run_json(path / layout.RECORD))
 

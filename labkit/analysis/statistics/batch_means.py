@@ -1,4 +1,4 @@
-"""The autocorrelation correction for batch means, where segments of one continuous recording serve as rounds.
+"""Correction of confidence intervals when segments of one continuous recording serve as rounds (batch means).
 
 A slow minute tends to follow a slow minute, so segments vary less than independent rounds would, and a t interval over
 them is too narrow (A. M. Law, "Simulation Modeling and Analysis", chapter 9). To estimate the autocorrelation, each

@@ -1,18 +1,18 @@
-"""Bottleneck analysis by intervention: change one setting, measure again, and see whether throughput rises.
+"""Bottleneck analysis by experiment: change one setting, measure again, and see whether throughput rises.
 
-High utilisation alone never identifies a bottleneck. Instead, short rounds follow the measured rounds. Each changes one
-setting, or none as a control, in alternating order. The verdict is:
+High utilisation alone never identifies a bottleneck. So short diagnostic rounds run after the regular rounds. Each
+changes one setting, or none as a control, in alternating order. The verdict is:
 
 - If a change raises throughput (its confidence interval is above zero), that resource was the bottleneck.
-- If every interval ends below a gain of 10 % and the machine's CPU was saturated, that CPU was the bottleneck.
-- If an interval includes both zero and 10 %, or if no change helps although CPU was left, the result is unknown.
+- If every upper confidence limit is below +10 % and the machine's CPU was saturated, that CPU was the bottleneck.
+- If an interval includes both zero and 10 %, or if no change helps although CPU was idle, the result is unknown.
 - If the whole offered load was served, throughput was limited only by that load.
 - If other programs took CPU from the machine, nothing can be concluded.
 
-Two arms that differ only in their number of connections also test one changed setting, but in the regular rounds. This
-analysis reuses the confidence interval from the comparison of the two arms, so that the two results cannot disagree.
-If one arm has exactly twice the connections of the other, the short rounds with doubled connections are ignored,
-because the regular rounds are longer.
+If two arms differ only in their number of connections, the regular rounds already test that setting. This analysis then
+reuses the confidence interval from the comparison of those arms, so that the two cannot disagree. If one arm has
+exactly twice the connections of the other, the short rounds with doubled connections are ignored, because the regular
+rounds are longer.
 
 The threshold of 10 % matches the definition of saturation. A machine counts as saturated with up to 10 % of its CPU
 idle, and that idle CPU could add about 11 % of throughput.
@@ -65,7 +65,7 @@ from labkit.results.store import Run
 
 UNKNOWN = "unknown"
 MIN_RELEVANT_GAIN = SIGNIFICANT_CPU_SHARE
-"""The smallest throughput gain that matters. A change is ineffective only if its upper confidence limit is lower."""
+"""The smallest throughput gain that matters. A change counts as "no gain" only if its whole CI is below this."""
 _INTERVENTIONS: Mapping[Intervention, tuple[str, str]] = {
     "connections doubled": ("pool", "twice the connections"),
     "users halved": ("users", "half the users"),
@@ -93,12 +93,12 @@ def interventions(run: Run) -> pd.DataFrame:
 
     The changes are tried in short extra rounds. There is one row per workload, arm and change.
 
-    - workload, arm, intervention (str).
+    - workload, arm, intervention (str): `intervention` names the change, such as `connections doubled`.
     - before_per_s, after_per_s (float): successful responses per second without and with the change.
     - relative, low, high (float): the relative change and its confidence interval, as fractions. The intervals of a
       workload and arm have 95 % simultaneous coverage; see `intervals.ratios_to_baseline`. NaN with fewer than three
       rounds, or if a block had no successful response.
-    - n (int): the number of rounds that measured both.
+    - n (int): the number of rounds that measured throughput both without and with the change.
     """
     rows = []
     blocks_by_arm = group_by(read_bottleneck_test_blocks(run), lambda block: _workload_and_arm(block.facts))
@@ -242,8 +242,9 @@ class _InterventionEffect:
 def _collect_intervention_effects(short: Sequence[Any], larger_pools: Sequence[Any]) -> list[_InterventionEffect]:
     """List the effect on throughput of each change that was tested to find the bottleneck.
 
-    `short` holds the results of the short extra rounds, and `larger_pools` those of arms with more connections. If such
-    an arm has exactly twice the connections, it replaces the short rounds that test the same change.
+    `short` holds the results of the short extra rounds, and `larger_pools` those of arms with more connections. If an
+    arm has exactly twice its baseline's connections, its result replaces that of the short rounds with doubled
+    connections.
     """
     changes = [
         _InterventionEffect("pool", _describe_connections(row), row.relative, row.low, row.high, row.n, "measured")

@@ -2,9 +2,9 @@
 
 The unit of comparison is a round (or a run). For each round, one arm's metric is divided by the other's. The relative
 change is the geometric mean of these ratios minus one, and its 95 % confidence interval is Student's t on their
-logarithms; see the module `intervals`. This differs from comparing the pooled values in `frames.headline`, because here
-a slow round has the same weight as any other. Percentiles are never averaged, only ratios of two percentiles that were
-measured one after the other.
+logarithms; see the module `intervals`. Every round has the same weight. The result can therefore differ from a ratio of
+the values in `frames.headline`, which pool all requests and so give a slow round less weight. Percentiles themselves
+are never averaged: only their ratios within a round are.
 
 Runs are compared in two groups: A is the baseline, and B the candidate.
 
@@ -39,7 +39,7 @@ from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
 
 MIN_SAMPLES_FOR_INTERVAL = intervals.MIN_ROUNDS  # the minimum number of rounds or runs for a confidence interval
-ARMS = (PRIMARY_ONLY, REPLICAS)  # the two arms of the reference report (see `frames.reference`), baseline first
+ARMS = (PRIMARY_ONLY, REPLICAS)  # baseline and candidate in the homework report that labkit reproduces
 METRICS = ("requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms", "errors")
 COMPARISON_COLUMNS = [
     "baseline",
@@ -152,7 +152,7 @@ def _compare_metrics(
     metrics: Sequence[str],
     ratio: Callable[[Any, Any], intervals.Interval],
 ) -> list[dict[str, Any]]:
-    """Return a row per metric that compares `after` with `before`. Both list the blocks of each round, or each run."""
+    """Return a row per metric that compares `after` with `before`. Each holds one list of blocks per round or run."""
     parts = [[compute_request_stats(unit) for unit in group] for group in (before, after)]
     pooled = [compute_request_stats([block for unit in group for block in unit]) for group in (before, after)]
     n = min(len(before), len(after))
@@ -190,8 +190,8 @@ def comparisons(run: Run) -> list[ArmComparison]:
 def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     """Compare each arm with its baseline (see `comparisons`) in paired rounds: one row per workload, arm and metric.
 
-    - workload, arm, against, metric (str).
-    - baseline, other (float): the pooled values of the paired rounds, in the metric's unit.
+    - workload, arm, against, metric (str): `against` is the baseline arm.
+    - baseline, other (float): the metric for `against` and for `arm`, each over all requests of the paired rounds.
     - relative, relative_low, relative_high (float): the geometric mean of the rounds' ratios minus one, and its 95 %
       confidence interval. NaN with fewer than three rounds, or if a round's value is not positive.
     - difference (float): other − baseline. low, high (float): relative_low and relative_high × baseline.
@@ -199,7 +199,7 @@ def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
 
     If the arms also alternated in short time slices, the relative change of requests_per_s comes from those slices.
     `difference` is then that change × baseline, and n counts batches of slices. A workload that was measured only in
-    time slices has only that metric.
+    time slices has only the metric requests_per_s.
     """
     rows = _compare_all_arms(run)
     return rows[rows["metric"].isin(list(metrics))].reset_index(drop=True)
@@ -298,11 +298,11 @@ def _find_previous_run(group: RunGroup) -> Run:
 
 @accept_single_runs
 def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
-    """Compare the runs `b` with the runs `a`, for each workload and arm that all have. The columns are as in `arms`.
+    """Compare the candidate runs `b` with the baseline runs `a`, for each workload and arm common to all runs.
 
-    `against` is "run A". Each run counts as one observation, because its rounds share that run's noise. n (int) is the
-    number of runs in the smaller group; with fewer than three, the result is inconclusive. The intervals come
-    from `intervals.unpaired_ratio`.
+    The columns are as in `arms`, with "run A" in `against`. Each run counts as one observation, because the rounds of
+    one run are not independent. n (int) is the number of runs in the smaller group; with fewer than three, the result
+    is inconclusive. The intervals come from `intervals.unpaired_ratio`.
     """
     blocks = [_group_blocks_by_arm(group) for group in (a, b)]
     rows = [

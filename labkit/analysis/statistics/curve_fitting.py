@@ -13,7 +13,7 @@ from labkit._internal import deprecation
 from labkit.analysis.statistics.intervals import CONFIDENCE, Vector
 
 MISFIT_TOLERANCE = 0.10
-"""The relative error between model and measurement that is always accepted, as a model is only approximate."""
+"""A model may always deviate from the measurement by this fraction, because models are only approximate."""
 MAX_MISFIT = 0.25
 """The largest relative error that is accepted, however noisy the rounds are. A higher limit would pass wrong models."""
 
@@ -100,7 +100,7 @@ def fit_curve(
 
 
 def _compute_fit_errors(n: Vector, measured: Vector, predicted: Vector) -> tuple[dict[float, float], float]:
-    """Return `relative_errors` and `noise_margin`, from the logarithms of measured and predicted throughput."""
+    """Return `FitQuality`'s `relative_errors` and `noise_margin`. `measured` and `predicted` are log throughputs."""
     levels = np.unique(n)
     means = {float(level): float(measured[n == level].mean()) for level in levels}
     relative_errors = {level: float(np.expm1(predicted[n == level].mean() - mean)) for level, mean in means.items()}

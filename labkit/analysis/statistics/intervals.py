@@ -21,7 +21,7 @@ from labkit._internal import deprecation
 
 CONFIDENCE = 0.95
 MIN_ROUNDS = 3
-"""A confidence interval needs this many rounds or runs. With fewer it is very wide, and valid only for normal noise."""
+"""A confidence interval needs this many rounds or runs. With fewer it is very wide, and assumes Gaussian noise."""
 
 _QUANTILE = (1 + CONFIDENCE) / 2
 _QUANTILE_FOR_MEAN = 0.98
@@ -145,13 +145,13 @@ def paired_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interval:
 def ratios_to_baseline(values: npt.ArrayLike, *, at_once: bool = True) -> Interval:
     """Return the geometric mean ratio of each condition to the first one, with confidence intervals.
 
-    `values` has the shape (…, rounds, conditions), with NaN for missing values, which must be at the same positions
-    along the leading axes. The results have the shape (…, conditions − 1). The intervals have 95 % simultaneous
-    coverage. With `at_once=False` each has 95 % by itself, which is enough for a claim about all ratios, such as "none
-    exceeds 1.1".
+    `values` has the shape (…, rounds, conditions), with NaN for missing values. If leading axes hold several samples,
+    all samples must lack the same values. The results have the shape (…, conditions − 1). The intervals have 95 %
+    simultaneous coverage. With `at_once=False` each has 95 % by itself. That is enough for a statement such as "no
+    ratio exceeds 1.1", which is made only if every interval supports it.
 
     The model is log(value) = round effect + condition effect + noise of equal variance, fitted by least squares
-    (randomised blocks: R. A. Fisher, "The Design of Experiments", 1935). The variance is pooled over all blocks, so
+    (randomised blocks: R. A. Fisher, "The Design of Experiments", 1935). The variance is pooled over all conditions, so
     even a few rounds give (rounds − 1) · (conditions − 1) degrees of freedom for Student's t. The 5 % error rate is
     split among the ratios: O. J. Dunn, "Multiple comparisons among means", Journal of the American Statistical
     Association 56 (1961).
@@ -237,10 +237,10 @@ def early_stopping_ratio(before: npt.ArrayLike, after: npt.ArrayLike) -> Interva
 def can_stop_early(before: npt.ArrayLike, after: npt.ArrayLike, within: float) -> npt.NDArray[np.bool_]:
     """Return whether enough rounds have run: the confidence interval of after ÷ before is within ± `within`.
 
-    The rule uses only the interval's width, never its position, so it is not biased towards a gain. But it stops sooner
-    when rounds happen to agree, which makes the t interval too narrow. Therefore it requires `MIN_ROUNDS_TO_STOP`
-    rounds, and the intervals of such a run are widened by `EARLY_STOP_WIDENING`. `python -m benchmarks.stopping`
-    measures their coverage.
+    The rule uses only the interval's width, never its position, so it is not biased towards a gain. But a run stops
+    sooner when its rounds happen to agree, and its t interval is then too narrow. Therefore the rule requires at least
+    `MIN_ROUNDS_TO_STOP` rounds, and the intervals of such a run are widened by `EARLY_STOP_WIDENING`. Their coverage is
+    measured by `python -m benchmarks.stopping`.
     """
     _, low, high = early_stopping_ratio(before, after)
     # Require a narrow interval both in percentage points, as the summary shows it, and on the log scale. Percentage

@@ -33,7 +33,7 @@ class SteadyState:
     """The steady-state throughput and mean times of a load."""
 
     per_s: float
-    latency_s: float  # mean latency, from the time a request is due
+    latency_s: float  # mean latency, from the request's intended send time
     wait_s: float  # the part of latency_s spent waiting for a connection
 
 
@@ -60,14 +60,15 @@ def _solve_two_station_throughput(one: Vector, other: Vector, requests: npt.NDAr
 def solve_closed_model(users: int, think_s: float, rates: Vector) -> SteadyState:
     """Solve a closed model, in which `users` alternate between thinking and a request to the pool.
 
-    `rates` has one entry per connection. The result is exact for exponential service times (as `combine_stations`
-    assumes), and a close approximation otherwise; see tests/unit/test_queueing.py.
+    `rates` is the pool's requests/s with 1, 2, … of its connections in use, up to all of them. The result is exact for
+    exponential service times (as `combine_stations` assumes), and a close approximation otherwise; see
+    tests/unit/test_queueing.py.
     """
     in_pool = np.arange(users + 1)
     rate = np.concatenate([[0.0], rates[np.minimum(in_pool[1:], len(rates)) - 1]])
     if think_s:
-        # With n requests in the pool, the other users are in their think time and send (users − n) / think_s per
-        # second.
+        # With n requests in the pool, the other users are in their think time and send (users − n) / think_s requests
+        # per second.
         log_arrival_rates = np.log(users - in_pool[:-1]) - np.log(think_s)
         probabilities = scipy.special.softmax(np.concatenate([[0.0], np.cumsum(log_arrival_rates - np.log(rate[1:]))]))
     else:
@@ -80,8 +81,9 @@ def solve_closed_model(users: int, think_s: float, rates: Vector) -> SteadyState
 def solve_open_model(arrivals_per_s: float, rates: Vector) -> SteadyState | None:
     """Solve an open model with Poisson arrivals at the pool; return None if the pool is overloaded.
 
-    `rates` has one entry per connection. With `multi_server_rates` this is M/M/c: A. K. Erlang, "Solution of some
-    problems in the theory of probabilities of significance in automatic telephone exchanges" (1917).
+    `rates` is the pool's requests/s with 1, 2, … of its connections in use, up to all of them. With rates from
+    `multi_server_rates`, this is the M/M/c queue: A. K. Erlang, "Solution of some problems in the theory of
+    probabilities of significance in automatic telephone exchanges" (1917).
     """
     load = arrivals_per_s / float(rates[-1])
     if load >= 1:
@@ -115,9 +117,9 @@ def bound_added_service_time_s(before_per_s: float, after_per_s: float) -> float
 class PoolModel(FitQuality):
     """A model of throughput as a function of the number of connections, fitted to a sweep of pool sizes.
 
-    A request that holds a connection spends its time in two places. It queues at the bottleneck, such as the HTTP
-    service's event loop or the last free core. And it is delayed without queueing, as on the network or on a server
-    with spare capacity.
+    A request that holds a connection spends its time in two places. One is the bottleneck, where requests queue, such
+    as the HTTP service's event loop or a CPU core. The other is a delay without queueing, such as the network or a
+    server with spare capacity.
     """
 
     busy_s: float

@@ -107,10 +107,11 @@ class NodeExtrapolation:
 def extrapolate_nodes(
     few: int, few_rates: Sequence[float], many: int, many_rates: Sequence[float], up_to: int
 ) -> NodeExtrapolation | str:
-    """Extrapolate from the peak throughput of `few` and of `many` nodes, given one value per round in the same order.
+    """Predict the peak throughput of 1 to `up_to` nodes from that measured with `few` and with `many` nodes.
 
-    Each round gives one curve. The result is their geometric mean, with a t interval on the log scale. Two points
-    cannot determine the USL's coherency cost κ, so it is ignored and the result is an upper bound.
+    `few_rates` and `many_rates` hold one throughput per round, in the same order. Each round gives one USL curve. The
+    result is the geometric mean of the curves, with a t interval on the log scale. Two points cannot determine the
+    USL's coherency cost κ, so it is ignored and the result is an upper bound.
 
     If no such curve fits, return the reason as a string: the serial fraction σ must not be significantly below 0 or
     above 1, and every round's curve must be positive up to `up_to` nodes. Raises ValueError unless 0 < few < many.

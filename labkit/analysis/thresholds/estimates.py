@@ -17,7 +17,7 @@ from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.intervals import CONFIDENCE, MIN_ROUNDS
 
 MIN_RUN_NOISE = 0.1
-"""The minimum relative standard deviation between runs that is assumed when there are too few runs to estimate it."""
+"""With too few runs to estimate their relative standard deviation, it is assumed to be at least this."""
 _TAIL_STRETCH = 1.6
 """For p90 and above, the distance from an estimate to its upper confidence limit is multiplied by this factor.
 
@@ -55,8 +55,8 @@ def estimate_mean(value: float, rounds: Values, unit: str = "rounds") -> Estimat
     """Attach a confidence interval to `value`, a metric that was computed over the requests of all rounds.
 
     The interval is that of the mean of the per-round values in `rounds`. `value` may differ from that mean, so the
-    interval is stretched: if `value` is above the mean, the upper limit is multiplied by `value` ÷ mean, and otherwise
-    the lower limit is.
+    interval is stretched to cover it: the limit on the same side of the mean as `value` is multiplied by `value` ÷
+    mean.
     """
     known = [result for result in rounds if math.isfinite(result)]
     if len(known) < MIN_ROUNDS:
@@ -117,7 +117,7 @@ def estimate_percentile(
 
 
 def estimate_proportion(events: Sequence[int], counts: Sequence[int]) -> Estimate:
-    """Estimate a proportion of requests. Errors come in bursts, so the interval uses the variance between rounds."""
+    """Estimate a share of requests, such as errors. Errors come in bursts, so the CI uses between-round variance."""
     if not sum(counts):
         return Estimate(math.nan, 0.0, 1.0, "there were no requests")
     value = sum(events) / sum(counts)
@@ -148,8 +148,8 @@ def estimate_unpaired_change(before: Values, after: Values, unit: str) -> Estima
 def estimate_change_from_few_runs(before: Sequence[Values], after: Sequence[Values]) -> Estimate:
     """Estimate after ÷ before − 1 from each run's rounds, when there are too few runs to estimate run-to-run noise.
 
-    That noise is assumed to be the largest of the noise between rounds, the noise observed between runs, and
-    `MIN_RUN_NOISE`.
+    The standard deviation between runs is taken as the largest of three values: the one between rounds, the one
+    observed between the few runs, and `MIN_RUN_NOISE`.
     """
     with np.errstate(divide="ignore", invalid="ignore"):
         groups = [[np.log(np.asarray(rounds, np.float64)) for rounds in group] for group in (before, after)]

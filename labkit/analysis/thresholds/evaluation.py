@@ -49,8 +49,9 @@ def evaluate_thresholds(
 ) -> ThresholdReport:
     """Evaluate thresholds on `runs`.
 
-    A threshold on a change compares `runs` with the baseline runs `against` or, without those, the arms of a single
-    run. Raises BadInput for a threshold that applies to nothing, and RunUnreadable for a run that measured nothing.
+    A threshold on a relative change compares `runs` with the baseline runs in `against`. If `against` is empty, it
+    compares the arms of a single run with each other. Raises BadInput for a threshold that applies to nothing, and
+    RunUnreadable for a run that measured nothing.
     """
     all_runs = [*against, *runs]
     for run in all_runs:
@@ -165,7 +166,7 @@ def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> I
 def _widen_if_data_missing(threshold: Threshold, estimate: Estimate, blocks_by_run: Sequence[Blocks]) -> Estimate:
     """Make the interval unbounded if an imported log lacks data for the metric.
 
-    For errors the lower limit is kept, because the errors that were logged did occur.
+    For a threshold on errors, the lower confidence limit is kept, because the errors that were logged did occur.
     """
     metric = threshold.metric if threshold.metric in ("errors", "requests/s") else "latency"
     reasons = (block.facts.explain_inconclusive_threshold(metric) for run in blocks_by_run for block in run)
@@ -217,8 +218,8 @@ def _build_result(
     if verdict == "held" and not is_valid and threshold.metric not in ("lost", "losing"):
         verdict, why = "cannot tell", "the run is not valid"
     elif verdict != "cannot tell" and threshold.of == "change" and against:
-        # CPU use by other programs can only slow a run down. So a bad result for the candidate is unreliable if the
-        # candidate runs were disturbed, and a good result is unreliable if the baseline runs were.
+        # CPU use by other programs can only slow a run down. So a bad result is unreliable if they took CPU during the
+        # candidate runs, and a good result if they did so during the baseline runs.
         is_worse = (estimate.value < threshold.limit) == (threshold.metric == "requests/s")
         if any(map(frames.disturbed_blocks, runs if is_worse else against)):
             verdict, why = "cannot tell", "other programs slowed baseline or candidate, and may explain the result"
@@ -226,7 +227,7 @@ def _build_result(
 
 
 def _find_waived_problems(thresholds: Sequence[Threshold], run: Run) -> set[str]:
-    """Return the run's validity problems that are waived, because the user's thresholds allow those error rates."""
+    """Return the run's high-error-rate problems that do not invalidate it, because the user's thresholds allow them."""
     limits = [limit for limit in thresholds if limit.metric == "errors" and limit.comparison.startswith("<")]
     if not limits or not targets.repeats_one_load_per_round(run.experiment):
         return set()

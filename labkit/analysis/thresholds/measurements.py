@@ -165,7 +165,7 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
 
 
 def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Estimate:
-    """Estimate the change between two groups of runs. Each element holds the blocks of one run."""
+    """Estimate a metric's change from the runs `before` to the runs `after`. Each holds one list of blocks per run."""
     if min(len(before), len(after)) >= MIN_ROUNDS:
         a, b = ([compute_pooled_metric(threshold, run) for run in group] for group in (before, after))
         return estimates.estimate_unpaired_change(a, b, "runs")
@@ -177,8 +177,9 @@ def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: S
 def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
     """Return the threshold's metric for each round.
 
-    Segments of one recording are autocorrelated and so vary less than real rounds. To compensate, each value's
-    distance from the geometric mean (on the log scale) is multiplied by the block's `ci_widening_factor`.
+    If the rounds are time segments of one recording, they are autocorrelated and vary less than independent rounds. To
+    compensate, each value's distance from the geometric mean (on the log scale) is multiplied by the block's
+    `ci_widening_factor`.
     """
     values = [compute_pooled_metric(threshold, item) for item in group_blocks_by_round(run).values()]
     factor = run[0].facts.ci_widening_factor

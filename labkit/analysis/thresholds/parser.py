@@ -49,7 +49,7 @@ class Threshold:
 
     text: str
     # The lower-case names in a prefix such as `replicas: p99 < 5 ms`, which select workloads, arms or faults.
-    # Without a prefix, the threshold applies to all of them.
+    # Without a prefix, the threshold applies to every workload, arm and fault.
     names: tuple[str, ...]
     metric: Metric
     percent: float  # for a percentile metric, which percentile it is: 99 for p99

@@ -27,7 +27,7 @@ _INVALID_IN_XML = re.compile("[\ufffe\uffff]")
 @deprecation.accept_legacy_members(measured="formatted_value")
 @dataclass(frozen=True)
 class ThresholdResult:
-    """The verdict of one threshold on one workload and arm, or one kind of trial. Values are in the limit's unit."""
+    """A threshold's verdict on one workload and arm, or one kind of trial. Units are as in `Threshold.limit`."""
 
     threshold: Threshold
     subject: str
@@ -70,7 +70,7 @@ class ThresholdResult:
 @deprecation.accept_legacy_members(worst_first="results_worst_first")
 @dataclass(frozen=True, repr=False)
 class ThresholdReport:
-    """The verdicts of all thresholds on a run. It is truthy if they `passed`, and prints as on the command line."""
+    """The verdicts of all thresholds on a run. It is truthy if `passed` is true, and prints like the CLI's output."""
 
     experiment: str
     name: str

@@ -41,7 +41,8 @@ class ThresholdTarget:
     def format_short_title(self, all_targets: Sequence[ThresholdTarget]) -> str:
         """Return a short title that tells this target apart from `all_targets`.
 
-        For example, it is `replicas` if all targets have the same workload. A single target gets all its names.
+        Names that all targets share are omitted: if all have the same workload, the title is just the arm, such as
+        `replicas`. If there is only one target, no name is omitted.
         """
         distinguishing = [name for name in self.names if not all(name in other.names for other in all_targets)]
         return ", ".join(map(arm_label, distinguishing or self.names))
@@ -69,8 +70,8 @@ def list_unmatched_threshold_errors(
 ) -> list[str]:
     """Return an error message for each threshold that matches no workload, arm or kind of trial.
 
-    `compared` lists the targets that have a baseline, which a threshold on a change needs. Pass None for `targets` or
-    `compared` if they are not known yet.
+    `compared` lists the targets that have a baseline. A threshold on a relative change can match only those. Pass None
+    for `targets` or `compared` if they are not known yet.
     """
     errors = []
     for threshold in thresholds:

@@ -1,4 +1,4 @@
-"""Checks on recorded data: lost rows, split brain, read anomalies, disturbed measurements and incomplete runs.
+"""Checks on recorded data: lost rows, split brain, read anomalies, CPU interference and incomplete runs.
 
 They need no server, so the same code checks a run while it executes and when it is analysed later.
 """

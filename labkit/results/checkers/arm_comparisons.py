@@ -28,7 +28,7 @@ Settings = Mapping[str, Setting]
 SettingsByArm = Mapping[str, Mapping[Hashable, Settings]]
 """The settings of each block, as `settings[arm][workload, round, index in the round]`.
 
-Blocks of different arms are compared if they have the same inner key.
+Blocks of different arms are compared if they have the same workload, round and index.
 """
 
 NODES, CONNECTIONS = "nodes that serve reads", "connections"
@@ -36,7 +36,7 @@ NODES, CONNECTIONS = "nodes that serve reads", "connections"
 CLOSED_LOOP, OPEN_LOOP = "closed loop", "open, constant rate"
 SELF_COMPARISON = ("A", "A again")  # the arm names of the A/A test, which compares a server with itself
 ACCESS_PATH_LABEL, POLICY, ROUTE = "way to them", "policy", "route"
-ROUND_ROBIN: Policy = "round-robin"  # the default balancing policy; also the baseline route, without a balancer
+ROUND_ROBIN: Policy = "round-robin"  # the default balancing policy; also the routing experiment's baseline arm
 _RELATIVE_TOLERANCE = 0.01  # loads within 1 % count as equal, because a ramped load's mean users and rate vary
 
 
@@ -84,9 +84,9 @@ def _list_service_arm_pairs(settings: SettingsByArm) -> list[tuple[str, str]]:
 def pair_read_arms_with_baselines(settings: SettingsByArm) -> list[ArmComparison]:
     """Choose a baseline for each arm of a read experiment, and return the resulting comparisons.
 
-    The arms are ordered: primary only, primary with more connections, then the others as given. For each arm, the
-    earlier arms are searched in that order for one that differs in exactly one setting. That one is the baseline. If
-    there is none, the first arm is the baseline.
+    The arms are ordered: primary only, primary with more connections, then the others as given. An arm's baseline is
+    the first arm before it that differs from it in exactly one setting. If there is no such arm, the baseline is the
+    first arm of all.
     """
     order = sorted(
         settings, key=lambda arm: (arm != PRIMARY_ONLY, arm not in (PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS))
@@ -122,7 +122,7 @@ def _get_block_settings(block: LoadBlock) -> Settings:
 
 def _get_routing_settings(block: LoadBlock) -> dict[str, Setting]:
     if isinstance(block, RouteBlock):
-        return {ROUTE: block.arm}  # Only the route is a setting here: all routes lead to the same replicas.
+        return {ROUTE: block.arm}  # Routing arms all read from the same replicas, so only the route differs.
     access_path = "through the service" if block.pools else "direct"
     return {NODES: ", ".join(block.nodes), ACCESS_PATH_LABEL: access_path, POLICY: block.policy or ROUND_ROBIN}
 

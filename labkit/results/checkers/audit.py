@@ -1,6 +1,6 @@
 """The data-loss audit: set arithmetic on the keys that were written and the keys that were read back.
 
-Each row in the writers' log (the *ledger*) is classified by its transaction's outcome and by whether it is present
+Each row in the client-side write log is classified by its transaction's outcome and by whether it is present
 afterwards:
 
     acknowledged, present     kept
@@ -14,8 +14,8 @@ An acknowledgement that came with the server's warning "canceling wait for synch
 acknowledged. In addition, DUPLICATED rows are present more than once, and UNEXPECTED rows were never sent.
 
 A verdict is `true` (the audit passed), `false` (it failed) or `unknown`. It is unknown if nothing was read back, if the
-rows were read before the last acknowledgement, if nothing was ever acknowledged, or if the ledger is corrupt (it has a
-key twice, and writers never reuse one). An audit that read nothing back never reports "0 lost".
+rows were read before the last acknowledgement, if nothing was ever acknowledged, or if the log is corrupt (a key
+appears twice, although writers never reuse keys). An audit that read nothing back never reports "0 lost".
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ def count_transactions_without_outcome(run: Run) -> int:
 
 
 def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | None:
-    """Return the keys read back from one node (`view`: promoted, other or old); None if they were not read."""
+    """Return the keys read back from the node with the role `view` in the failover; None if they were not read."""
     if not run.has_table("survivors", block, view):
         return None
     survivors = run.table("survivors", ["view", "key"], block, view)
@@ -176,9 +176,10 @@ def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | 
 
 
 def tabulate_lost_rows(run: Run, audit: DataLossAudit, block: int | None = None) -> pd.DataFrame:
-    """Return one row per lost key: key, node, and intent_ms and acknowledged_ms since the start of the run.
+    """Return one row per lost key, with its node and when it was sent (intent_ms) and acknowledged (acknowledged_ms).
 
-    If the failed primary's own rows were read, the frame also has xid, commit_lsn and commit_utc.
+    Times count from the start of the run. If the failed primary's own rows were read, the frame also has xid,
+    commit_lsn and commit_utc.
     """
     import pandas as pd  # imported late: the playground uses this module and does not need pandas
 
@@ -203,8 +204,8 @@ def tabulate_lost_rows(run: Run, audit: DataLossAudit, block: int | None = None)
 def count_lost_after_fault(writes: pd.DataFrame, lost: Keys, fault_ns: int) -> int:
     """Count the lost rows that were acknowledged after `fault_ns`.
 
-    labkit kills a server's processes one by one, so some may still acknowledge rows after the first signal. Those
-    rows would not have been acknowledged in an instantaneous crash.
+    labkit kills a server's processes one by one, so some backends may still acknowledge rows after the first signal.
+    Those rows would not have been acknowledged in an instantaneous crash.
     """
     late_writes = writes[(writes["outcome"] == "ok") & (writes["done_ns"] > fault_ns)]
     return int(np.isin(lost, collect_distinct_keys(late_writes)).sum())

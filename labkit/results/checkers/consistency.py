@@ -4,8 +4,8 @@ Test sessions write and read *registers*: rows that each hold a version number, 
 module detects long forks, and `session_guarantees` detects the other anomalies.
 
     stale-own-write         a session does not see what it wrote itself (read your writes)
-    older-than-before       a session sees something older than before (monotonic reads)
-    reply-before-original   a session sees a reply, but afterwards not the original (causal consistency)
+    older-than-before       a session reads an older version than it read earlier (monotonic reads)
+    reply-before-original   a session sees a write, then misses one that it depends on (causal consistency)
     long-fork               two snapshots disagree about which of two commits came first
     unseen-write            a read misses a write that was acknowledged longer ago than the run's staleness bound
 
@@ -133,7 +133,7 @@ def check_block_consistency(
 ) -> ConsistencyResult:
     """Detect the read anomalies in a finished block, and compute its rates and latencies (without the warm-up).
 
-    `primary_since` maps each node that was a primary to the time at which it became one, in ns since the run's epoch.
+    `primary_since` maps each node that was a primary to the time at which it became one, in ns since the run started.
     `levels` are the synchronous_commit levels, which were assigned to the sessions round-robin.
 
     Raises RunUnreadable if the run has no `sessions` table. If it has no `snapshots` table, long forks are not checked.
@@ -159,7 +159,7 @@ def check_row_consistency(
     primary_since: dict[str, int],
     levels: Sequence[SyncCommitLevel] = (),
 ) -> ConsistencyResult:
-    """Check the given rows of `sessions` and `snapshots`; see `check_block_consistency`."""
+    """Detect read anomalies in rows of the `sessions` and `snapshots` tables; see `check_block_consistency`."""
     ops, bound_ns = SessionOperations(sessions), int(bound_ms * 1e6)
     node = sessions["node"].astype("category")
     beyond_bound = session_guarantees.find_bounded_staleness_violations(ops, bound_ns)
@@ -169,7 +169,8 @@ def check_row_consistency(
         _summarize_anomaly("stale-own-write", missed_own_writes, ops, node),
         _summarize_anomaly("older-than-before", session_guarantees.find_non_monotonic_reads(ops), ops, node),
         _summarize_anomaly("reply-before-original", session_guarantees.find_causality_violations(ops), ops, node),
-        # A stale read counts as an anomaly only if it exceeds `bound_ms`, but the histograms cover all stale reads.
+        # A stale read counts as an anomaly only if it is more than `bound_ms` out of date. The histograms still cover
+        # all stale reads.
         _summarize_anomaly("unseen-write", beyond_bound, ops, node).with_changes(
             **_compute_staleness_fields(all_stale)
         ),
@@ -222,7 +223,7 @@ def _summarize_reads_after_write(
 def _compute_performance_fields(
     ops: SessionOperations, node: pd.Series[Any], measured_span_ns: tuple[int, int], primary_since: dict[str, int]
 ) -> dict[str, Any]:
-    """Return the throughput, latency and primary-share fields of `ConsistencyResult`."""
+    """Return the fields of `ConsistencyResult` for throughput, latency and the primary's share of the reads."""
     from_ns, to_ns = measured_span_ns
     is_measured = (ops.end_ns >= from_ns) & (ops.end_ns < to_ns)
     reads, commits = ops.reads[is_measured[ops.reads]], ops.writes[is_measured[ops.writes]]
@@ -276,7 +277,7 @@ def _summarize_anomaly(
 
 
 def _compute_staleness_fields(missed: StaleReads) -> dict[str, Any]:
-    """Return the staleness fields of `AnomalySummary`: histograms by versions and by time, and the maximum."""
+    """Return the staleness fields of `AnomalySummary`: histograms (in versions and in ms) and the worst case."""
     if not len(missed.reads):
         return {"versions": {}, "ms": {}, "worst_ms": None}
     ms = missed.stale_for_ns / 1e6

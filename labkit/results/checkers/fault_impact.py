@@ -24,7 +24,7 @@ At 100 requests/s the window has 50 requests, so each of two replicas should ser
 
 @dataclass(frozen=True)
 class RouteRequests:
-    """Requests of one route, in columns of equal length. Times are ns since the run's epoch."""
+    """Requests of one route, in columns of equal length. Times are ns since the run started."""
 
     asked_ns: npt.NDArray[np.int64]  # the intended send time
     latency_ns: npt.NDArray[np.int64]

@@ -25,7 +25,7 @@ SPEED_UNITS, SPEED_CPU = "speed_pieces_total", "speed_pieces_cpu_seconds_total"
 """The counters of `CpuSpeedProbe`: how often it has run its fixed computation, and the CPU time that this took."""
 COUNTERS = (BUSY, IDLE, STOLEN, PROCESS_CPU_SECONDS, SPEED_UNITS, SPEED_CPU)
 _MIN_DURATION_S = 1.0
-"""The shortest block whose CPU usage is judged on its own. Shorter blocks are averaged with their repetitions."""
+"""Blocks shorter than this are too short to measure CPU usage, so their repetitions are averaged."""
 
 CounterSeries = tuple[Sequence[int] | npt.NDArray[np.int64], Sequence[float] | npt.NDArray[np.float64]]
 """The samples of one counter, as two parallel sequences: (times in ns, ascending; values)."""
@@ -127,8 +127,9 @@ def _remove_counter_resets(
 ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]:
     """Return a counter's samples, adjusted so that the values start at 0 and never decrease.
 
-    With `restarts`, a decrease means that a server restarted and counts from zero again. Without it, a decrease counts
-    as no change. That suits the host's counters, which fall only through rounding or iowait accounting (proc(5)).
+    If `restarts` is true, a decrease means that a server restarted and counts from zero again. Otherwise a decrease
+    counts as no change, which suits the host's counters: they fall only through rounding or iowait accounting
+    (proc(5)).
     """
     times, values = np.asarray(series[0], dtype=np.int64), np.asarray(series[1], dtype=np.float64)
     steps = np.diff(values)

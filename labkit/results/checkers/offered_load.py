@@ -1,4 +1,4 @@
-"""Checks of whether the servers kept up with the offered load. If so, throughput does not show their capacity."""
+"""Checks of whether the servers kept up with the offered load. If they did, throughput understates their capacity."""
 
 from __future__ import annotations
 
@@ -65,8 +65,8 @@ def explain_why_limited_by_offered_load(blocks: Sequence[LoadBlock]) -> str | No
 def _kept_up_with_arrivals(blocks: Sequence[LoadBlock]) -> bool:
     """Return whether about as many requests completed after the warm-up as arrived in that time.
 
-    The number of arrivals is estimated: all requests, times the share of the load's duration that was measured. The
-    tolerance is 1 % plus two binomial standard deviations, and at most 10 %.
+    The number of arrivals is estimated: all requests × the fraction of the load's duration that came after the warm-up.
+    The tolerance is 1 % plus two binomial standard deviations, and at most 10 %.
     """
     arrivals = sum(block.requests for block in blocks)
     share = sum(block.measured_s for block in blocks) / sum((block.to_ns - block.from_ns) / 1e9 for block in blocks)

@@ -1,8 +1,8 @@
-"""Outages and split brain, computed from the acknowledgements in the writers' client-side log (the *ledger*).
+"""Outages and split brain, computed from the acknowledgements in the client-side write log.
 
 The functions here share two arguments:
 
-    writes   the ledger, with the columns key, rows, node, intent_ns, done_ns and outcome
+    writes   the log, one row per transaction: key, rows, node, intent_ns (sent), done_ns (response) and outcome
     present  the keys that were read back from the final primary; None if nothing was read back
 """
 
@@ -114,7 +114,7 @@ class PrimaryPeriod:
     last_ns: int
 
     def find_overlap_with(self, other: PrimaryPeriod) -> Span | None:
-        """Return the span in which both nodes were primaries; None if one may have succeeded the other."""
+        """Return the span in which both nodes were primaries; None if their periods need not have overlapped."""
         if self.node == other.node or self.last_ns <= other.first_ns or other.last_ns <= self.first_ns:
             return None
         begin, end = max(self.first_ns, other.first_ns), min(self.last_ns, other.last_ns)

@@ -28,7 +28,7 @@ Mask = np.ndarray[Any, np.dtype[np.bool_]]
 
 @dataclass(frozen=True)
 class TimedVersions:
-    """The version of a register that each of several operations wrote or read, and when, as parallel arrays."""
+    """Reads or writes as parallel arrays: each operation's register, time, version and row number."""
 
     register: Int64Array  # identifies the register, or the (session, register) pair in a per-session check
     at_ns: Int64Array
@@ -125,12 +125,12 @@ def find_bounded_staleness_violations(ops: SessionOperations, bound_ns: int = 0)
 def find_stale_reads(due: TimedVersions, returned: TimedVersions) -> StaleReads:
     """Find the reads that returned an outdated version of a register, in O(n log n).
 
-    `due` says from what time on each version must be visible. `returned` says when each read began and which version it
-    got. A read is stale if a newer version was already due when it began.
+    `due` holds the time from which each version must be visible. `returned` holds each read's start time and the
+    version that it got. A read is stale if a newer version had to be visible when the read began.
     """
     register = _compute_dense_ranks(np.concatenate([due.register, returned.register]))
     versions, rank = np.unique(np.concatenate([due.version, returned.version]), return_inverse=True)
-    rank, ranks = rank + 1, len(versions) + 1  # Rank 0 means that the read need not see any version.
+    rank, ranks = rank + 1, len(versions) + 1  # Keep rank 0 free to mean "no version must be visible yet".
     is_read = np.arange(len(register)) >= len(due.register)
     order = np.lexsort((is_read, np.concatenate([due.at_ns, returned.at_ns]), register))
     # Compute the newest version that each read must see, as a running maximum. Adding `register * ranks` makes the

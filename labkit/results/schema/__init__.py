@@ -1,8 +1,8 @@
 """The pydantic models of the JSON files in a run directory.
 
-Files store fields under their names. An unset field is not written, and an unknown field from a newer labkit is kept.
+A field's name is its JSON key. An unset field is not written, and an unknown field from a newer labkit is kept.
 
-Import the models from this package, except events and answers, which come from their own modules.
+Import the models from this package, except the events and `Answer`, which come from their own modules.
 """
 
 # ruff: noqa: F403

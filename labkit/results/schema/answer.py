@@ -80,7 +80,7 @@ class Answer(StoredModel):
     sides: tuple[str, str] = ("", "")  # the names of the baseline (`before`) and the candidate (`value`)
     doubts: tuple[Caveat, ...] = ()  # warnings, most serious first; the first appears beside the run's conclusion
     next: tuple[FollowUp, ...] = ()
-    notes: tuple[str, ...] = ()  # further details that are in no table, as sentences
+    notes: tuple[str, ...] = ()  # further details that the tables do not show, as sentences
     problems: tuple[str, ...] = ()
 
     def __str__(self) -> str:

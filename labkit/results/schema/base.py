@@ -12,7 +12,7 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.errors import BadInput
 
 SCHEMA_VERSION = 1
-"""The format version of a run's files. It is raised when older labkit versions could not read new files."""
+"""The format version of a run's files. Increase it if a change makes new files unreadable to older versions."""
 
 Status = Literal["started", "measured", "complete", "failed"]
 STATUSES: tuple[Status, ...] = ("started", "measured", "complete", "failed")
@@ -34,7 +34,7 @@ VERDICT_DESCRIPTIONS: Mapping[Verdict, str] = {
     "false": "found lost or wrong rows",
     "unknown": "has no verdict",
 }
-"""The display text of each audit verdict. That of `false` avoids "failed": asynchronous replication may lose rows."""
+"""The display text of each audit verdict. `false` is not called "failed", as async replication may lose rows."""
 
 OUTCOMES = ("ok", "fail", "unknown")
 """A request's outcome for its client. unknown: the connection died or the deadline passed before the response."""
@@ -70,7 +70,7 @@ CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 class StoredModel(BaseModel, Mapping[str, Any]):
     """An immutable piece of a run's stored data. It keeps unknown fields that a newer labkit has added.
 
-    It is also a mapping of its JSON form: `block["arm"]`, `pandas.DataFrame(run.blocks)`.
+    It also acts as a read-only dict of its JSON form, so `block["arm"]` and `pandas.DataFrame(run.blocks)` work.
     """
 
     model_config = ConfigDict(frozen=True, extra="allow", ser_json_inf_nan="constants")

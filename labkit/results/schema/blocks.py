@@ -22,7 +22,7 @@ It is *saturated* if less than this share is idle."""
 
 @deprecation.accept_legacy_members(disturbed="has_interference")
 class HostCpu(StoredModel):
-    """The CPU usage of the machine that executed a run, in cores. The parts add up to `cores`; None means unknown."""
+    """The CPU usage of the machine that executed a run, in cores. The usages add up to `cores`; None means unknown."""
 
     cores: int
     servers: dict[str, float] | None  # servers on this machine, by node; None: some were not measured
@@ -60,15 +60,15 @@ class HostCpu(StoredModel):
 
 
 class Block(StoredModel):
-    """One unit of measurement in a run, such as a load or a trial. Its rows in the run's tables carry its number."""
+    """One period of load or one trial in a run. Its rows in the run's tables carry its number."""
 
     block: int  # the block's number, starting at 0
-    host_cpu: HostCpu | None = None  # CPU usage during the measured part; None: not measured
+    host_cpu: HostCpu | None = None  # CPU usage during the measurement, without the warm-up; None: not measured
     disturbed: bool | None = None  # whether other programs used enough CPU to affect the result; None: unknown
 
     @property
     def measured_span_ns(self) -> tuple[int, int] | None:
-        """The start and end of the measurement, without the warm-up, in ns since the run's epoch; None if absent."""
+        """The start and end of the measurement, without the warm-up, in ns since the run started; None if absent."""
         return None
 
     @property
@@ -81,7 +81,8 @@ class Block(StoredModel):
     def comparison_group_key(self) -> str:
         """The conditions that this block measures, as a string such as "ANY 1/on kill".
 
-        Repeated rounds or trials have the same string. It is the block's key in `planned` in run.json.
+        Repeated rounds or trials have the same string. run.json uses it as the key of `planned`, the planned block
+        counts.
         """
         return ""
 
@@ -100,7 +101,7 @@ class Block(StoredModel):
 
     @property
     def has_results(self) -> bool:
-        """Whether the block contributes to the results. Even an interrupted load can, if it got past its warm-up."""
+        """Whether the block contributes to the results. An interrupted load does if it got past its warm-up."""
         return self.is_complete
 
 
@@ -116,11 +117,13 @@ class BlockSchedulePosition(StoredModel):
     round: int  # numbered from 0; blocks of one round are compared with each other
     budget: str = ""  # cpu-budget only: `limited` if each node has a CPU quota, else `shared`
     node_cpus: float | None = None  # cpu-budget only: CPUs that each node may use; None: no limit
-    # The connections to each node if nodes have a CPU limit. None if all arms have the same total number instead.
+    # The number of connections per node, if nodes have a CPU limit. None if instead every arm has the same total number
+    # of connections.
     node_connections: int | None = None
     # The part of the experiment that the block belongs to. In max-throughput it is `doubling`, `bisection` or
-    # `confirmation`; in service, `pool size` or `policy`; in routing, the name of a condition. A short diagnostic round
-    # that changes one setting to find the bottleneck has the phase `intervention`.
+    # `confirmation`; in the service experiment, `pool size` or `policy`; in the routing experiment, the name of the
+    # condition under test. A short diagnostic round that changes one setting to find the bottleneck has the phase
+    # `intervention`.
     phase: str = ""
     intervention: Intervention | None = None  # the setting changed in a short diagnostic round
     pools: dict[str, int] = {}  # the HTTP service's connections to each node; empty: nodes were queried directly
@@ -153,22 +156,22 @@ class LoadStats(StoredModel):
     The *measured part* of a load is the time after its warm-up: [warm_until_ns, to_ns).
     """
 
-    from_ns: int  # the start of the load, in ns since the run's epoch
+    from_ns: int  # the start of the load, in ns since the run started
     warm_until_ns: int
     to_ns: int  # the end of the load
     requests: int  # all requests, including those before and after the measured part
     measured: int = 0  # requests completed in the measured part
     dropped: int = 0  # open loop only: requests that were never sent
-    generator_cpu_percent: float  # % of one core while measuring; with several generators, the busiest
+    generator_cpu_percent: float  # % of one core while measuring; with several generators, the highest value
     pool_busy_fraction: float  # share of connection time with a request in flight, in the measured part
     late_ns: int = 0  # open loop only: the most that the generator fell behind its request schedule
     interrupted: bool = False
     sqlstates: dict[str, int] = {}  # requests that did not succeed, by SQLSTATE
     problems: dict[str, str] = {}  # the first error message for each SQLSTATE
     host: str = ""  # the generator's host, if it ran on another machine
-    clock_offset_ns: int = 0  # how far that machine's clock is ahead; recorded times are already corrected
+    clock_offset_ns: int = 0  # how far the generator's clock is ahead of ours; recorded times are already corrected
     clock_bound_ns: int = 0  # the maximum error of `clock_offset_ns`
-    reported: GeneratorSummary | None = None  # the totals from a generator, such as k6, that logs no single requests
+    reported: GeneratorSummary | None = None  # the totals from a generator, such as k6, without per-request records
 
     @property
     def measured_s(self) -> float:
@@ -195,7 +198,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
 
     nodes: list[str]  # the nodes that served the load, directly or behind the service
     connections: dict[str, int]  # connections opened to each node, or to the service
-    shards: list[LoadStats] = []  # the statistics of each process, if the load ran in several
+    shards: list[LoadStats] = []  # the statistics of each load generator process, if there were several
     # Whether the block was discarded and rerun. That happens if other programs took too much CPU during this block, or
     # during a block that it is compared with.
     replaced: bool = False
@@ -216,7 +219,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
 
     @property
     def sample_weight(self) -> float:
-        """The number of real requests that each recorded one stands for: above 1 only for a sampled, imported log."""
+        """The number of real requests per recorded request. It exceeds 1 only for an imported log that is a sample."""
         return 1.0
 
     @property
@@ -228,7 +231,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         return True
 
     def explain_inconclusive_threshold(self, figure: str) -> str:
-        """Explain why this block cannot be checked against a threshold on `figure`; "" if it can.
+        """Explain why this block's data cannot decide a threshold on the metric `figure`; "" if it can.
 
         `figure` is `errors`, `latency` or `requests/s`.
         """
@@ -248,8 +251,8 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         that is inside the measured part.
 
         In an open loop, a request counts fully if it completed in the measured part, and otherwise not at all: there
-        are no waves, and a request that is still queued has not been served. An interrupted block is counted in the
-        same way, because its last responses are unknown.
+        are no waves, and a request that is still queued has not been served. An interrupted block is counted like an
+        open loop, because its last responses are unknown.
         """
         if self.vus is None or self.interrupted:
             return self.completed_mask(start_ns, latency_ns) * 1.0
@@ -316,7 +319,7 @@ class WriteStats(StoredModel):
 
 
 class Outage(WriteStats):
-    """The time in which no write was acknowledged, as seen by the writers. Times are ns since the run's epoch."""
+    """The time in which no write was acknowledged, as seen by the writers. Times are ns since the run started."""
 
     last_before_ns: int | None  # the last acknowledgement by the initial primary
     first_after_ns: int | None  # the first acknowledgement by any other node
@@ -368,8 +371,8 @@ class SurvivingNodeState(StoredModel):
     role: str = "replica"  # older runs did not record the role
     on_disk: int | None = None  # the end of the WAL in its pg_wal, if the server reported no LSN
     delayed: bool = False  # whether the replica delays replay (recovery_min_apply_delay)
-    # Setting -> the value that this replica needs. Replay pauses while a setting such as max_connections is lower than
-    # on the primary.
+    # The settings that are too low on this replica, each with the required value. Replay pauses while a setting such as
+    # max_connections is lower than on the primary.
     lacks: dict[str, int] = {}
     stray: bool = False  # whether the node's WAL has diverged from the primary's history
 
@@ -410,7 +413,7 @@ class AuditRowCounts(StoredModel):
 class AuditedBlock(Block, ReplicationFields, Outage):
     """The fields common to all failover trials: the write load, the injected fault, and the data-loss audit.
 
-    Times are ns since the run's epoch.
+    Times are ns since the run started.
     """
 
     fault: str
@@ -418,7 +421,7 @@ class AuditedBlock(Block, ReplicationFields, Outage):
     old: str  # the primary at the time of the fault
     new: str | None  # the primary at the end of the trial; None: there was none
     fault_ns: int
-    signalled_ms: float | None = None  # how long it took to signal all of the server's processes, if known
+    signalled_ms: float | None = None  # how long it took to send the signal to all of the primary's processes
     from_ns: int  # when the writers started
     to_ns: int  # when the writers stopped
     cut_off: int = 0  # transactions without an outcome, because their generator was killed
@@ -428,13 +431,13 @@ class AuditedBlock(Block, ReplicationFields, Outage):
     views: list[View]  # the nodes whose rows were read back
     verdict: Verdict
     reason: str
-    counts: AuditRowCounts | None  # None: not read back
+    counts: AuditRowCounts | None  # None: the rows were not read back from the server
     back_ns: int | None = None  # when the old primary had come back as a replica
-    took_s: float | None = None  # the whole trial, including the creation of a new cluster if there was one
+    took_s: float | None = None  # the trial's duration, including any time spent creating a new cluster
 
     @property
     def measured_span_ns(self) -> tuple[int, int]:
-        """The time from the writers' start to the fault. After the fault, the killed server has no CPU counters."""
+        """The span from the writers' start to the fault. It ends there because a killed server has no CPU counters."""
         return self.from_ns, self.fault_ns
 
 

@@ -20,7 +20,7 @@ class ExampleOperation(StoredModel):
     did: Literal["wrote", "read"]
     node: str
     versions: dict[int, int]  # register key -> the version written or read; 0: the register did not exist
-    start_ns: int  # since the run's epoch
+    start_ns: int  # since the run started
     end_ns: int
 
 
@@ -48,7 +48,7 @@ class ReadsAfterWrite(StoredModel):
 
     level: SyncCommitLevel
     reads: int
-    missed: int  # reads that did not show the write
+    missed: int  # reads that returned an older version than the session had just written
     pause_p50_ms: float  # from the commit's acknowledgement until the read began
     both_p50_ms: float | None = None  # from sending a write until the following read returned; None: not measured
     both_p99_ms: float | None = None
@@ -65,11 +65,11 @@ class NodeAvailabilityInterval(StoredModel):
 
 
 class ConsistencyResult(StoredModel):
-    """The result of labkit.results.checkers.consistency for a block. Rates and latencies cover the measured part."""
+    """A block's read anomalies (see labkit.results.checkers.consistency), and its rates and latencies after warm-up."""
 
     reads: int  # successful reads
     commits: int  # acknowledged commits
-    snapshots: int  # number of observers' snapshots of all shared registers
+    snapshots: int  # the number of queries in which an observer session read all shared registers
     reads_per_s: float
     read_p50_ms: float | None  # None: no read succeeded
     read_p99_ms: float | None
@@ -97,7 +97,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
     """A read-consistency block: sessions write registers and read them back, under one policy and scenario.
 
     Observers (read-only sessions) read all shared registers in one query, on every node that the policy may read from.
-    The rows are in the tables `sessions` and `snapshots`. Times are ns since the run's epoch.
+    The rows are in the tables `sessions` and `snapshots`. Times are ns since the run started.
     """
 
     policy: names.ReadPolicy
@@ -120,7 +120,7 @@ class ConsistencyBlock(Block, ConsistencyResult):
     gone: list[str] = []  # servers that became unresponsive or restarted, for a reason other than the scenario
     sqlstates: dict[str, int] = {}  # operations that did not succeed, by SQLSTATE
     problems: dict[str, str] = {}  # the first error message for each SQLSTATE
-    generator_cpu_percent: float | None = None  # % of the one core that all sessions share; None: not measured
+    generator_cpu_percent: float | None = None  # CPU usage of all sessions, in % of one core; None: not measured
     interrupted: bool = False
 
     @property

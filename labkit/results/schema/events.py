@@ -15,7 +15,7 @@ from labkit.results.schema.base import StoredModel
 CONTROL_ROWS = 20_000
 """The number of rows that the *control query* generates and counts. It reads no table, so it measures CPU speed."""
 MIN_EXPLAIN_EXECUTIONS = 6
-"""The minimum number of EXPLAIN executions on each server for a confidence interval."""
+"""A confidence interval needs at least this many EXPLAIN executions on each server."""
 
 
 class StatementTimings(StoredModel):
@@ -27,8 +27,8 @@ class StatementTimings(StoredModel):
     node: str
     plan: tuple[str, ...]  # the plan nodes from the top down, indented by depth
     took_ms: tuple[float, ...]
-    # The time of the CPU-only control query after each execution, per `CONTROL_ROWS` rows. The query is sized to run
-    # about as long as the statement.
+    # After each execution, a CPU-only control query runs for about as long as the statement did, to measure CPU speed.
+    # These are its durations, scaled to `CONTROL_ROWS` rows.
     control_ms: tuple[float, ...]
     hit: int  # pages found in shared_buffers
     read: int  # pages read from outside shared_buffers
@@ -52,7 +52,7 @@ class Event(StoredModel):
     """The base class of events. `t_ns` is set when the event is recorded."""
 
     kind: str
-    t_ns: int = 0  # when the event was recorded, since the run's epoch
+    t_ns: int = 0  # when the event was recorded, since the run started
     text: ClassVar[str] = ""  # the template of the description, such as "{node} is the primary"
 
     def describe(self) -> str:
@@ -100,7 +100,7 @@ class UserOperation(Event):
 
     kind: str = "operation"
     what: str  # such as `kill pg1`
-    at_ns: int  # when the operation began, since the run's epoch; `t_ns` is when it ended
+    at_ns: int  # when the operation began, since the run started; `t_ns` is when it ended
 
 
 class InsertWorkloadTarget(Event):
@@ -108,7 +108,7 @@ class InsertWorkloadTarget(Event):
 
     kind: str = "inserting"
     table: str
-    load: str  # identifies this run's rows, which have this value in their column `load`
+    load: str  # the value in the table's column `load` that marks the rows written by this run
     system_identifier: str  # the cluster's identifier, from pg_control_system()
 
 
@@ -142,7 +142,7 @@ class FaultRemoved(TrialEvent):
 
 
 class ClusterHealthy(TrialEvent):
-    """The wait for a healthy cluster has ended. `lacks` is empty on success, and otherwise says what is still wrong.
+    """labkit stopped waiting for the cluster to become healthy. `lacks` says what is still wrong; empty on success.
 
     Healthy means that there is one primary, all other nodes follow it, and the failover manager agrees.
     """
@@ -166,7 +166,7 @@ class ServerStalled(Event):
 
     kind: str = "stall"
     node: str
-    from_ns: int  # since the run's epoch
+    from_ns: int  # since the run started
     to_ns: int
 
 
@@ -238,7 +238,7 @@ class CommitLatencies(Event):
 
     kind: str = "commits"
     level: SyncCommitLevel
-    synchronous: str  # the synchronous replica that the commits may wait for
+    synchronous: str  # the synchronous replica; whether commits wait for it depends on `level`
     latency_ms: list[float]
     seconds: float  # the total duration, including pauses between commits
 
@@ -301,7 +301,7 @@ StopReason = Literal["within_percent", "time_limit_s", "rounds"]
 
 
 class StoppingRuleReached(Event):
-    """The run has measured its last round. `why` names the limit that was reached."""
+    """The run has measured its last round. `why` is the reason: target precision, time limit or round limit."""
 
     kind: str = "rounds_ended"
     why: StopReason
@@ -315,7 +315,7 @@ class StatementExplained(Event):
     """A script's statement, run with EXPLAIN alternately on the primary and on a replica."""
 
     kind: str = "explained"
-    statement: str  # the script's name, with the line number if it has several statements
+    statement: str  # the script's name, with the line number if the script has several statements
     primary: StatementTimings
     replica: StatementTimings
 

@@ -27,7 +27,7 @@ class ImportedBlock(LoadBlock):
     paced: bool = False  # whether the log shows that requests were sent at a target rate (open loop)
     waits_recorded: bool = False  # If false, the log has no wait times, and wait_ns is -1.
     errors_recorded: bool = True  # If false, the log does not record which requests failed.
-    # The metrics, such as `latency`, that cannot be checked against a threshold from this log, each with the reason.
+    # Metric (such as `latency`) -> why this log cannot show whether a threshold on that metric is met.
     undecided: dict[str, str] = {}
     doubts: list[str] = []  # warnings about the reliability of the log's measurements
     remarks: list[str] = []  # notes on how the log was parsed and what was left out

@@ -8,7 +8,7 @@ from labkit.results.schema.blocks import AuditedBlock
 
 
 class PhaseReached(StoredModel):
-    """The end of a failover phase, according to the manager's log. Times are ns since the run's epoch."""
+    """The end of a failover phase, according to the manager's log. Times are ns since the run started."""
 
     phase: names.FailoverPhase
     at_ns: int
@@ -22,7 +22,7 @@ class ManagerPreset(StoredModel):
     Attributes:
         promises: fault -> the expected (shortest, longest) outage, in seconds.
         phases: fault -> failover phase -> the expected (shortest, longest) time from the fault to the phase's end.
-        source: the document from which these times are derived. Both mappings are empty if nothing is documented.
+        source: the document from which these times are derived. Without one, `promises` and `phases` are empty.
     """
 
     manager: names.Manager
@@ -30,7 +30,7 @@ class ManagerPreset(StoredModel):
     title: str  # the display name
     store: str  # the DCS in which the manager keeps the cluster state
     version: str | None = None  # None: not known
-    timings: dict[str, int] = {}  # the manager's timing settings, by its own names for them
+    timings: dict[str, int] = {}  # the manager's timeouts and intervals, under the manager's own setting names
     promises: dict[str, tuple[float, float]] = {}
     phases: dict[str, dict[names.FailoverPhase, tuple[float, float]]] = {}
     source: str = ""
@@ -47,7 +47,7 @@ class FaultKind(StoredModel):
 class SkippedCase(StoredModel):
     """A requested part of the experiment that could not be run."""
 
-    what: str  # what was skipped: a manager, a preset, a fault or a mode, or a combination
+    what: str  # what was skipped: a manager, timing preset, fault or replication mode, or a combination
     reason: str
 
 
@@ -89,7 +89,7 @@ class ManagedFailoverBlock(AuditedBlock):
 
     manager: names.Manager
     preset: str
-    timings: dict[str, int]  # the manager's timing settings, by its own names for them
+    timings: dict[str, int]  # the manager's timeouts and intervals, under the manager's own setting names
     postgresql: str  # the PostgreSQL version
     healed_ns: int | None = None  # when the fault was removed: a paused agent resumed, or a link restored
     phases: list[PhaseReached] = []

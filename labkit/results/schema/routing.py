@@ -19,7 +19,8 @@ class FaultImpact(StoredModel):
     requests: int  # the requests scheduled between the fault and the end of the trial
     errors: int  # how many of the `requests` failed
     hanging: int  # requests that took longer than a second, whether or not they succeeded
-    # How long requests failed or hung: the total length of the 0.1 s intervals in which such a request was scheduled.
+    # How long the disruption lasted. Time is cut into 0.1 s intervals, and an interval counts if a request that was
+    # scheduled in it failed or hung.
     bad_s: float
     longest_s: float
     misled: float | None
@@ -35,13 +36,13 @@ class FaultImpact(StoredModel):
 class RouteBlock(LoadBlock):
     """One load on one route. In a trial, all routes are loaded at the same time and experience the same fault.
 
-    Times are ns since the run's epoch.
+    Times are ns since the run started.
     """
 
     trouble: names.RouteFault | None = None  # the trial's fault; None: measured in normal operation
     node: str | None = None  # trials only: the faulted node
     trouble_ns: int | None = None  # trials only: the time just before the fault
-    back_ns: int | None = None  # trials only: when the node served again
+    back_ns: int | None = None  # trials only: when the faulted node came back
     through: FaultImpact | None = None  # trials only: the fault's impact on this route
 
     @property

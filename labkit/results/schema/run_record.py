@@ -180,7 +180,7 @@ class SettingDifference(StoredModel):
     @model_validator(mode="before")
     @classmethod
     def _from_text(cls, stored: Any) -> Any:
-        """Accept the format of older runs, which stored the three fields as one string."""
+        """Accept the format of older runs, which stored one string such as `connections: 32 → 64`."""
         if not isinstance(stored, str):
             return stored
         setting, colon, values = stored.partition(": ")
@@ -194,7 +194,7 @@ class SettingDifference(StoredModel):
 
 
 class ArmComparison(StoredModel):
-    """Two arms that are compared, and what differs between them. If several things differ, the cause is unknown."""
+    """Two arms that are compared, and what differs between them. With several differences, no cause can be named."""
 
     arm: str
     against: str
@@ -227,7 +227,8 @@ class RunRecord(StoredModel, Generic[B]):
     label: str = ""  # the user's name for the run; repeats of one measurement share it
     note: str = ""  # the user's free-text note
     blocks: list[B] = []
-    # `Block.comparison_group_key` -> planned number of blocks. None if the run decides as it goes, or recorded no plan.
+    # The planned number of blocks for each measured condition (`Block.comparison_group_key`). None if the number
+    # depends on the run's results, or if no plan was recorded.
     planned: dict[str, int] | None = None
     digests: dict[str, str] | None = None  # Parquet file -> its digest; None: the run predates digests
     events: AppendOnlyFileDigest | None = None  # the digest of events.jsonl; None: the run predates digests
@@ -243,7 +244,7 @@ class RunRecord(StoredModel, Generic[B]):
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
     dataset: SeedingStats | None = None
     comparisons: list[ArmComparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
-    # Measurements that alternate between the arms in short time slices. They give the throughput differences.
+    # Measurements that alternate between the arms in short time slices, used to compare the arms' throughput.
     interleaved: list[InterleavedResult] = []
     replication: list[ReplicationStatRow] = []  # pg_stat_replication before the load
     replication_after: list[ReplicationStatRow] = []
@@ -337,7 +338,7 @@ BLOCK_CLASSES: dict[str, type[Block]] = {
     IMPORTED: ImportedBlock,
     LOAD_TEST: LoadBlock,
 }
-"""Experiment -> its block class. Other experiments use Block, which has a number and keeps any other fields."""
+"""Experiment -> its block class. Unlisted experiments use the base class Block, which keeps unknown fields."""
 
 
 @functools.cache

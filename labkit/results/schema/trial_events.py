@@ -21,7 +21,7 @@ class StepEvent(TrialEvent):
 
     caption: ClassVar[str] = ""  # the default result of `label()`
     mark: ClassVar[str] = ""  # the event's label in the outage chart; empty if the chart omits the event
-    # For an event that is not stored in events.jsonl: the name of the field of the trial's block that holds its time.
+    # Some events are not stored in events.jsonl. For those, this names the TrialBlock field with the event's time.
     time_field: ClassVar[str] = ""
 
     def label(self) -> str:
@@ -70,8 +70,8 @@ class FaultInjected(StepEvent):
     kind: str = "fault"
     fault: str
     node: str
-    at_ns: int  # the time just before the fault, since the run's epoch
-    signalled_ms: float | None = None  # how long it took to signal all of the server's processes
+    at_ns: int  # the time just before the fault, since the run started
+    signalled_ms: float | None = None  # how long it took to send the signal to all of the primary's processes
     text = "{node} is lost: {fault}"
     caption = "the primary is lost"
     mark = "lost"
@@ -82,12 +82,12 @@ class FailureDetected(StepEvent):
 
     kind: str = "detected"
     node: str
-    reason: str  # how the open connection ended and why a new one failed, separated by "; "
+    reason: str  # why the existing connection to the primary broke and why reconnecting failed, separated by "; "
     caption = "detected: the primary accepts no connections"
     mark = "noticed"
 
     def describe(self) -> str:
-        """Describe how the open connection ended and why a new one failed, using libpq's messages."""
+        """Describe why the existing connection to the primary broke and why reconnecting failed, in libpq's words."""
         first, _, second = self.reason.partition("; ")
         new = second.splitlines()[0] if second else "not tried"
         details = ["existing connection: " + first.splitlines()[0], f"new connection: {new}"]
@@ -196,10 +196,10 @@ class CandidatePromoted(StepCompleted):
 
 
 class SettingsRepaired(StepCompleted):
-    """Inherited settings that would block the new primary were corrected."""
+    """The new primary's synchronous replication settings were adjusted to the replicas that are left."""
 
     kind: str = "repair"
-    settings: dict[str, str | None]  # the changed settings; None: reset
+    settings: dict[str, str | None]  # setting -> its new value; None: the setting was reset
     found: dict[str, str] = {}  # the previous values; empty in older runs, which did not record them
 
     def describe(self) -> str:
