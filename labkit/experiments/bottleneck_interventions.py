@@ -1,7 +1,7 @@
 """Short extra rounds that find the bottleneck of a read load.
 
-Each round tries several interventions. An intervention changes one factor, such as the number of connections. If
-throughput then rises, that factor was the bottleneck.
+Each round reruns the load several times, each time with one factor changed, such as the number of connections. The code
+calls such a change an intervention. If it raises throughput, that factor was the bottleneck.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ Fewer rounds would widen the confidence interval. More rounds would make each me
 share a fixed time budget.
 """
 MIN_ROUNDS = 3
-"""The fewest rounds that give a confidence interval. If time runs out, the search stops after this many."""
+"""The fewest rounds that give a confidence interval. The bottleneck search runs these even if it is out of time."""
 MIN_SECONDS_PER_ARM = 9.0
 """The minimum time spent searching for the bottleneck of one workload on one arm."""
 # Each measurement gets a time slot: 17 % is warm-up, 38 % is measured, and the rest is left for startup and connecting.
@@ -47,9 +47,11 @@ _WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38
 def rerun_with_one_factor_changed(
     reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: BottleneckDiagnosisParameters
 ) -> None:
-    """Rerun the planned loads in short rounds, changing one factor at a time, for about `interventions_s` in total.
+    """Find bottlenecks by rerunning the planned loads in short rounds, changing one factor at a time.
 
-    Start with the first arm, and continue with the others as time permits. For a sweep, use the highest user count.
+    The time budget is `p.interventions_s` seconds. Start with the first arm, and continue with the others as time
+    permits. For a concurrency sweep, rerun only the highest number of virtual users.
+
     Skip a load if the offered rate capped its throughput, requests failed, a node is down, or other programs used the
     machine. Raises LoadInterrupted.
     """
@@ -142,7 +144,7 @@ def _plan_applicable_interventions(
     larger_pool: GeneratorPool | None,
     provider: ProviderName,
 ) -> dict[Intervention, ScheduledBlock[ServingNodes]]:
-    """Plan an unchanged control block, then one block per factor that can be changed, such as the connections."""
+    """Plan an unchanged control block, and one block per applicable change, such as doubling the connections."""
     interventions: dict[Intervention, ScheduledBlock[ServingNodes]] = {"nothing": planned}
     doubled = dataclasses.replace(planned.target_provider, connections=2 * planned.target_provider.connections)
     if all(count <= query_connection_limit(node, provider) for node, count in doubled.connections_by_node):
@@ -171,7 +173,7 @@ def _open_pool_with_extra_generator(reads: PreparedReadLoad) -> Iterator[Generat
         return
     with GeneratorPool(reads.generators.shards + 1) as larger_pool:
         reads.sampled_pids.extend(larger_pool.pids)
-        reads.sampler.sample_now()  # keep the generators' startup CPU out of the intervention rounds
+        reads.sampler.sample_now()  # keep the generators' startup CPU out of the rounds that follow
         yield larger_pool
 
 

@@ -103,7 +103,7 @@ def check_connection_counts(p: ReadLoadParameters, arms: Mapping[Arm, ServingNod
 
 
 def query_connection_limit(node: Node, provider: ProviderName) -> int:
-    """Return how many connections a load may open to a node. On an attached server, that is half of the free ones."""
+    """Return how many connections a load may open to a node: on an attached server, half of its free connections."""
     if PROVIDER_DECLARATIONS[provider].owns_servers:
         return int(node.settings(["max_connections"])["max_connections"]) - SPARE_CONNECTIONS
     return server_limits.count_free_connections(node)[0] // 2

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _CACHE: WeakKeyDictionary[Run, dict[object, object]] = WeakKeyDictionary()
 
-# The folder of each experiment. `make generated` updates this list.
+# The folder of each experiment. Update this list with `make generated`, not by hand.
 _FOLDERS = (
     # generated: experiments
     "read_scaling",
@@ -160,8 +160,8 @@ def find_changed_parameters(run: Run) -> dict[str, Scalar]:
     """Return the run's parameters that differ from their defaults, omitting any that labkit no longer has."""
     default_values = {} if run.experiment in RUN_KINDS else get_default_parameters(run.experiment)
     recorded = {name: value for name, value in run.parameters.items() if name in default_values and name != "run_id"}
-    # labkit never records shell commands, so a command in run.json is untrusted. Mask it, because users paste the
-    # rerun command into a shell.
+    # labkit never records parameters that hold shell commands, so someone else put any such value into run.json. Mask
+    # it, because these parameters go into the rerun command, which users paste into a shell.
     recorded |= {
         name: sensitive_parameters.NOT_RECORDED
         for name in sensitive_parameters.COMMAND_PARAMETERS
@@ -198,9 +198,9 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
     A notebook shows the path as a link. Threshold verdicts passed as `judged` appear at the top. The page is
     written to the run's `derived/` directory, next to the executed notebook.
 
-    Raises any LabkitError from the report's cells, and RunUnreadable if no block finished. If the run's data is damaged
-    or incomplete, the error says what is wrong with it. The saved summary then marks all results as unknown, and any
-    older HTML report is removed.
+    Raises RunUnreadable if no block finished, and passes on any LabkitError from the report's cells. If the run's data
+    is damaged or incomplete, the error lists the damage. In that case any older HTML report is removed, and the saved
+    summary marks all results as unknown.
     """
     # Import the report renderer only here, so that listing the experiments does not load it.
     from labkit.analysis.report import report as pages
@@ -231,7 +231,7 @@ def report(run: Run, judged: ThresholdReport | None = None) -> Path:
 def render_report_to(run: Run, html: Path) -> Path:
     """Render the same page as `report` to the file `html`, without writing to the run's directory.
 
-    Raises BadInput if the file cannot be written, and the same errors as `report`.
+    Raises the same errors as `report`, or BadInput if the file cannot be written.
     """
     from labkit.analysis.report import report as pages
 

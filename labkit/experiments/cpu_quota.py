@@ -51,9 +51,10 @@ def adjustable_cpu_limits(cluster: Cluster) -> Iterator[Callable[[float | None],
 def choose_connections_per_node(serving: Mapping[Arm, ServingNodes], cpus: float, generators: int) -> int | None:
     """Choose the number of connections per node under a quota, or return None to leave the arms unchanged.
 
-    A throttled server spends more CPU per request the more connections it has. With the same total in every arm, the
-    primary alone would have twice as many connections as each of two replicas. The replicas would then seem more than
-    twice as fast. So under a small quota, every node gets the same number.
+    A throttled server spends more CPU per request the more connections it has. If all arms had the same total of
+    connections, a lone primary would have twice as many as each of two replicas. The two replicas together would then
+    seem more than twice as fast as the primary. So under a quota below one CPU, every node gets the same number of
+    connections.
 
     A quota of one CPU or more may not be the bottleneck. The arms then keep equal totals, so that they differ only in
     their nodes.

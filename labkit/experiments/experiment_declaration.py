@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # imports pandas, which the parameter modules must not load
 
 @dataclass(frozen=True)
 class Experiment:
-    """An experiment's parameter class, question and other metadata, with access to its modules."""
+    """An experiment's parameter class, research question and other metadata, with access to its modules."""
 
     parameters: type[ServerParameters]
     question: str

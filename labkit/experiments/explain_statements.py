@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 EXPLAIN_BUDGET_S = 4.0
 """The time budget for explaining all statements of a run."""
 EXPLAIN_EXTRA_BUDGET_S = 30.0
-"""Extra time for slow statements, divided evenly among all statements.
+"""Time in addition to EXPLAIN_BUDGET_S, for slow statements. It is divided evenly among all statements.
 
-A statement uses its share of this time only if it has not yet run often enough for a confidence interval.
+A statement uses its share only until it has run often enough for a confidence interval.
 """
 MAX_STATEMENTS = 4
 """The maximum number of statements that are explained per run."""
@@ -114,9 +114,9 @@ def record_primary_replica_comparison(
 ) -> None:
     """Record the shared_buffers hits and page reads of a primary and a replica during the load.
 
-    `pages` holds the buffer counters from before and after the load. `crowds` enables a CPU speed test, which runs only
-    if the two nodes differed in throughput. The test times a CPU-only query on both nodes, in as many concurrent
-    sessions as the load used.
+    `pages` holds the buffer counters from before and after the load. If `crowds` is true and the two nodes differed in
+    throughput, also compare their CPU speed: time a CPU-only query on each, in as many concurrent sessions as the load
+    used.
     """
     sessions, times = _choose_cpu_test_session_count(run, *nodes) if crowds else 0, [tuple[float, ...]()] * len(nodes)
     with contextlib.suppress(BadInput, ClusterError):
@@ -157,7 +157,7 @@ def record_explain_results(
     """Run EXPLAIN ANALYZE on the most frequent read-only statements of `load`, and record the results in the run.
 
     If a statement cannot be explained, record the reason instead of raising an error. `per_s` is the load's rate limit,
-    in scripts per second. Each statement is explained at no more than its share of that rate.
+    in scripts per second. EXPLAIN ANALYZE repeats a statement no faster than the load would send it at that rate.
     """
     try:
         timeout_s = server_limits.choose_statement_timeout_ms([primary, replica], timeout_s) / 1000

@@ -1,4 +1,4 @@
-"""Comparison of a read load's arms in short alternating time slices, which parameters and reports call turns."""
+"""Comparison of a read load's arms in short alternating time slices. Parameters and reports call a slice a turn."""
 
 from __future__ import annotations
 

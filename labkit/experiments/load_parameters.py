@@ -222,7 +222,7 @@ class SearchWorkloadParameters(ReadLoadParameters):
 
 
 class InterferenceRetryParameters(ReadLoadParameters):
-    """Parameters of a read load whose rounds are repeated if other programs disturbed them."""
+    """Parameters of a read load whose rounds are repeated if other programs used CPU during them."""
 
     repeat_disturbed: int = param(
         2, "maximum number of rounds per load that are repeated because other programs disturbed them", low=0, high=100
@@ -290,7 +290,7 @@ def _collect_input_problems(name: str, read: Callable[[], object]) -> list[str]:
 
 
 def _check_setup(tables_from: str) -> None:
-    """Raise BadInput if `tables_from` is neither a positive scale nor a valid setup file. Empty is allowed."""
+    """Raise BadInput unless `tables_from` is a positive pgbench scale factor, a valid SQL setup file, or empty."""
     if tables_from.isdigit():
         if not int(tables_from):
             raise BadInput("a scale of 0 makes empty tables; use at least 1")
@@ -328,9 +328,10 @@ def find_connection_count_problems(
 
 
 def find_process_count_problems(processes: int, **shared: int) -> list[str]:
-    """Return a problem for each quantity that is too small to divide among `processes` load generators.
+    """Return a problem for each total, such as the virtual users, that is too small to split among the generators.
 
-    `shared` gives the quantities by parameter name, as in `vus=2`. A quantity of 0 is not checked.
+    `processes` is the number of load generators. `shared` gives the totals by parameter name, as in `vus=2`. A total of
+    0 is not checked.
     """
     return [
         f"processes: {processes} load generators cannot share {name}: {limit}; use at most {limit}"

@@ -1,4 +1,4 @@
-"""Planning and execution of a read load's rounds, including repeats of rounds that other programs disturbed."""
+"""Planning and execution of a read load's rounds, including repeats of rounds in which other programs used CPU."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ def plan_rounds(
 
 
 def measure_rounds(reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], repeats: int) -> None:
-    """Run the planned blocks, then repeat up to `repeats` rounds that other programs disturbed.
+    """Run the planned blocks, then repeat up to `repeats` rounds that were disturbed by other programs' CPU use.
 
     A round consists of one block per arm, all with the same load. A disturbed round is repeated on all arms under a new
-    round number, and the repeat replaces the original if it is undisturbed. Raises LoadError and LoadInterrupted.
+    round number. The repeat replaces the original, unless it was disturbed too. Raises LoadError and LoadInterrupted.
     """
     measure_rounds_incrementally(reads, [plan], repeats)
 

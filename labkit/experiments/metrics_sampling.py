@@ -16,7 +16,7 @@ from labkit.results.store import Run
 
 OTHER_RUN_PROCESSES = "beside"
 HOST_CPU_INTERVAL_S = 0.1
-"""The interval between samples of the host's CPU usage, which must resolve fractions of a second."""
+"""The interval between samples of the host's CPU usage. It is short, to measure periods of less than a second."""
 
 
 @contextlib.contextmanager
@@ -67,7 +67,10 @@ def _sample_and_record_host_cpu(run: Run, sampler: Sampler, block: int | None = 
 
 
 def record_host_cpu(run: Run, sampler: Sampler, only: int | None = None) -> None:
-    """Record the host's CPU usage, and whether other programs disturbed the block, in all blocks or in block `only`."""
+    """Record in each block the host's CPU usage, and whether other programs interfered.
+
+    If `only` is given, update only the block with that number.
+    """
     sampler.sample_now()
     counters = sampler.cpu_counters()
     if only is not None:

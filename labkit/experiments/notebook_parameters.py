@@ -27,7 +27,7 @@ OLD_NOTEBOOK_DEFAULTS: Mapping[str, Mapping[str, object]] = {
         "interventions_s": 10.0,
     },
 }
-"""Non-default values that the notebooks of earlier releases set, by experiment. These are not the user's edits."""
+"""Values that earlier releases shipped in each experiment's parameter cell. They do not count as edits by the user."""
 
 
 @dataclass(frozen=True)

@@ -60,15 +60,15 @@ def _build_figure_record(row: KeyFigure, arm_names: tuple[str, str]) -> dict[str
 
 
 def collect(folder: str | Path) -> pd.DataFrame:
-    """Collect the results of all executed notebooks below a folder, one row per value. The runs are not needed.
+    """Collect the results of all executed notebooks below a folder, one row per value. No run directory is read.
 
     The columns are:
 
     - notebook, run, experiment (str).
-    - valid, disturbed (bool): None if unknown.
+    - valid, disturbed (bool): whether the run is valid, and whether other programs used CPU; None if unknown.
     - problem (str): why the run is invalid or the notebook did not finish. A notebook without results gets one row
       with the reason.
-    - label, measure, unit (str): the quantity measured.
+    - label, measure, unit (str): the name of the summary's row, its metric (such as "p99, ms"), and the metric's unit.
     - value, low, high (float): the value and its 95 % confidence interval.
     - of, against (str): in a comparison, the names of the candidate and the baseline.
     - before (float): in a comparison, the baseline's value; `value` is the candidate's.

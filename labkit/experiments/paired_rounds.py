@@ -45,8 +45,8 @@ class PairedRoundsParameters(InterferenceRetryParameters):
     def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
         """Lengthen rounds that are too short.
 
-        First lower `rounds`, but not below 3. If that is not enough, raise `duration_s`. If the user has set
-        `duration_s`, lower `rounds` further instead.
+        A round lasts `duration_s` / `rounds` per arm, so first lower `rounds`, but not below 3. If that is not enough,
+        raise `duration_s`. If the user has set `duration_s`, lower `rounds` further instead.
         """
         yield from super().adjust_defaults()
         reason = f"because a round takes at least {self.min_block_s:g} s"
@@ -106,8 +106,8 @@ class InterleavingParameters(PairedRoundsParameters):
     def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
         """Adjust the defaults as the base class does, but without switching off the interleaving of arms.
 
-        The base class may lower `rounds` to fit a short duration. `interleaves_arms` would mistake that for a value set
-        by the user and become false, so `comparison` is then set to "turns".
+        The base class may lower `rounds` to fit a short duration. `interleaves_arms` would then assume that the user
+        had set `rounds`, and become false. To prevent this, set `comparison` to "turns", which forces interleaving.
         """
         interleaves = self.interleaves_arms
         yield from super().adjust_defaults()

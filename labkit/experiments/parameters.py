@@ -193,8 +193,8 @@ class Parameters(BaseModel):
     def replace(self, **changes: Any) -> Self:
         """Return a validated copy with these changes.
 
-        Defaults that `adjust_defaults` had adjusted are computed again from the new values. If `run_id` or
-        `resume` is already set, only the changed values must match the parameters of that recorded run.
+        Values that `adjust_defaults` chose are computed again from the new values. If `run_id` or `resume` already
+        names a recorded run, the changed values must match that run's parameters; the other values are not compared.
         """
         changes = {name: default for name, (default, _) in self._overridden_defaults.items()} | changes
         unrecorded = {
@@ -231,7 +231,7 @@ class Parameters(BaseModel):
         assert info.field_name is not None
         kind = cls.model_fields[info.field_name].annotation
         if kind in _TYPE_NAMES and not _is_coercible(kind, value):
-            raise PydanticKnownError("string_type")  # `_translate_validation_error` rewords this for `kind`
+            raise PydanticKnownError("string_type")  # `_translate_validation_error` names the expected type
         if kind is str:
             return str(value)
         if not isinstance(value, str):
@@ -241,9 +241,9 @@ class Parameters(BaseModel):
     @model_validator(mode="wrap")
     @classmethod
     def _validate_all(cls, values: Any, validate: ModelWrapValidatorHandler[Self], info: ValidationInfo) -> Self:
-        """Validate the single values and their combinations, and report all problems in one BadInput.
+        """Validate each value and the combinations of values, and report all problems in one BadInput.
 
-        The validation context, if set, names the values that the user chose explicitly. By default, all given values
+        `info.context`, if set, names the values that the user chose explicitly. By default, all given values
         count as explicit.
         """
         if isinstance(values, Mapping):  # null in JSON or YAML means the default
@@ -275,8 +275,8 @@ def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
     """
     values = p.as_dict()
     run_parameter = next((name for name in _RUN_REFERENCES if values.get(name)), None)
-    # If every parameter is given, the caller probably passed `as_dict()`. Not every value was then chosen on purpose,
-    # so check only those that differ from their defaults.
+    # If every parameter is given, the caller probably passed the result of `as_dict()` instead of choosing each value.
+    # In that case, check only the values that differ from their defaults.
     all_given, fields = names >= values.keys(), type(p).model_fields
     explicit = {
         name: value

@@ -31,8 +31,8 @@ def apply_preset(
 ) -> dict[str, Any]:
     """Replace the switch `quick` in `values` by the parameter values that it stands for.
 
-    If `quick` is true, unset parameters get their values from the experiment's quick.yaml, or from `short` if that is
-    given. Raises BadInput if `quick` is not a boolean, listing the problems of the other values too.
+    If `quick` is true, unset parameters get their values from the experiment's quick.yaml; pass `short` to use another
+    preset. Raises BadInput if `quick` is not a boolean. That error also lists any problems in the other values.
     """
     given = {name: value for name, value in values.items() if name != "quick"}
     try:
@@ -46,7 +46,7 @@ def apply_preset(
     if not enabled or given.get("run_id") or given.get("resume"):
         return given
     preset = dict(load_preset(parameter_class) if short is None else short)
-    if given.get("rounds") is not None:  # the user set `rounds`, so the preset must not switch to interleaved turns
+    if given.get("rounds") is not None:  # the user set `rounds`, so the preset must not interleave the arms
         preset = {name: value for name, value in preset.items() if name not in ("comparison", "turns_s")}
     with contextlib.suppress(BadInput):  # the caller reports invalid values later
         # Drop the preset's values that conflict with the given ones.

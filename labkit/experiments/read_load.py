@@ -67,7 +67,7 @@ def prepare_read_load(
 ) -> Iterator[PreparedReadLoad]:
     """Check the connection counts, seed and warm the users table, and yield the prepared load while sampling metrics.
 
-    The user's scripts use their own tables instead, and are validated on the servers first.
+    If the load consists of the user's pgbench scripts, validate them on the servers instead of seeding the users table.
 
     `seconds` is the expected duration and `doing` the label, both for the progress bar. `made`, if given, is called to
     create the load generators, instead of starting labkit's own. `beside` names extra processes and probes to sample.

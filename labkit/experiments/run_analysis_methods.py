@@ -143,7 +143,7 @@ def headline(run: Run) -> pd.DataFrame:
     """Return the main results of any run, one row per workload and arm. The frame is empty if nothing was measured.
 
     Every run has the columns workload, arm (str), requests_per_s and p99_ms (float). The other columns depend on the
-    experiment; `frames.headline` lists those of a read load.
+    experiment; for a read load, see the docstring of `frames.headline`.
 
     Unlike `run.table()`, this combines all rates of a max-throughput run, or all steps of a sweep, in one row per arm.
     """

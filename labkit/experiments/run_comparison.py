@@ -43,7 +43,7 @@ RowKey = tuple[str, str, float]
 """The key of a result row: workload, arm, and number of users (0 unless the run is a concurrency sweep)."""
 _METRICS = (*METRICS, "rto_ms", "lost", "losing", "crashes")
 _METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto_ms", "rto_p50_ms"))
-"""Pairs of (metric, the name that some experiments give its column). If a table has two aliases, the first wins."""
+"""(metric, alias) pairs for experiments that use another column name. If a table has two aliases, the first is used."""
 
 
 def compare(
@@ -53,9 +53,10 @@ def compare(
 
         assert labkit.compare(before, after).loc["p99_ms", "relative_high"].max() < 0.1
 
-    There is one row per metric, workload and arm that both have. The index is the metric: requests_per_s, p99_ms,
-    rto_ms, lost and others. If each has a single arm, as failovers do, they are compared even if the arms differ.
-    Otherwise a warning names the arms that a run lacks. A sweep has one row per step, and the column vus.
+    The result has one row per metric, workload and arm that baseline and candidate share. The index is the metric:
+    requests_per_s, p99_ms, rto_ms, lost and others. If baseline and candidate each have a single arm, as failover runs
+    do, the two arms are compared even if they differ. Otherwise a warning names the arms that a run lacks. A
+    concurrency sweep has one row per number of virtual users, given in the column vus.
 
     Columns:
         workload, arm: str.
@@ -69,8 +70,8 @@ def compare(
     If both have three or more runs, the unit is "run" and the limits are a 95 % confidence interval. With fewer, the
     unit is "round" (a round or a trial), and a warning says that the limits exclude the noise between runs.
 
-    In three cases the limits are -1 and inf, so that an assertion on them fails: n is below three, the unit is "round"
-    and a run was disturbed, or a value is 0.
+    The limits are -1 and inf, so that an assertion on them fails, in three cases: n is below three; a value is 0; or
+    the unit is "round" and other programs used CPU during a run.
 
     Raises BadInput if the runs belong to different experiments, have nothing in common, or are incomplete or invalid. A
     run that lost rows is compared even if it is invalid; the limits are then -1 and inf.
@@ -108,7 +109,7 @@ def compare(
 
 
 def _find_caller_stacklevel() -> int:
-    """Return the `stacklevel` of the first frame outside labkit. It varies, because `labkit.compare` forwards calls."""
+    """Return the `stacklevel` that attributes a warning to the first caller outside labkit, at any call depth."""
     names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return next((level for level, name in enumerate(names) if not name.startswith("labkit.")), 1)
 

@@ -165,7 +165,8 @@ def _check_no_ha_manager_interferes(p: ServerParameters) -> None:
 def _show_startup_progress(p: ServerParameters, servers: int | None = None) -> contextlib.AbstractContextManager[None]:
     if not providers.get_provider(p.provider).declaration.owns_servers:
         return show_step_in_notebook("connecting to your servers", about_s=2)
-    # "starting" fits both cases: creating the servers, and restarting those that an earlier run left behind.
+    # The label says "starting" to cover two cases: creating the servers, and restarting those that an earlier run left
+    # behind.
     label = f"starting {format_quantity(servers, 'server')}" if servers else "creating new servers"
     return show_step_in_notebook(label, about_s=5 if p.provider == EMBEDDED.name else 15)
 

@@ -18,7 +18,7 @@ def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], l
 
     `a` and `b` are the names of two notebook parameters, whose values name the runs. If the values are "previous" and
     "latest" and those runs cannot be compared, use the user's newest comparable pair, or else labkit's sample runs.
-    Raises BadInput for an invalid selection, such as a misspelt parameter, and RunNotFound or RunUnreadable if a run
+    Raises BadInput for an invalid selection, such as a misspelt parameter. Raises RunNotFound or RunUnreadable if a run
     cannot be opened.
     """
     names = notebook_parameters.read_required_parameters(namespace, a, b)

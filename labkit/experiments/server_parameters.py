@@ -94,9 +94,9 @@ def find_sync_mode_problems(name: str, modes: Iterable[SyncReplicationSetting], 
 
 
 def list_required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dict[type, str]:
-    """Return the provider capabilities needed to inject `faults`, in the format of `required_capabilities`.
+    """Return the provider capabilities needed to inject `faults`, each with the first fault that needs it.
 
-    `name` is the parameter that lists the faults. Each capability maps to its first fault, as in "faults: kill".
+    The fault is prefixed with `name`, the parameter that lists the faults, as in "faults: kill".
     """
     return {
         REQUIRED_CAPABILITY.get(fault.does, SupportsServerControl): f"{name}: {fault}" for fault in reversed(faults)

@@ -33,7 +33,7 @@ def expect(
     against: RunReference | Sequence[RunReference] = (),
     strict: bool = False,
 ) -> ThresholdReport:
-    """Judge each threshold by a run's 95 % confidence interval. The verdict is held, broken, or cannot tell.
+    """Check thresholds against a run's 95 % confidence intervals. Each verdict is "held", "broken" or "cannot tell".
 
         assert labkit.expect(run, "p99 < 50 ms", "errors < 0.1 %", "replicas: requests/s > +20 %")
         assert labkit.expect("with index", "p99 < +10 %", against="before")

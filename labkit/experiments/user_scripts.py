@@ -223,7 +223,7 @@ def _suggest_missing_table_remedy(problems: Sequence[str], *, owned: bool) -> Re
 
 
 def _split_reads_and_writes(serving: ServingNodes, primary: Node) -> ServingNodes:
-    """Route reads to an arm's nodes and writes to the primary. The arm's connections are divided among them all."""
+    """Route reads to an arm's nodes and writes to the primary. All these nodes share the arm's connections."""
     names = tuple(node.name for node in serving.nodes)
     nodes = serving.nodes if primary.name in names else [*serving.nodes, primary]
     return ReadWriteSplit(nodes, serving.connections, serving.policy, readers=names, writer=primary.name)
@@ -238,8 +238,8 @@ def build_connection_setup_statements(node: Node, timeout_s: float, *, writes: b
 def dry_run(p: ScriptParameters) -> str:
     """Describe which statements a run would send to which servers, after validating them as before a real load.
 
-    Each statement runs once, in a read-only transaction. None runs if `setup` would have to create tables first. Raises
-    BadInput listing every problem, and ClusterError.
+    Each statement runs once, in a read-only transaction. If the parameter `setup` would have to create tables first, no
+    statement runs. Raises BadInput listing every problem, or ClusterError.
     """
     if p.script_mix is None:
         raise BadInput(

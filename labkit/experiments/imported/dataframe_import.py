@@ -72,20 +72,20 @@ def from_requests(
 
         run = labkit.from_requests(frame, time="sent", latency="took", unit="ms", side="version")
 
-    The first six arguments name columns. Omit an argument if its column has the same name.
+    The arguments from `time` to `ok` name columns of `frame`. Omit an argument if its column has the same name.
 
     Args:
-        time: when a request began, or when it ended if `time_is="end"`. Dates, timedeltas, Unix times, or numbers in
-            `time_unit` or in the unit of the column's suffix, as in `time_ms`. Other numbers are read as seconds,
-            unless `unit` names another unit.
+        time: when a request began, or when it ended if `time_is="end"`. Dates, timedeltas, Unix times, or other
+            numbers. The unit of other numbers is `time_unit`, or the column's suffix, as in `time_ms`. It defaults to
+            seconds, but must be given if `unit` is not seconds.
         latency: timedeltas, or numbers in `unit` or in the unit of the column's suffix, as in `latency_ms`. It may be
             missing for a failed request.
         side: the variants to compare, called sides. Each is compared with `baseline`. The default baseline is the
             first category of an ordered column, else the side that ran first if the sides alternated, else the side
             of the first row.
-        round: independent repetitions. Without it, if the sides alternated, each side's nth stretch of requests is
-            its round n. A side with fewer than three rounds is split into time windows. These are correlated, so its
-            confidence intervals are widened.
+        round: the independent repetition that a request belongs to. Without this column, sides that ran in the order
+            A, B, A, B form one round per pair A, B. A side with fewer than three rounds is split into time windows.
+            Time windows are correlated, so that side's confidence intervals are widened.
         workload: kinds of requests, each with its own results.
         ok: whether the request succeeded. Without it, errors are unknown.
         warmup_s: the seconds to discard at the beginning of each round.
@@ -251,8 +251,8 @@ class _RequestColumnReader:
         if _UNIX_TIME_RANGE_S[0] < typical * guessed_ns / SECOND_NS < _UNIX_TIME_RANGE_S[1]:
             unit_ns = self._resolve_ns_per_unit("time", "time_unit", unit, guessed_ns)
         else:
-            # The numbers are not Unix times, so their size does not reveal their unit. Default to seconds, unless the
-            # latency column has another unit or the numbers are too large to be seconds.
+            # The numbers are not Unix times, so their size does not reveal their unit. Assume seconds. But require an
+            # explicit unit if the latency is not in seconds, or the numbers are too large to be seconds.
             is_seconds = column.name == "second" or (
                 latency_unit in (None, "s") and abs(typical) < _UNIX_TIME_RANGE_S[0]
             )

@@ -24,7 +24,7 @@ _CERTAIN_TEST_GAP_NS = 600 * SECOND_NS
 _LIKELY_TEST_GAP_NS = 30 * SECOND_NS
 _MIN_PAUSE_NS = 2 * SECOND_NS
 _MIN_PAUSE_GAPS = 50
-"""A gap between requests counts as a pause if it is this many times the mean gap; random gaps are never that long."""
+"""A gap between requests is a pause if it is this many times the mean gap. Random arrivals never leave such a gap."""
 _MIN_PAUSE_SHARE = 0.1
 _MAX_TESTS = 500
 
@@ -80,7 +80,7 @@ def _classify_error(status: str, message: str, assertion: str = "") -> tuple[str
 
 
 def _split_into_tests(unsplit: RequestRecording, test_of_row: npt.NDArray[np.intp]) -> list[RequestRecording]:
-    """Return one recording per test, or the unsplit recording if a test would be too short to have a rate."""
+    """Return one recording per test, or the unsplit recording if any test is too short to compute its requests/s."""
     tests = [replace(unsplit, rows=rows) for _, rows in unsplit.rows.groupby(test_of_row)]
     return tests if all(test.span_ns[1] - test.span_ns[0] > 1 for test in tests) else [unsplit]
 

@@ -91,8 +91,8 @@ def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
 def _infer_headerless_columns(file: Path, line: str, separator: str) -> list[str] | None:
     """Return the column names if `line` is a data row of a JTL file without a header, else None.
 
-    Only the first eight columns are the same in all JMeter versions. The rest are named only if their number matches
-    the current default.
+    Only the first eight columns are the same in all JMeter versions. Name the remaining columns only if the row has as
+    many columns as current JMeter versions write by default.
     """
     if not re.match(_ROW_WITHOUT_HEADER.replace("?,", "?" + re.escape(separator)), line):
         return None

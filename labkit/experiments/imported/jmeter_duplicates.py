@@ -29,8 +29,8 @@ _MS = 1_000_000
 class DuplicateRows:
     """The rows of a JMeter log that would count a request twice.
 
-    `left_out` maps the reason for dropping rows to a mask of these rows. `warning` is set if some duplicates may not
-    have been detected.
+    `left_out` maps the reason for dropping rows to a mask of these rows. `warning` is set if undetected duplicates
+    might remain.
     """
 
     left_out: dict[str, Mask]

@@ -34,7 +34,7 @@ def is_json_log(head: str) -> bool:
 
 
 def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
-    """Read a k6 log. Each point of `http_req_duration` is a request, timed at its end. Raises BadInput."""
+    """Read a k6 log. Each `http_req_duration` point is one request, with its end time. Raises BadInput."""
     lines = log_parsing.read_lines(file, text)
     head = list(itertools.islice(lines, _HEAD_LINES))
     lines = itertools.chain(head, lines)

@@ -47,7 +47,7 @@ _KNOWN_NON_LOGS = {
     r"<testResults|timeStamp.elapsed.label": "a JMeter log; use `labkit import jmeter`",
     r"\A\d+ \d+ \d+ \d+ [1-3]\d{9} \d+": "a pgbench log; use `labkit import pgbench`",
 }
-"""Files that are often mistaken for a request log: a pattern that detects each, and its description and remedy."""
+"""Files that users often import by mistake, as {regex that detects the file: what it is and what to do instead}."""
 
 HeaderlessColumnDetector = Callable[[str, str], list[str] | None]
 """A function `detect(line, separator)` that infers the column names of a file without a header from one data row.
@@ -61,7 +61,7 @@ class NotARequestLog(BadInput):
 
 
 def build_not_a_log_error(file: Path, head: str, fallback_message: str) -> NotARequestLog:
-    """Build the error for a file that is not a log. It names the file's type if the first text, `head`, reveals it."""
+    """Build the error for a file that is not a log. Name the file's type if its beginning, `head`, reveals it."""
     return identify_non_log_file(file, head) or NotARequestLog(f"{file} {fallback_message}")
 
 

@@ -28,7 +28,8 @@ class RequestRecording:
 
     Columns of `rows`:
         end_ns: int, when the request ended.
-        latency_ns, wait_ns: int, `UNKNOWN_NS` if the tool did not record them.
+        latency_ns: int, `UNKNOWN_NS` if the tool did not record it.
+        wait_ns: int, the part of the latency before the request was sent (pgbench's schedule lag), or `UNKNOWN_NS`.
         workload: category.
         state: category, a SQLSTATE or a substitute error code; empty on success.
         error: category, the error message.

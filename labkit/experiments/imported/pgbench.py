@@ -108,8 +108,9 @@ def _build_recording(file: Path, lines: Int64Array, by: str) -> RequestRecording
     client, number, latency_us, script, second, us, *extra = lines.T
     failure = (-latency_us).clip(min=0)
     succeeded, skipped = failure == 0, failure == 1
-    # Detect -R from the extra columns. A single one is either the schedule lag (-R) or the retry count (--max-tries).
-    # Tell them apart by size: retry counts are mostly 0, while the lag is many microseconds.
+    # Detect a rate limit (-R) from the optional columns. If there is only one, it is either the schedule lag (-R) or
+    # the retry count (--max-tries). Tell them apart by size: retry counts are mostly 0, while the lag is many
+    # microseconds.
     paced = len(extra) == 2 or bool(
         extra and (skipped.any() or (succeeded.any() and np.median(extra[0][succeeded]) >= _MIN_LAG_US))
     )

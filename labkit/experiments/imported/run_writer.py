@@ -1,7 +1,8 @@
 """Conversion of imported recordings to a run directory: validation, division into rounds, and storage.
 
-A side is one of the compared variants. If it has too few rounds for a confidence interval, its recordings are split
-into equal time windows, which serve as rounds.
+A recording holds the requests of one continuous test. A side is one of the compared variants, such as "before". If a
+variant has too few rounds for a confidence interval, its recordings are split into equal time windows, which serve as
+rounds.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _MAX_DURATION_S = 400 * 86_400
 _MIN_PAUSE_SHARE = 0.1
 """A pause causes a warning only if it exceeds this fraction of the recording's duration."""
 _MIN_PAUSE_GAPS = 50
-"""A gap between requests counts as a pause if it is this many times the mean gap; random gaps are never that long."""
+"""A gap between requests is a pause if it is this many times the mean gap. Random arrivals never leave such a gap."""
 
 RecordingsByRound = Mapping[int, RequestRecording]
 """One variant's recordings by round number. Round n of one variant is compared with round n of another."""

@@ -165,7 +165,8 @@ def _describe_differences(
 ) -> _SummaryTexts:
     """Describe how the variants differ, judged by throughput or median latency, whichever changed more.
 
-    Only these two metrics are tested, because testing all four would give too many false positives.
+    Only these two metrics are tested for significance, because also testing the mean and p99 latency would give too
+    many false positives.
     """
     if not rows:
         return "Inconclusive.", "The inputs have no workload and round in common.", "nothing compared"

@@ -66,7 +66,7 @@ def load_test(
             confidence interval.
         vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
         rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
-        duration_s: the measured seconds, which follow `warmup_s` (0.5).
+        duration_s: the measured seconds, which follow a warm-up of `warmup_s` (0.5 s by default).
         connections: the total, divided among the nodes; by default as many as the users can keep busy, at most 32.
         options: the other load options of the experiments: `think_s`, `stages`, `arrival`, `max_in_flight`, `policy`,
             `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
@@ -112,8 +112,8 @@ def background_load(
         writes.run.plot(["throughput", "errors"])
 
     The arguments are those of `load_test`, with one target and no `executor`. There is no warm-up unless `warmup_s` is
-    given, and `duration_s` is only an upper limit (24 hours). With `on="primary"` the connections find the new primary
-    after a failover; to keep a load on one node, name that node.
+    given, and `duration_s` is only an upper limit (24 hours by default). With `on="primary"` the connections find the
+    new primary after a failover; to keep a load on one node, name that node.
 
     The load is running when the block is entered. Operations on the cluster, such as a kill, are recorded as events of
     the run. An exception or Ctrl-C stops the load too; the run is then marked failed, and keeps what was measured.

@@ -40,7 +40,7 @@ def seed(
         progress: a factory for the progress bars.
 
     If the table already has these rows, they are not loaded again. If seeding is interrupted, the next call repeats it.
-    Raises BadInput, and ClusterError if the disk is too small or a server refuses.
+    Raises BadInput for an invalid argument, or ClusterError if the disk is too small or a server returns an error.
     """
     if isinstance(spec, DatasetSpec):
         return dataset.seed(cluster, spec, progress)

@@ -48,7 +48,7 @@ def compare_replicas_with_primary(run: Run) -> pd.DataFrame:
 
 
 def tabulate_multi_process_gain(run: Run) -> pd.DataFrame:
-    """Tabulate how requests/s change when the service runs several processes, and when these also use replicas."""
+    """Tabulate the change in requests/s from one service process to several, and from then adding replicas."""
     rows: dict[str, dict[str, str]] = {}
     for column, (arm, against) in _PROCESS_COMPARISONS.items():
         for row in iter_rows(filter_rows(compare.arms(run, ["requests_per_s"]), arm=arm, against=against)):
@@ -70,7 +70,10 @@ def format_process_count(run: Run) -> str:
 
 
 def tabulate_littles_law_per_pool(run: Run) -> pd.DataFrame:
-    """Check Little's law for each pool: throughput × mean time = connections in use, or requests waiting."""
+    """Check Little's law for each pool, by comparing predicted with sampled values.
+
+    The law predicts: connections in use = throughput × mean query time, and waiting requests = throughput × mean wait.
+    """
     pool_stats = filter_service_arms(http_service.tabulate_pool_stats(run))
     if pool_stats.empty:
         return build_placeholder_table("pools", "the pools were not sampled")

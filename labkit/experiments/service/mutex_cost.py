@@ -93,9 +93,9 @@ def estimate_max_mutex_cost_ns(run: Run) -> float | None:
 
 
 def build_mutex_cost_notes(run: Run) -> list[str]:
-    """Return a note on how much of a throughput drop the balancer's mutex can explain; none if it was not timed.
+    """Return a note on how much of the reference report's throughput drop the balancer's mutex can explain.
 
-    The drop is the one in the 2023 report that labkit reproduces.
+    The reference report is the 2023 report that labkit reproduces. Return [] if the run did not time the mutex.
     """
     if (slowest_ns := estimate_max_mutex_cost_ns(run)) is None:
         return []

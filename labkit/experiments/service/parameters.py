@@ -118,7 +118,8 @@ class ThroughAService(MultiProcessParameters, SearchWorkloadParameters, Interlea
     def count_peak_connections(self) -> int:
         """Return the peak number of connections to any one node. Idle services keep their pools open."""
         per_replica = math.ceil(self.connections / max(1, self.replicas))
-        # The single-process service, the direct reads and the multi-process service (if any) each hold `connections`.
+        # On the primary, the single-process service, the direct reads and the multi-process service (if any) each keep
+        # `self.connections` connections open.
         peaks = [(2 + self.includes_multi_process_arms) * self.connections]
         if self.step_s:
             peaks += [per_replica + sum(self.pool_sizes), per_replica * len(self.policies)]

@@ -93,10 +93,10 @@ def find_smallest_sufficient_pool_size(per_s: pd.DataFrame) -> SufficientPoolSiz
 
 
 def compute_stats_by_pool_size(run: Run) -> pd.DataFrame:
-    """Return one row per pool size, over all rounds.
+    """Return the throughput and latency of each pool size, over all rounds.
 
-    The columns are those of `frames.headline`, plus `connections` (per node) and `mean`, `low`, `high` (requests/s per
-    round, with a 95 % confidence interval).
+    The columns are the request statistics of `frames.headline`, plus `connections` per node. `mean` is the mean of the
+    rounds' requests/s, and `low` and `high` are its 95 % confidence interval.
     """
     rows = []
     for connections, group in sorted(group_by(list_pool_size_blocks(run), _get_block_pool_size).items()):

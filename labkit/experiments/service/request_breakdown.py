@@ -36,8 +36,8 @@ PART_LABELS: dict[http_service.LatencyPart, str] = {
 }
 """The label of each part of a request's latency, in chronological order.
 
-`way_in` and `way_out` are time in the network and in the event loops. `way_in` also covers the wait for an HTTP
-connection, but that is zero because every virtual user has its own.
+`way_in` (client to service) and `way_out` (service to client) are spent in the network and in the event loops. `way_in`
+includes any wait for an HTTP connection, which is zero here because every virtual user has its own connection.
 """
 _PROCESSES = {"servers_us": "servers", "service_us": "service", "generator_us": "load generator"}
 

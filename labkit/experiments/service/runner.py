@@ -44,8 +44,9 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
     """Measure read loads through an HTTP service, and the same loads sent directly to the database nodes.
 
     Each configuration of the service has its own process, which stays up with its pools open while the others are
-    measured. Restarting it for every measurement would measure a cold service. The direct reads show how much CPU these
-    idle processes use. Raises LabkitError; the run is then marked failed and keeps its measurements.
+    measured. Restarting it for every measurement would measure a cold service. The CPU cost of the idle services is
+    visible during the direct reads, when no service has any load. Raises LabkitError; the run is then marked failed and
+    keeps its measurements.
     """
     p = parameters
     if p.run_id:

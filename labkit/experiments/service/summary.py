@@ -43,7 +43,7 @@ def summarize_run(run: Run) -> Answer:
     ]
     has_intervals = bool(rates) and all(row.low is not None for row in rates)
     # The summary's second sentence (`adds`) normally says where requests spend most of their time. If replicas changed
-    # the throughput of only some workloads, that sentence describes the other workloads instead.
+    # the throughput of only some workloads, that sentence is needed to describe the unchanged workloads.
     breakdown = (
         _describe_largest_latency_part(run) if has_intervals and gain.outcome not in ("some gain", "some loss") else ""
     )

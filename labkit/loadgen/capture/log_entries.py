@@ -143,7 +143,8 @@ def _parse_stderr(items: Iterable[LogItem], skipped: Counter[str]) -> Iterator[L
             severity, prefix, lines = label[1], item[: min(label.start(), 1000)], [item[label.end() :]]
             database = _extract_database(prefix)
             # A field such as DETAIL belongs to the preceding message's session, unless its prefix has a PID. Do not
-            # use the field's `origin`: a log collector may have stored the field as a separate record.
+            # infer the session from `origin` (the writing host and process): a log collector may have stored the field
+            # as a separate record.
             if severity not in MESSAGE_FIELD_LABELS or _PLAIN_PID.search(prefix):
                 session = _extract_session(prefix, origin)
             has_two_spaces |= label[2] == "  "

@@ -102,7 +102,7 @@ class LogReader:
         return notes
 
     def make_no_statements_error(self, files: Iterable[Path]) -> BadInput:
-        """Return the error for logs that hold no statement, with the cause that their entries suggest."""
+        """Return the error for logs without any statement. Infer the likely cause from the kinds of entries found."""
         cause = next(
             (cause for kind, cause in _NO_STATEMENT_CAUSES.items() if self.entry_counts[kind]), _UNKNOWN_FORMAT
         )
@@ -115,7 +115,7 @@ class LogReader:
         database = call.database
         self.untimed_calls += not (call.is_timed or call.time_ms)
         # Track the shortest logged duration to estimate log_min_duration_statement: faster statements are not logged.
-        # Only calls with the duration in the same entry count, because that is how this setting logs them.
+        # This setting logs a statement and its duration in one entry, so ignore durations that were logged separately.
         if call.is_timed:
             self.fastest_ms = min(self.fastest_ms, call.time_ms)
         with contextlib.suppress(UnicodeError, LookupError):

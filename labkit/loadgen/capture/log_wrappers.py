@@ -143,7 +143,7 @@ class MessageOrigin(NamedTuple):
 class LogFragment(NamedTuple):
     """A log line without its collector's prefix.
 
-    PostgreSQL splits a syslog message into chunks, and labels each with the message's number and its own. For the label
+    PostgreSQL splits a syslog message into chunks, and labels each `[message number-chunk number]`. For the label
     `[5-2]`, `sequence` is "5" and `chunk` is 2. The short label `[2]` sets only `chunk`.
     """
 

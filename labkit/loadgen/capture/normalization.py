@@ -50,7 +50,10 @@ _PLAIN_STRING: Final = re.compile(r"'((?:[^']++|'')*+)'")
 
 
 class UnusableStatement(Exception):
-    """A statement cannot become a pgbench script. The report groups statements by this message, so keep it generic."""
+    """Raised if a statement cannot become a pgbench script.
+
+    The report groups statements by the error message, so keep details of the statement out of the message.
+    """
 
 
 @dataclass

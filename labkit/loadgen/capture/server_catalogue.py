@@ -191,8 +191,8 @@ class ServerCatalogue:
     def _fetch_column_values(self, column: ColumnInfo) -> tuple[list[str], float]:
         """Return the column's values from pg_stats, and its estimated number of distinct values."""
         rows = self._query(_COLUMN_VALUES, column.relation, column.name)
-        # Prefer the partitions' statistics, because autovacuum never analyses a partitioned table itself. Use the
-        # parent's if no others are visible, because a user may have privileges only on the parent.
+        # Prefer the partitions' statistics, because autovacuum never analyses a partitioned table itself. Fall back to
+        # the parent table's statistics, because a user may have privileges only on the parent.
         rows = [row for row in rows if row[0] == "f"] or rows
         values = {
             value for _, _, listed in rows for value in json.loads(listed or "[]") if not INVALID_UTF8.search(value)

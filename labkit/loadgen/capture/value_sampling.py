@@ -342,7 +342,7 @@ class ScriptBodyBuilder:
             raise UnusableStatement(
                 "the statement changes all rows beyond a hidden bound, which is unsafe to guess; capture from a log"
             )
-        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. Let the use that has a column decide its value.
+        # A parameter may occur twice, as in `$1 IS NULL OR a = $1`. Choose a value that suits the column (`a`).
         values: dict[str, str] = {}
         for index in sorted(self._uses, key=lambda index: (self._uses[index].column is None, index)):
             if constants[index] not in values:

@@ -340,7 +340,7 @@ def _read_statistics(catalogues: Sequence[ServerCatalogue], seconds: float, coun
     for server, (earlier, earlier_evictions) in zip(catalogues, before, strict=True):
         for key, row in server.fetch_statements().items():
             calls, time_ms, rows = row.calls, row.time_ms, row.rows
-            # A lower call count means that the counters were reset.
+            # Subtract the earlier snapshot, unless the call count fell, which means that the counters were reset.
             if (previous := earlier.get(key)) and previous.calls <= calls:
                 calls, time_ms, rows = calls - previous.calls, time_ms - previous.time_ms, rows - previous.rows
             if calls and row.unusable_reason:

@@ -1,9 +1,11 @@
 """The entry point of the service process: `python -m labkit.loadgen.service [FILE]`.
 
-FILE holds a ServiceSpec as JSON. The service then starts even if nodes are down, and uses those that respond. Without
-FILE, the spec is the first line of standard input, and end of input means that the parent has exited: the service then
-finishes the requests in flight and stops, as on SIGTERM. It prints one line of JSON to standard output, `{"url": …}` or
-`{"error": …}`.
+FILE holds a ServiceSpec as JSON. With FILE, the service starts even if nodes are down, and uses those that respond.
+
+Without FILE, the spec is the first line of standard input. End of input means that the parent process has exited, so
+the service finishes the requests in flight and stops, as on SIGTERM.
+
+In both cases, the service prints one line of JSON to standard output: `{"url": …}` or `{"error": …}`.
 """
 
 from __future__ import annotations
@@ -92,8 +94,8 @@ async def _serve_requests(spec: ServiceSpec, listener: socket.socket, status_out
             timeout_keep_alive=75,
             timeout_graceful_shutdown=DRAIN_S,
         )
-        # Run the garbage collector rarely, as requests create no reference cycles. With 1,000 requests in flight, it
-        # used 6 % of the service's CPU.
+        # Run the garbage collector rarely, as requests create no reference cycles. At its default frequency and with
+        # 1,000 requests in flight, the collector used 6 % of the service's CPU.
         gc.freeze()
         gc.set_threshold(200_000, 20, 100)
         server = _AnnouncingServer(config, status_out, f"http://{f'[{host}]' if ':' in host else host}:{port}")

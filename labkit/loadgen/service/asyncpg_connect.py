@@ -104,7 +104,8 @@ class _ScramLoginFilter(asyncio.Protocol):
                 self.client.data_received(self._unread)
 
     def _reject_server(self) -> None:
-        # Fake an ErrorResponse of class 08 (connection exception), which is retried: the real server may come back.
+        # Pass asyncpg a fake ErrorResponse with SQLSTATE class 08 (connection exception). The service retries such
+        # errors, so it reconnects if the genuine server returns to this address.
         fields = b"SFATAL\0C08001\0Mthe server does not authenticate with %s\0\0" % _SCRAM.encode()
         self.client.data_received(_MESSAGE_HEADER.pack(b"E", len(fields) + 4) + fields)
         self._transport.close()

@@ -113,7 +113,7 @@ def make_http_protocol_with_limits(spec: ServiceSpec) -> type[HttpToolsProtocol]
                 self._request_timer.cancel()
                 self._request_timer = None
             if self._head_bytes > MAX_HEADER_BYTES:
-                # `_head_bytes` may also count a body or pipelined requests, so measure the parsed headers.
+                # `_head_bytes` can include a body or pipelined requests, so check the size of the parsed headers too.
                 if len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > MAX_HEADER_BYTES:
                     raise _HeadersTooLarge
                 self._head_bytes = 0

@@ -34,9 +34,9 @@ class DurationHistogram:
 
 
 class PerNodeHistogram(Collector):
-    """A histogram per node that takes no lock.
+    """A lock-free histogram for each node.
 
-    prometheus_client's histograms take one. Updating two of them cost 5 % of a request's CPU time.
+    prometheus_client's own histograms take a lock, and updating two of them cost 5 % of a request's CPU time.
     """
 
     def __init__(self, name: str, text: str, registry: CollectorRegistry) -> None:

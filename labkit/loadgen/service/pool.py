@@ -115,7 +115,7 @@ class AsyncpgNodePool:
         self._spec, self._on_change = spec, on_change
         self._pool: Any = None
         self._in_use: set[Any] = set()
-        # Keep idle connections here, because releasing one to asyncpg's pool costs a task and two timers.
+        # Keep idle connections in our own list: each release to asyncpg's pool costs an asyncio task and two timers.
         self._idle: list[Any] = []
         self._response_count = 0
         # asyncpg's own queue is unfair: new requests overtake waiting ones, which then rejoin at the back.
@@ -225,7 +225,7 @@ class AsyncpgNodePool:
         except _CONNECTION_LOST_ERRORS as error:
             self._needs_check.set()
             if isinstance(error, asyncpg.InternalClientError):
-                connection.terminate()  # After an internal error of asyncpg, the next request would fail too.
+                connection.terminate()  # After an internal error of asyncpg, this connection is unusable.
             raise NodeUnavailable(f"{self.name}: {str(error) or 'no response in time'}") from error
         finally:
             spent_ns = monotonic_ns() - sent_ns

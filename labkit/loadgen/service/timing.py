@@ -2,8 +2,8 @@
 
 `Server-Timing` (https://www.w3.org/TR/server-timing/) gives the milliseconds spent waiting for a connection (`pool`),
 in queries (`query`) and in the whole application (`app`). `X-Monotonic-Ns` gives the times at which the application
-began and finished the request, in nanoseconds of CLOCK_MONOTONIC, which all processes on a machine share. The time
-before and after them is spent in transit.
+began and finished the request, in nanoseconds of CLOCK_MONOTONIC, which all processes on a machine share. The rest of
+the client's latency is spent in transit.
 """
 
 from __future__ import annotations
