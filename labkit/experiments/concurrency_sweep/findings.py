@@ -119,13 +119,15 @@ def compute_usl_parameters(run: Run) -> pd.DataFrame:
     """Return one row per arm, with its peak throughput and the parameters of its fitted scalability law.
 
     Columns:
-        arm: str.
+        arm: the arm's name.
         most_users: the largest number of users that was measured.
-        determined, fits: bool, the values of `UslFit.has_finite_intervals` and `UslFit.is_good_fit`.
+        determined: whether all parameters of the law have finite confidence intervals.
+        fits: whether, in addition, the law is within `allowed` of every measured throughput.
         highest_per_s, highest_at: the highest measured throughput (all rounds pooled), and its number of users.
         missed, missed_at: the fit's largest relative error, and the number of users at which it occurs.
         allowed: the largest relative error that still counts as a fit.
-        lam, sigma, kappa: the law's parameters, each with a 95 % confidence interval in _low and _high.
+        lam, sigma, kappa: the law's parameters: single-user throughput, contention and coherency cost. Each has its
+            95 % confidence interval in columns ending in _low and _high.
         knee: the number of users beyond which throughput falls; infinite if no fall is significant.
         half: the number of users at which throughput per user is half that of a single user.
         peak_per_s: the highest throughput that the law predicts within the measured numbers of users.
@@ -192,7 +194,7 @@ def extrapolate_to_more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtra
 
 
 def _collect_peak_rates_by_round(run: Run, arm: str) -> tuple[int, pd.Series[float]]:
-    """Return an arm's number of nodes, and its requests/s per round at the user count with the highest throughput."""
+    """Return an arm's number of nodes, and its requests/s in each round at the number of users where it peaked."""
     all_blocks = blocks(run)
     arm_blocks = all_blocks[all_blocks["arm"] == arm]
     mean = arm_blocks.groupby("vus")["requests_per_s"].mean()

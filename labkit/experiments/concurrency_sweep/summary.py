@@ -24,7 +24,7 @@ from labkit.results.store import Run
 PLATEAU_SHARE = 0.9
 """A curve counts as flat once it reaches this share of its peak throughput."""
 _MAX_HEADING_CHARS = 70
-"""The summary's heading lists every arm's peak throughput if that fits this length, else the lowest and highest."""
+"""If a heading that lists each arm's peak throughput would exceed this, give only the lowest and highest peak."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class _ThroughputCurve:
 
 @read_load_summary.mark_inconclusive_on_failure
 def summarize_run(run: Run) -> Answer:
-    """Summarize the measured peaks. Report a knee (where throughput falls) only if the fit and the data agree."""
+    """Summarize each arm's peak throughput, and whether throughput fell, levelled off or still rose with more users."""
     curves = _build_throughput_curves(run)
     first = curves[0]
     peak_labels = [f"{formatting.format_number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]

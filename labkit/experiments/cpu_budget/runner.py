@@ -24,10 +24,11 @@ from labkit.results.store import Run
 def cpu_budget(parameters: CpuBudget) -> Run:
     """Measure every arm under every CPU budget, first in rounds, then alternating in short time slices.
 
-    On shared CPU all arms have the same total number of connections; under a quota below one CPU, every node has the
-    same small number. The budget is changed between blocks, on running servers, and restored at the end. A block's
-    `workload` includes its budget: `get-user, 0.25 CPU each`. With `run_id`, returns that recorded run and measures
-    nothing. Raises LabkitError; the run is then marked failed and keeps what was measured.
+    A budget is either shared CPU or a CPU quota per node. On shared CPU, all arms have the same total number of
+    connections. Under a quota below one CPU, each node gets the same small number of connections. The budget is changed
+    between blocks, on running servers, and restored at the end. A block's `workload` includes its budget: `get-user,
+    0.25 CPU each`. With `run_id`, returns that recorded run and measures nothing. Raises LabkitError; the run is then
+    marked failed and keeps what was measured.
     """
     p = parameters
     if p.run_id:

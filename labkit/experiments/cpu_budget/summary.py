@@ -190,7 +190,7 @@ def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
 
 
 def _build_bottleneck_follow_up(run: Run, cases: list[_BudgetComparison]) -> FollowUp:
-    """Build the follow-up question about the primary's bottleneck, which is found separately for each budget."""
+    """Build the follow-up question that names the primary's bottleneck under each CPU budget."""
     limits = {row.workload: row.limit for row in iter_rows(bottleneck(run)) if row.arm == PRIMARY_ONLY}
     text = " ".join(
         f"With {case.budget}: {BOTTLENECK_DESCRIPTIONS[limits[case.workload_with_budget]]}." for case in cases

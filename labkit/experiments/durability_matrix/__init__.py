@@ -1,4 +1,5 @@
-"""The `durability-matrix` experiment: which commits survive a failover, by replication mode, level and fault.
+"""The `durability-matrix` experiment: which commits survive a failover.
 
-It repeats the trial of the `failover` experiment on a new cluster each time, and counts the lost rows.
+For each replication mode, synchronous_commit level and fault, it repeats the trial of the `failover` experiment on new
+clusters, and counts the lost rows.
 """

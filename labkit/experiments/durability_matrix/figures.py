@@ -28,10 +28,13 @@ _WIDTH_IN = 7.3  # Wider than the standard figure, to fit three panels side by s
 def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> FigureWithAltText:
     """Plot lost rows, commit latency and outage by replication mode, with one row of panels per fault.
 
-    `cells` and `trials` come from `findings`. On the left is a heat map of the largest loss of acknowledged rows, with
-    one column per level. Each cell gives the number of trials that lost rows and their median, smallest and largest
-    loss, or else the upper bound of the loss rate. The other panels show the commit latency and each trial's outage,
-    with one line per level.
+    Pass `findings.summarize_by_mode_level_and_fault(run)` as `cells`, and `findings.tabulate_durability_trials(run)` as
+    `trials`.
+
+    On the left is a heat map of the largest loss of acknowledged rows, with one column per synchronous_commit level.
+    Each square gives the number of trials that lost rows, and their median, smallest and largest loss. If no trial lost
+    rows, the square gives the upper confidence bound of the share of failovers that do. The other panels show the
+    commit latency and each trial's outage, with one line per level.
     """
     faults, modes, levels = (_list_distinct_values(cells, column) for column in ("fault", "mode", "level"))
     max_lost = max(2.0, float(cells["lost_max"].max()))
@@ -79,7 +82,8 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> FigureWithAltT
 def _compute_level_y_position(mode: int, level: int, levels: int) -> float:
     """Return the y position for a replication mode and a synchronous_commit level, both given as indexes.
 
-    Each mode has a horizontal band in the chart, and its `levels` levels are spread evenly over that band.
+    Each mode has a horizontal band in the chart. `levels` is the number of levels, which are spread evenly over the
+    band.
     """
     return mode + (level - (levels - 1) / 2) * 0.72 / levels
 

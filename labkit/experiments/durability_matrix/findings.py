@@ -32,8 +32,8 @@ WAITING_LABELS = {True: "waited for a replica", False: "waited for no replica"}
 def summarize_by_mode_level_and_fault(run: Run) -> pd.DataFrame:
     """Return the results with one row per replication mode, synchronous_commit level and fault.
 
-    The table has the columns of `failover_trials.summarize_data_loss`, plus rto_p50_ms, rto_p99_ms (NaN with fewer than
-    30 trials), rto_max_ms and commit_p50_ms.
+    The table has the columns of `failover_trials.summarize_data_loss`, plus the median commit latency (commit_p50_ms)
+    and the length of the outage (rto_p50_ms, rto_p99_ms, rto_max_ms). rto_p99_ms is NaN with fewer than 30 trials.
     """
     return summarize_trials_by_settings(
         tabulate_durability_trials(run), ["mode", "level", "fault"], _compute_timing_columns
@@ -51,7 +51,7 @@ def _compute_timing_columns(group: pd.DataFrame) -> dict[str, Any]:
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:
-    """Return the losses, outages and commit latency of each mode, level and fault, formatted for display."""
+    """Tabulate lost rows, outage and commit latency for each replication mode, synchronous_commit level and fault."""
     rows = {}
     for row in iter_rows(summarize_by_mode_level_and_fault(run)):
         rows[f"{row.mode}/{row.level}", row.fault] = {
@@ -91,7 +91,7 @@ def tabulate_outages(run: Run) -> pd.DataFrame:
 
 
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
-    """Return one row per mode, level and fault, with the standard columns workload, arm, requests_per_s and p99_ms."""
+    """Return workload, arm, requests_per_s and p99_ms for each replication mode, synchronous_commit level and fault."""
     frame = summarize_by_mode_level_and_fault(run)
     return add_main_result_columns(frame, frame["mode"] + "/" + frame["level"] + " " + frame["fault"])
 

@@ -1,4 +1,4 @@
-"""The runner of `durability-matrix`: a failover on a new cluster for every mode, level and fault, in rounds."""
+"""The runner of `durability-matrix`: failovers under every replication setting and fault, in rounds."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ _TRIAL_OVERHEAD_S = 2.0
 
 
 def durability_matrix(parameters: DurabilityMatrix) -> Run:
-    """Test every combination of mode, level and fault `kills` times, in rounds, on a new cluster each time.
+    """Run failover trials for every combination of replication mode, synchronous_commit level and fault.
 
-    An interrupted run keeps its finished trials, and `resume` continues it. Raises LabkitError.
+    The parameter `kills` sets the number of trials per combination. The trials run in rounds, each trial on a new
+    cluster. An interrupted run keeps its finished trials, and the parameter `resume` continues it. Raises LabkitError.
     """
     p = parameters
     if p.run_id:

@@ -136,7 +136,8 @@ def _find_kill_trials_with_loss(run: Run) -> pd.DataFrame:
 def _build_confidence_follow_up(results: pd.DataFrame) -> FollowUp:
     """Answer "How sure is this?" with an upper bound on the share of failovers that lose rows.
 
-    The bound applies separately to each combination of mode, level and fault that lost no rows.
+    The bound applies separately to each combination of replication mode, synchronous_commit level and fault that lost
+    no rows.
     """
     lossless = results[(results["judged"] > 0) & (results["losing"] == 0)]
     text = "Every acknowledged row was looked up by its key on the new primary."
@@ -198,7 +199,7 @@ def _build_summary_notes(run: Run, results: pd.DataFrame) -> list[str]:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart the trials that lost rows, as one grid of modes and levels per fault.
+    """Chart the trials that lost rows, as a grid of replication modes by synchronous_commit levels per fault.
 
     With more than two faults, chart a single grid: a column per fault, and rows for synchronous and async commits.
     """

@@ -129,10 +129,10 @@ class FailoverDrill:
     # --- step methods (`_add_step_methods` generates the others) --------------------------------------------------
 
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> StepSummary:
-        """Choose the replica `to`, or else the one with the most WAL. The choice can be changed until `fence`.
+        """Choose the replica to promote: `to` if given, or else the replica with the most WAL.
 
-        Raises BadInput if `to` is not a replica. Raises Refused if rows could be lost, unless `accept_data_loss` is
-        set. After a refusal, the next call surveys the replicas again.
+        The choice can be changed until `fence`. Raises BadInput if `to` is not a replica. Raises Refused if rows could
+        be lost, unless `accept_data_loss` is set. After a refusal, the next call surveys the replicas again.
         """
         if to is not None:
             self._reset_replica_choice(to)
@@ -156,7 +156,7 @@ class FailoverDrill:
     def close(self) -> Run:
         """End the run and stop the servers, unless `keep_cluster` is set.
 
-        If `read_back` has not run yet, or the last step failed, the run is marked as failed.
+        If the audit of the rows (`read_back`) has not run yet, or the last step failed, the run is marked as failed.
         """
         if self._steps is not None and failover_steps.READ_BACK in self._completed and not self._failure:
             self._release_resources()
@@ -191,7 +191,7 @@ class FailoverDrill:
             assert self.cluster is not None
             remedy = self.cluster.make_remedy("down", "removes it", purge=True)
             abort_error = RunError(f"{abort_error.reason}. The cluster is not healthy", remedy=remedy)
-        # Mark the run first: the process may be killed before the servers have stopped.
+        # Mark the run as failed first: the process may be killed before the servers have stopped.
         self.run.set_status("failed", str(abort_error))
         try:
             self._release_resources(abort_error)
@@ -258,7 +258,7 @@ class FailoverDrill:
                 f"{step}() was {interrupts.describe_interrupt(error)}" if interrupted else f"{step}() {outcome}"
             )
             if step in failover_steps.FAILOVER:
-                # The replicas' WAL positions may have changed since they were read, so restart the failover.
+                # Require all failover steps to run again: the replicas' WAL positions may have changed meanwhile.
                 self._completed = [done for done in self._completed if done not in failover_steps.FAILOVER]
             raise
         self._failure = ""
@@ -300,9 +300,9 @@ def _abort_open_drills(why: str = "") -> None:
 @functools.cache
 def _register_exit_handlers() -> None:
     """Register handlers that abort open drills when this process exits or receives SIGTERM."""
-    # At exit, Python waits for the load generators before it runs `atexit` handlers, and they would write forever.
-    # So register with `threading` instead, whose exit handlers run in reverse order of registration. The generators'
-    # process pool registered its own handler earlier, so ours runs first and stops them.
+    # At exit, Python waits for the load generators before it runs `atexit` handlers, but the generators never stop on
+    # their own. So register with `threading` instead, whose exit handlers run in reverse order of registration. The
+    # generators' process pool registered its own handler earlier, so ours runs first and stops them.
     getattr(threading, "_register_atexit", atexit.register)(_abort_open_drills)
     # A notebook server sends SIGTERM to a kernel that does not exit promptly.
     interrupts.register_cleanup(_abort_open_drills)

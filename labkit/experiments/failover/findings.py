@@ -207,7 +207,8 @@ def audit_all_servers(run: Run) -> dict[View, audit.DataLossAudit]:
     """Return the row audit of each server whose rows were read after the failover.
 
     The keys are "promoted" (the new primary), "other" (a replica that was not promoted) and "old" (the old primary).
-    The last two are checked only against the writes sent to the old primary, because they never received later ones.
+    "other" and "old" are checked only against the writes sent to the old primary, because they were read before they
+    could receive the new primary's writes.
     """
     block = read_failover_result(run)
     by_view: dict[View, audit.DataLossAudit] = {"promoted": _audit_new_primary(run)}
@@ -286,8 +287,13 @@ def compute_acknowledged_write_rate(run: Run, bin_ms: float = 20.0) -> pd.DataFr
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return the run's main results as one row.
 
-    Columns: workload, arm, requests_per_s and p99_ms (before the fault), rto_ms, acknowledged, lost, recovered and gone
-    (rows with an unknown outcome that are present and absent), verdict. Row counts are None if nothing was read back.
+    Row counts are None if nothing was read back. The columns are workload, arm and the following:
+
+    - requests_per_s, p99_ms: the write rate and commit latency before the fault.
+    - rto_ms: the length of the outage.
+    - acknowledged, lost: the number of acknowledged rows, and how many of them the new primary lacks.
+    - recovered, gone: of the rows whose commit outcome is unknown, how many the new primary has, and how many it lacks.
+    - verdict: whether the audit of the rows passed: `true`, `false` or `unknown`.
     """
     block = read_failover_result(run)
     audited = _audit_new_primary(run)

@@ -73,7 +73,7 @@ class Failover(PrimaryLossParameters, ClusterParameters):
 
     @property
     def replication(self) -> SyncReplicationSetting:
-        """The replication setting that combines `mode` and `level`."""
+        """The replication mode (`mode`) and the synchronous_commit level (`level`), as one setting."""
         return self.mode.with_level(self.level)
 
 

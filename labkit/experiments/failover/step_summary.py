@@ -112,7 +112,10 @@ def summarize_step(run: Run, step: StepDefinition) -> StepSummary:
 
 
 def _fill_in_mode_and_level(event: Event, run: Run) -> Event:
-    """Fill in mode and level from the run's parameters if an older labkit did not record them in the event."""
+    """Copy the replication mode and synchronous_commit level from the run's parameters into an event that lacks them.
+
+    Older labkit versions did not record them in the event.
+    """
     if isinstance(event, SyncReplicationConfigured) and event.mode is None:
         return event.model_copy(update={name: run.parameter(name, str) for name in ("mode", "level")})
     return event

@@ -91,7 +91,7 @@ class FailoverTrialSteps:
         self._positions = WalPositionRecorder(cluster.nodes, run, trial.block)
 
     def run_step(self, step: StepDefinition, **options: Any) -> None:
-        """Run a step by calling the method of that name on this object, or else on the FailoverSteps.
+        """Run `step` by calling the method with its name. If this object has no such method, use `self.failover`.
 
         Every step can raise ClusterError and WaitTimeout. Steps that involve the writers can raise LoadError. `decide`,
         `preflight` and `fence` can raise Refused.
@@ -155,7 +155,7 @@ class FailoverTrialSteps:
         self.failover.route(self.load.route_to)
 
     def repoint(self) -> None:
-        """Point the other replicas at the new primary, and wait until it acknowledges a write.
+        """Point the other replicas at the new primary, and wait until the new primary acknowledges a write.
 
         First take a snapshot of the rows on one of these replicas, to show what promoting it would have lost.
         """
@@ -247,7 +247,7 @@ class FailoverTrialSteps:
         self.trial_block = self.trial_block.with_changes(rejoined=method, back_ns=self.run.now_ns())
 
     def close(self) -> None:
-        """Stop the writers and close all connections. Commits that still wait for a replica get no outcome."""
+        """Stop the writers and close all connections. No outcome is logged for commits blocked on a replica."""
         with contextlib.closing(self._positions):
             self._close_audit_connections()
             if self._load is not None:

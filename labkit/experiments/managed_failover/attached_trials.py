@@ -102,7 +102,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
 
 
 def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
-    """Prompt the user to cause the fault, keep writing for `effective_fault_duration_s`, and record the trial."""
+    """Prompt the user to cause the fault, keep writing for a fixed time, and record the trial."""
     p, old = observer.p, observer.old
     observer.keep_writing(p.before_s)
     observer.record_fault(old, SignalTiming(time.monotonic_ns()))
@@ -225,9 +225,10 @@ class UserCommandTrial:
     def _keep_writing_during_fault(self, tail: client_write_log.WriteLogTail) -> None:
         """Keep the writers running until it is time to repair the fault.
 
-        If `watch_s` is set, wait that long. Otherwise wait for a sign of the fault (a write stalls or fails, or the
-        primary changes), and then until writes have succeeded for `after_s` seconds. Stop waiting `outage_s` seconds
-        after the first sign. Raises ClusterError if there is no sign within `command_s` seconds.
+        If the parameter `watch_s` is set, wait that many seconds. Otherwise wait for a sign of the fault (a write
+        stalls or fails, or the primary changes), and then until writes have succeeded for `after_s` seconds. If writes
+        do not recover, give up `outage_s` seconds after the first sign. Raises ClusterError if there is no sign within
+        `command_s` seconds.
         """
         observer, p = self._observer, self._p
         if p.watch_s:

@@ -75,8 +75,8 @@ def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
     warnings, trial_count = [], format_quantity(result.trials, "trial")
     if count := int((~tabulate_managed_trials(run)["failed_over"]).sum()):
         warnings.append(Caveat(phrase=f"In {count} of {trial_count} no other server became primary", tag="no failover"))
-    # One entry per outage that ended after the repair command started. True: the outage also began after the command
-    # started. False: writes had already stopped by then.
+    # One entry per outage that ended after the repair command started. The entry is True if the outage also began after
+    # the command started, and False if writes had stopped earlier.
     began_after_repair = [
         (block.last_before_ns or 0) > block.healed_ns
         for block in run.blocks_of(ManagedFailoverBlock)

@@ -65,28 +65,28 @@ _NOTABLE_DELAY_MS = 50.0
 
 @cache_frame_per_run
 def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
-    """Return one row per HA manager, timing preset, fault, replication mode and commit level, in scheduled order.
+    """Return one row per HA manager, timing preset, fault, replication mode and synchronous_commit level.
 
-    The frame has the columns of `labkit.analysis.frames.failover_trials.summarize_data_loss`, and the following.
+    The rows are in the order in which the trials were scheduled. The frame has the columns of
+    `labkit.analysis.frames.failover_trials.summarize_data_loss`, and the following.
 
     Booleans:
         fatal: the fault left the old primary unable to serve.
         stopped: the fault was fatal, or the median pause in writes exceeded one second.
         able: the old primary could still acknowledge commits.
 
-    Trial counts. Each column counts the trials in which its condition holds:
-        disturbed: other programs competed for the CPU.
-        timed: the outage is known, and no other program disturbed it.
-        endless: writes never resumed (timed trials only).
-        divided: two nodes acknowledged rows at the same time (split brain).
-        claims: it is known which nodes reported themselves as primary.
-        claimed_by_two: two nodes reported themselves as primary at the same time (out of `claims`).
-        watched_over: it is known whether a needless failover occurred.
-        false_failovers: another node became primary although the old one could serve (out of `watched_over`).
-        awaited: it is known whether the old primary rejoined automatically.
-        returned: the old primary rejoined automatically (out of `awaited`).
-        failovers: another node became primary, and the audit of the rows was conclusive.
-        failovers_losing: such a failover lost rows. failovers_bound is the upper confidence bound of their share.
+    Trial counts:
+        disturbed: trials in which other programs competed for the CPU.
+        timed: trials with a measured outage and without competition for the CPU.
+        endless: timed trials in which writes never resumed.
+        divided: trials in which two nodes acknowledged rows at the same time (split brain).
+        claimed_by_two / claims: trials in which two nodes reported themselves as primary at once / trials with data on
+            the nodes' roles.
+        false_failovers / watched_over: trials that failed over although the old primary could serve / trials that were
+            checked for a needless failover.
+        returned / awaited: trials in which the old primary rejoined automatically / trials in which this was checked.
+        failovers_losing / failovers: failovers that lost rows / failovers with a conclusive audit of the rows.
+            failovers_bound is the upper confidence bound of this ratio.
 
     Outage of the timed trials, inf if writes never resumed:
         rto_p50_ms, rto_min_ms, rto_max_ms: the median, shortest and longest outage.
@@ -95,11 +95,11 @@ def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
         net_p50_ms, net_low_ms, net_high_ms, net_min_ms, net_max_ms: like rto_…, but without the time to find the new
             primary. If writers used a proxy (`through`), that time is included, because the proxy is under test.
         promised_low_s, promised_high_s: the outage range that the manager documents, NaN if there is none.
-        shorter, longer: the numbers of trials whose net outage was outside that range.
+        shorter, longer: the numbers of trials whose outage (as in net_…) was below and above the documented range.
 
-    Median times since the fault, NaN if unknown. Trials with a plain promotion (no restart) are used, if there are any:
+    Median times since the fault, NaN if unknown. If some trials failed over without a restart, only those are used:
         silent_ms: writes stopped.
-        detected_ms, elected_ms, promoted_ms: the manager logged the end of that phase.
+        detected_ms, elected_ms, promoted_ms: the manager logged the failure's detection, the election, the promotion.
         writable_ms: a primary accepted writes.
         written_ms: the first row after the outage was acknowledged.
         back_ms: the old primary was back as a replica.
@@ -172,8 +172,9 @@ def summarize_by_manager_preset(run: Run) -> pd.DataFrame:
 
     Columns:
         manager, arm: the manager, and the display name of the manager and preset.
-        fault, mode, level: the worst case, which is the one with the longest net_p50_ms. To keep the comparison fair,
-            it is chosen among the fatal faults that every manager and preset was tested with.
+        fault, mode, level: the worst case, which is the fault, replication mode and synchronous_commit level with the
+            longest median outage (net_p50_ms). To keep the comparison fair, only faults that take the primary down and
+            that were tested with every manager and preset are considered.
         timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms, net_high_ms: the outage in that worst case,
             as in `summarize_by_manager_and_fault`. If the managers share no fatal fault, all are "", 0 or NaN.
         watched_over: the number of trials in which the old primary could still serve. Only faults that every manager
@@ -214,7 +215,7 @@ def _collect_tested_settings(group: pd.DataFrame) -> set[tuple[str, str, str]]:
 
 
 def _find_longest_outage_row(group: pd.DataFrame, common: set[tuple[str, str, str]]) -> dict[str, Any]:
-    """Return the fault, mode, level and outage columns of the row with the longest median outage.
+    """Return the fault, the replication setting and the outage columns of the row with the longest median outage.
 
     Only rows whose (fault, mode, level) is in `common` are considered. An unknown outage counts as the longest.
     """
@@ -331,7 +332,7 @@ def format_count_of_total(hits: int, total: int) -> str:
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return one row per manager, preset, fault and mode, with the columns that all experiments share.
 
-    These columns are workload, arm, requests_per_s and p99_ms. An outage is NaN if writes never resumed.
+    These columns are workload, arm, requests_per_s and p99_ms. The outage columns are NaN if writes never resumed.
     """
     frame = summarize_by_manager_and_fault(run)
     labels = frame["arm"] + " " + frame["fault"] + " " + frame["mode"] + "/" + frame["level"]
@@ -430,8 +431,9 @@ def _compute_proportion_lower_bound(hits: int, total: int) -> float:
 def _name_best_arms(tied: Sequence[Any], tested: Sequence[Any], candidates: pd.DataFrame) -> str:
     """Name the recommended arms, such as `A or B` or `any but C`. If all tested arms tie, return `inconclusive`.
 
-    `tied` holds the arms that are not significantly worse than the best one. The form `any but C` is used only if all
-    `candidates` were tested, because it would otherwise recommend untested arms too.
+    `tied` holds the arms that are not significantly worse than the best one. `candidates` holds all arms that could be
+    recommended. The form `any but C` is used only if all of them were tested, because it would otherwise recommend
+    untested arms too.
     """
     if len(tied) == len(tested):
         return INCONCLUSIVE

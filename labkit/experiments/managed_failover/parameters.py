@@ -194,9 +194,9 @@ class ManagedFailover(ServerParameters):
 
     @property
     def effective_fault_duration_s(self) -> float:
-        """`watch_s`, or its default if it is 0.
+        """The duration of a fault in seconds: the parameter `watch_s`, or a default if `watch_s` is 0.
 
-        This is the duration of a fault that leaves PostgreSQL running, unless the fault specifies its own. With
+        It applies to faults that leave PostgreSQL running and specify no duration of their own. With
         `manager=external`, it is how long labkit keeps writing after it has prompted the user to cause the fault.
         """
         return self.watch_s or (_EXTERNAL_WATCH_S if EXTERNAL_MANAGER in self.manager else _DEFAULT_WATCH_S)

@@ -205,8 +205,8 @@ class TrialQueue:
 
     An arm is a manager and its preset. Normally the trials are handed out round by round, so that a temporary slowdown
     of the machine affects all arms equally. If there is a worker for every arm, all arms run at the same time anyway.
-    Each worker then keeps its arm and its cluster, because recreating clusters would take CPU from the other workers'
-    failovers.
+    In that case each worker stays with one arm and keeps its cluster, because recreating clusters would take CPU from
+    the other workers' failovers.
     """
 
     def __init__(self, schedule: TrialSchedule, cells: int, lanes: int = 1) -> None:

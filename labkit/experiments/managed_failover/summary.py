@@ -47,7 +47,7 @@ _MAX_NAMED_ARMS, _MAX_ROWS = 3, 6
 
 
 def summarize_run(run: Run) -> Answer:
-    """Summarize the outage and the lost rows for one fault and replication mode (see `_select_rows_of_main_fault`).
+    """Summarize the outage and the lost rows for the fault and replication mode that cover the most managers.
 
     Lost rows are counted in all trials. Outage times exclude the trials in which other programs competed for the CPU.
     """
@@ -102,8 +102,8 @@ def _exclude_builtin_failover(rows: pd.DataFrame) -> pd.DataFrame:
 def _select_rows_of_main_fault(results: pd.DataFrame) -> list[pd.DataFrame]:
     """Choose the fault that the summary reports, and return its result rows as one DataFrame per replication mode.
 
-    Pick the (fault, mode) pair that has a measured outage for the most managers. On a tie, prefer fatal faults,
-    `node-killed`, and synchronous replication.
+    Pick the fault and replication mode for which the most managers have a measured outage. On a tie, prefer faults that
+    take the primary down, then `node-killed`, then synchronous replication.
 
     The picked mode comes first in the list. Each DataFrame is sorted by outage, with the built-in failover last.
     """

@@ -51,7 +51,7 @@ def tabulate_outages(run: Run) -> pd.DataFrame:
 
 
 def tabulate_lost_rows(run: Run) -> pd.DataFrame:
-    """Return how many trials lost acknowledged rows, the largest loss, and the upper bound of the loss rate."""
+    """Return how many trials lost acknowledged rows, an upper confidence bound on their share, and the largest loss."""
     return build_table_by_manager_and_fault(
         run,
         lambda row: {
@@ -65,7 +65,7 @@ def tabulate_lost_rows(run: Run) -> pd.DataFrame:
 
 
 def tabulate_primary_restarts(run: Run) -> pd.DataFrame:
-    """Compare the outage and lost rows of trials in which the manager restarted the primary or promoted a replica."""
+    """Compare outage and lost rows between trials that restarted the old primary and trials that promoted a replica."""
     rows = {
         (row.arm, row.fault, row.outcome): {
             "trials": f"{row.trials}",

@@ -31,7 +31,8 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
         return open_recorded_run(p)
     halvings = math.log2(math.log(2) / math.log1p(p.precision))
     trials = math.log2(p.rate_high / p.rate_low) / 2 + halvings + p.confirm
-    # The warm-up must last until the first responses arrive. At a rate that passes, that takes at most `p99_limit_ms`.
+    # The warm-up must last until the first responses arrive. If the rate is sustainable, they arrive within the p99
+    # latency limit.
     warmup_s = max(p.warmup_s, p.p99_limit_ms / 1e3)
     seconds = trials * (warmup_s + p.trial_s)
     activity = "raising the rate until trials fail"
@@ -76,8 +77,8 @@ def _list_failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[s
 def _search_highest_rate(trial_passes: Callable[[float, str], bool], p: MaxThroughput) -> float | None:
     """Return the highest rate at which trials pass, or None.
 
-    Doubles the rate until a trial fails, bisects on a logarithmic scale down to `precision`, then repeats the best rate
-    to confirm it.
+    Double the rate until a trial fails. Then bisect on a logarithmic scale, until the passing and the failing rate
+    differ by at most the fraction `p.precision`. Finally, repeat the highest passing rate to confirm it.
     """
     if not trial_passes(p.rate_low, "doubling"):
         return None
@@ -94,7 +95,7 @@ def _search_highest_rate(trial_passes: Callable[[float, str], bool], p: MaxThrou
             passing_rate = rate
         else:
             failing_rate = rate
-    # One trial may pass by chance, so most repeats must pass too. Otherwise try the next lower rate.
+    # One trial may pass by chance, so require a majority of repeated trials to pass. Lower the rate until they do.
     while sum(trial_passes(passing_rate, "confirmation") for _ in range(p.confirm)) * 2 <= p.confirm:
         passing_rate /= 1 + p.precision
         if passing_rate < p.rate_low:

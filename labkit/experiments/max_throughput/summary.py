@@ -23,7 +23,7 @@ _HIGHER_RATE_QUESTION = FollowUp(
     question="Would a higher rate pass?", answer="To find out, raise `rate_high`.", section=_TRIALS_SECTION
 )
 _DOMINANT_SHARE = 0.6
-"""If service time or queueing time exceeds this share of the p99, the summary names it as the cause."""
+"""If service time or queueing time exceeds this share of the p99, the summary blames it for the high latency."""
 _TRIAL_SERIES: tuple[tuple[bool, str, Tone], ...] = ((True, "trial passed", "blue"), (False, "trial failed", "red"))
 
 

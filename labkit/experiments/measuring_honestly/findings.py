@@ -18,7 +18,7 @@ from labkit.analysis.frames.measured_blocks import (
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
-from labkit.results.checkers.arm_comparisons import CLOSED_LOOP as CLOSED_LOOP  # report.md uses it
+from labkit.results.checkers.arm_comparisons import CLOSED_LOOP as CLOSED_LOOP  # re-exported for report.md
 from labkit.results.checkers.arm_comparisons import OPEN_LOOP, SELF_COMPARISON
 from labkit.results.schema.events import ServerStalled
 from labkit.results.store import Run

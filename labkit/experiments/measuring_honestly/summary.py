@@ -120,8 +120,8 @@ def _describe_stall_in_p99(closed_ms: float, open_ms: float, slow_ms: float) -> 
         return "Neither p99 shows the stall.", detail
     if closed_ms <= slow_ms:
         return f"A closed loop hides the stall: its p99 was {closed}.", f"At a constant rate the p99 was {open_value}."
-    # `slow_ms` is a share of the stall's duration, so after a short stall even a normal p99 exceeds it. To detect a
-    # hidden stall in that case too, compare the closed loop's p99 with the open workload's.
+    # The threshold `slow_ms` is a fraction of the stall's duration. If the stall was short, even a normal p99 exceeds
+    # the threshold. To detect a hidden stall in that case too, compare the closed loop's p99 with the open workload's.
     if closed_ms < open_ms / 2:
         return f"A closed loop hides most of the stall: its p99 was {closed}.", f"At a constant rate: {open_value}."
     return f"The closed loop did not hide the stall: its p99 was {closed}.", f"At a constant rate: {open_value}."

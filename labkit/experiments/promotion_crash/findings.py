@@ -71,10 +71,11 @@ def tabulate_preflight_warnings(run: Run) -> pd.DataFrame:
 
 
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
-    """Return one row that counts the tested states of standby.signal, in the columns tried, crashes, warned, repaired.
+    """Return one row with counts of the pg_promote() attempts, one attempt per state of standby.signal.
 
-    The row also has the columns that all experiments share: workload, arm, requests_per_s and p99_ms. The last two are
-    NaN, because this experiment runs no load.
+    `tried` counts all attempts, `crashes` those that crashed the server, `warned` those that the pre-promotion check
+    warned of, and `repaired` those whose replica ended up as primary. The row also has the columns that all experiments
+    share: workload, arm, requests_per_s and p99_ms. The last two are NaN, because this experiment runs no load.
     """
     blocks = list_promotion_attempts(run)
     row = {"workload": "pg_promote", "arm": "set-ups", "requests_per_s": float("nan"), "p99_ms": float("nan")}

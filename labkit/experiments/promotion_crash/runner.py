@@ -115,7 +115,8 @@ class CannotDamageStandbySignal(Exception):
 def temporarily_damage_standby_signal(replica: Node, cause: TamperingCause) -> Iterator[None]:
     """Damage the replica's standby.signal as `cause` says, and undo the damage when the with-block ends.
 
-    Raises CannotDamageStandbySignal or BadInput, and ClusterError if the damage cannot be undone.
+    Raises BadInput if `cause` is unknown or the data directory is inaccessible, CannotDamageStandbySignal if the damage
+    cannot be applied, or ClusterError if it cannot be undone.
     """
     if cause not in CAUSES:
         raise BadInput(f"cause: {cause!r} is not among {', '.join(CAUSES)}")

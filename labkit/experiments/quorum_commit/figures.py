@@ -1,4 +1,4 @@
-"""The figure of `quorum-commit`: commit latency and throughput of each replication mode and level."""
+"""The figure of `quorum-commit`: commit latency and throughput by replication mode and synchronous_commit level."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Results of a `quorum-commit` run: the cost of each mode and level, and which commits block when replicas stop."""
+"""Results of a `quorum-commit` run: the cost of each replication setting, and the effect of stopped replicas."""
 
 from __future__ import annotations
 
@@ -38,9 +38,10 @@ BASELINE_SETTING = "async/local"
 
 
 def load_round_results(run: Run) -> pd.DataFrame:
-    """Return one row per block: label (mode/level), mode, level, round, commit_p50_ms, commit_p99_ms, rate_per_s.
+    """Return commit latency and throughput for each replication mode, synchronous_commit level and round.
 
-    Raises RunUnreadable if the run has no finished block.
+    The columns are label (`mode/level`), mode, level, round, commit_p50_ms, commit_p99_ms and rate_per_s. Raises
+    RunUnreadable if the run has no finished block.
     """
     if not run.blocks:
         raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
@@ -54,10 +55,11 @@ def load_round_results(run: Run) -> pd.DataFrame:
 
 
 def summarize_commit_costs(run: Run) -> pd.DataFrame:
-    """Return one row per mode and level, with means over rounds and their 95 % confidence intervals.
+    """Return commit latency and throughput for each replication mode and synchronous_commit level.
 
-    label is `mode/level`. The columns ending in _low and _high are NaN with fewer than three rounds. commit_p99_ms is
-    the median of the rounds' p99s, so that one slow moment does not dominate it.
+    label is `mode/level`. commit_p50_ms and rate_per_s are means over rounds. Their 95 % confidence intervals are in
+    the columns ending in _low and _high, which are NaN with fewer than three rounds. commit_p99_ms is the median of the
+    rounds' p99s, so that one slow moment does not dominate it.
     """
     rows = []
     for (label, mode, level), group in load_round_results(run).groupby(["label", "mode", "level"], sort=False):
@@ -73,9 +75,10 @@ def summarize_commit_costs(run: Run) -> pd.DataFrame:
 def latency_cost_per_level(run: Run) -> pd.DataFrame:
     """Return how much slower a commit gets from each replication setting to the next safer one.
 
-    async/off is compared with async/local, async/local with the lowest level of each synchronous mode, and each further
-    level with the one below it. Going from async/local to a synchronous mode counts as a change of mode only, because
-    in async mode all remote levels behave like `local`. Settings that were not measured are left out.
+    A setting is a replication mode and a synchronous_commit level. The steps lead from async/off to async/local, from
+    there to the lowest level of each synchronous mode, and then up one level at a time. Going from async/local to a
+    synchronous mode counts as a change of mode only, because in async mode all remote levels behave like `local`.
+    Settings that were not measured are left out.
 
     Columns:
         before, after: the two settings, such as `ANY 1/on` and `ANY 1/remote_apply`.
@@ -91,7 +94,7 @@ def latency_cost_per_level(run: Run) -> pd.DataFrame:
 
 
 def latency_by_round(run: Run) -> pd.DataFrame:
-    """Return the median commit latency in ms, with a row per complete round and a column per mode and level."""
+    """Return the median commit latency in ms, with a row per complete round and a column per replication setting."""
     results = load_round_results(run)
     return results.pivot_table(index="round", columns="label", values="commit_p50_ms", sort=False).dropna()
 
@@ -117,7 +120,7 @@ def _describe_slowdown(low: float, high: float) -> str:
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:
-    """Return the commit latency and throughput of each mode and level, formatted for display."""
+    """Tabulate the commit latency and throughput of each replication mode and synchronous_commit level."""
     rows = {
         row.label: {
             "commit p50, ms": format_measurement(row.commit_p50_ms),
@@ -133,7 +136,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
 
 
 def tabulate_commits_with_stopped_replicas(run: Run) -> pd.DataFrame:
-    """Return one row per mode and set of stopped replicas, with each sync_state and whether a commit returned."""
+    """Tabulate, per replication mode and set of stopped replicas, the sync_states and whether a commit returned."""
     rows = [
         {
             "mode": commit.mode,
@@ -171,7 +174,7 @@ def data_loss_by_level() -> pd.DataFrame:
 
 
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
-    """Return one row per mode and level, with the standard columns workload, arm, requests_per_s and p99_ms."""
+    """Return one row per replication setting, with the standard columns workload, arm, requests_per_s and p99_ms."""
     frame = summarize_commit_costs(run)
     frame.insert(0, "workload", APPEND_ROWS)
     return frame.assign(arm=frame["label"], requests_per_s=frame["rate_per_s"], p99_ms=frame["commit_p99_ms"])
@@ -180,8 +183,8 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
 def compute_slowdown_confidence_limits(run: Run) -> tuple[float, float] | None:
     """Return a range for the factor by which waiting for a replica slows a commit, or None with too few rounds.
 
-    Each synchronous mode has a 95 % confidence interval for its slowdown against async/local. The range covers all of
-    these intervals.
+    Each synchronous mode has a 95 % confidence interval for its slowdown against async/local. The range extends from
+    the lowest to the highest limit of these intervals.
     """
     first_steps = [
         row for row in iter_rows(latency_cost_per_level(run)) if row.before == BASELINE_SETTING and row.low > 0

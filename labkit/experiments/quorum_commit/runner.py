@@ -1,4 +1,4 @@
-"""The runner of `quorum-commit`: it measures every mode and level under load, then commits with replicas stopped."""
+"""The runner of `quorum-commit`: it measures each replication setting, then tries commits with replicas stopped."""
 
 from __future__ import annotations
 

@@ -101,7 +101,7 @@ def _format_latencies(rows: Sequence[KeyFigure]) -> str:
 
 
 def _select_summary_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
-    """Limit the rows (sorted by latency) to `MAX_SUMMARY_ROWS`. Keep the fastest, the slowest, and level `on`."""
+    """Cut latency-sorted `rows` to `MAX_SUMMARY_ROWS`: keep the fastest, the slowest, and synchronous_commit = on."""
     if len(rows) <= MAX_SUMMARY_ROWS:
         return tuple(rows)
     return rows[0], *[row for row in rows[1:-1] if row.label.endswith("/on")][: MAX_SUMMARY_ROWS - 2], rows[-1]

@@ -54,7 +54,7 @@ def list_ruled_out_anomalies(block: ConsistencyBlock) -> Set[Anomaly]:
         all_apply = SyncReplicationSetting.parse(block.mode, "remote_apply").guaranteed_replicas == len(block.nodes) - 1
         return _RULED_OUT_BY_REMOTE_APPLY if all_apply else frozenset()
     ruled_out = _RULED_OUT_BY_POLICY[block.policy]
-    if block.on_primary:  # Some reads went to the primary, which may still hide a commit that a replica already shows.
+    if block.on_primary:  # Some reads went to the primary, where a commit may become visible later than on a replica.
         return {anomaly for anomaly in ruled_out if not is_anomaly_allowed_after_fallback(block.policy, anomaly)}
     return ruled_out
 

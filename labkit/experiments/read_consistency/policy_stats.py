@@ -20,7 +20,7 @@ from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, AnomalySummary, Consi
 from labkit.results.store import Run
 
 ABSENT_BELOW_RATE = 1e-3
-"""An anomaly that never occurred counts as absent once the upper bound on its rate is below this."""
+"""An anomaly that never occurred is reported as absent if the upper confidence bound on its rate is below this."""
 COST_METRICS = (
     "reads_per_s",
     "read_p50_ms",
@@ -51,8 +51,8 @@ def list_unavailable_nodes(run: Run, block: ConsistencyBlock) -> list[str]:
 def describe_failures(block: ConsistencyBlock) -> str:
     """Describe the operations that failed or timed out in a block, in one sentence.
 
-    Return "" if the failures are within `MAX_ERROR_SHARE`, or if the block had an injected fault. A wrong response, or
-    a block without any commit, is reported however few operations failed.
+    Return "" if the share of failed operations is at most `MAX_ERROR_SHARE`, or if the block had an injected fault. A
+    wrong response, or a block without any commit, is reported however few operations failed.
     """
     if block.disturbances:
         return ""
@@ -152,7 +152,7 @@ def stale_first_read_rates(run: Run) -> pd.DataFrame:
 def compute_anomaly_rate_ratio(
     pairs: Sequence[tuple[ConsistencyBlock, ConsistencyBlock]], anomaly: Anomaly
 ) -> tuple[float, ...]:
-    """Return how many times more frequent an anomaly is under a second policy, as (ratio, CI low, CI high).
+    """Return an anomaly's rate under the second policy divided by its rate under the first: (ratio, CI low, CI high).
 
     Each pair holds one round's blocks of the first and the second policy. 0.5 is added to each count, so that a round
     without the anomaly also has a ratio.
@@ -187,13 +187,13 @@ def staleness_per_policy(run: Run) -> pd.DataFrame:
     Percentiles are rounded up to the bounds of the run's histogram buckets. Columns:
         scenario, policy: str.
         share: the share of reads that missed a commit already acknowledged to any session.
-        versions_p50, versions_p99: how many versions of a register these reads were behind.
+        versions_p50, versions_p99: by how many updates of the row these stale reads were behind.
         ms_p50, ms_p99, ms_worst: the time since the first missed commit was acknowledged; NaN if none was missed.
     """
     rows = []
     for (scenario, policy), group in _group_by_scenario_and_policy(run).items():
-        # Use the histograms that are stored with the `unseen-write` anomaly. They cover all stale reads, not only those
-        # that count as this anomaly by being more than bound_ms behind.
+        # Use the histograms that are stored with the `unseen-write` anomaly. That anomaly counts only reads that are
+        # more than `bound_ms` behind, but its histograms cover all stale reads.
         summary = sum_anomaly_counts(group, "unseen-write")
         reads = sum(span.operations for block in group for span in block.served if span.what == "reads")
         worst = np.nan if summary.worst_ms is None else summary.worst_ms
@@ -247,7 +247,8 @@ def longest_stalls_per_block(run: Run) -> pd.DataFrame:
     """Return the longest stalls, with one row per block in which a fault was injected.
 
     Columns:
-        block, round: int. scenario, policy, cause: str.
+        block, round, scenario, policy: the block's number, round, fault scenario and read policy.
+        cause: the fault, and the node that it affected.
         disturbed_s: the duration of the fault.
         reads_s: the longest time in which no session completed a read.
         commits_s: the longest time in which no commit was acknowledged.

@@ -51,7 +51,8 @@ _SCENARIO_PHRASES = {
 def summarize_run(run: Run) -> Answer:
     """Summarize the read-your-writes violations in the run's first scenario (usually no fault).
 
-    The first sentence reports round-robin if that policy had any violations, and otherwise the worst policy.
+    The first sentence is about the round-robin policy if it had any violations, and otherwise about the policy with the
+    highest violation rate.
     """
     all_anomalies = compute_anomaly_rates(run)
     rates = select_first_scenario_rows(all_anomalies)

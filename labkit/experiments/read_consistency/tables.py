@@ -81,7 +81,7 @@ def tabulate_anomaly_rates(run: Run) -> pd.DataFrame:
 
 
 def stale_reads_by_commit_level(run: Run) -> pd.DataFrame:
-    """Tabulate, per synchronous_commit level, how often the first read after a write was stale, and its delay."""
+    """Tabulate, per synchronous_commit level, how soon the first read followed a write and how often it was stale."""
     rows = {
         (row.scenario, row.policy, row.level): {
             "first reads": format_integer(row.reads),

@@ -83,7 +83,7 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, BottleneckDiag
     def measured_arms(self) -> tuple[Arm, ...]:
         """The `arms` that are actually measured.
 
-        With the default `arms`, the one that gives the primary more connections is skipped in three cases:
+        With the default `arms`, the arm that gives the primary more connections is skipped in three cases:
         - There is a single replica, so the skipped arm would be identical to the primary-only arm.
         - The servers are attached, and their applications need the connections.
         - max_connections is too low.

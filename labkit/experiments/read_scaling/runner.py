@@ -117,8 +117,8 @@ def _run_explain(
 ) -> None:
     """Run EXPLAIN on the primary and on the slowest replica, if the load ran the user's scripts on a replica.
 
-    On attached servers, run at most `rate` statements per second, and skip EXPLAIN if `interventions_s` is 0.
-    `pages` holds the nodes' buffer counters from before and after the load.
+    On attached servers, run at most `p.rate` statements per second. Skip EXPLAIN there if `p.interventions_s`, the time
+    allowed for extra diagnostic load, is 0. `pages` holds the nodes' buffer counters from before and after the load.
     """
     run, owns_servers = reads.run, PROVIDER_DECLARATIONS[p.provider].owns_servers
     primary, *_ = (cluster.node(node.name) for node in run.record.nodes if node.role == "primary")
@@ -138,8 +138,8 @@ def _run_explain(
         "running EXPLAIN on the primary and on a replica", about_s=explain_statements.EXPLAIN_BUDGET_S
     ):
         explain_statements.record_explain_results(run, reads.script_workload, primary, replica, p.timeout_s, max_rate)
-        # The test of the servers' CPU speed loads them fully. Skip it on attached servers if the user has limited the
-        # load with `rate` or `think_s`.
+        # The CPU speed test saturates the servers. Skip it on attached servers if the user has limited the load with
+        # `rate` or `think_s`.
         run_cpu_test = owns_servers or not (p.rate or p.think_s)
         explain_statements.record_primary_replica_comparison(
             run, (primary, replica), pages, p.timeout_s, crowds=run_cpu_test
@@ -178,7 +178,7 @@ def _yield_rounds_until_early_stop(
             run.record_event(StoppingRuleReached(why=stop_reason, rounds=rounds_done))
             reads.bar.add_to_total(reads.bar.completed_units + p.interventions_s - reads.bar.total)
             return
-        if p.time_limit_s:  # The progress bar counts seconds of load, so convert the remaining wall-clock time.
+        if p.time_limit_s:  # The progress bar counts seconds of load, so convert the time left to that unit.
             left_s = (
                 (p.time_limit_s - _get_elapsed_s(run)) * reads.bar.completed_units / (_get_elapsed_s(run) - began_s)
             )

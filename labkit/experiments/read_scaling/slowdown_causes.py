@@ -72,7 +72,11 @@ def _find_all_causes(run: Run) -> list[SlowdownCause]:
 
 
 def find_server_wide_causes(run: Run) -> Iterator[SlowdownCause]:
-    """Yield the reasons why one server is slower than the other: less CPU, a colder cache, a longer round trip."""
+    """Yield the server-wide reasons why the primary is slower than a replica, or a replica slower than the primary.
+
+    The slower server may get less CPU, read more pages from outside shared_buffers, or have a longer network round
+    trip.
+    """
     for compared in run.events_of(CacheAndCpuCompared):
         yield from _find_cpu_causes(compared)
         yield from _find_cache_causes(compared)

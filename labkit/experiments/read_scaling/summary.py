@@ -22,7 +22,7 @@ from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
 _LARGE_CHANGE = 0.15
-"""The relative change that counts as large. A CI that includes both zero and a large change is inconclusive."""
+"""A relative change of this size counts as large. A result is inconclusive if its CI spans both 0 and this size."""
 _NO_CHANGE_PHRASE = "did not change significantly"
 _MIN_BUSY_PERCENT = 5.0
 _WHEN_REPLICAS_HELP = FollowUp(
@@ -35,7 +35,7 @@ _WHEN_REPLICAS_HELP = FollowUp(
 def summarize_run(run: Run) -> Answer:
     """Summarize the run's main comparison, which is normally the replicas against the primary alone."""
     summary = _build_summary(run)
-    # The summary has no follow-up questions if many requests failed. Add one if replay conflicts may be the reason.
+    # If many requests failed, the summary has no follow-up questions. Add one if replay conflicts cancelled requests.
     if not summary.next and slowdown_causes.find_replay_conflicts(run):
         follow_up = slowdown_causes.build_speed_difference_follow_up(run, replicas_lost=True)
         return summary.with_changes(next=(follow_up.as_json(),))
@@ -278,7 +278,7 @@ def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
 
 
 def _describe_cpu_quota_result(run: Run) -> str:
-    """Describe what the replicas served with a CPU quota on each node; empty if that was not measured."""
+    """Describe the replicas' throughput against the primary's under a CPU quota per node; empty if not measured."""
     result, row = _find_cpu_quota_comparison(run), _build_cpu_quota_row(run)
     if result is None or row is None or row.change is None:
         return ""
@@ -323,7 +323,10 @@ def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
 
 
 def _get_main_comparison_cpu_limit(run: Run) -> float | None:
-    """Return the nodes' CPU limit in cores, or None. Ignore the extra comparison that `quota_cpus` asks for."""
+    """Return the per-node CPU limit, in cores, of the run's main comparison; None if there was no limit.
+
+    Ignore the extra comparison under a CPU quota that the parameter `quota_cpus` adds to the run.
+    """
     workloads = {block.workload for block in list_result_blocks(run)}
     return next((result.node_cpus for result in run.record.interleaved if result.workload in workloads), None)
 

@@ -31,7 +31,7 @@ _FAILURE_LABELS: Mapping[str, str] = {
 
 
 def is_write_trial(kind: str) -> bool:
-    """Return whether a kind of failure labels results for writes, such as `failover-writes`, rather than for reads."""
+    """Return whether results labelled `kind` measure writes during a failure (`failover-writes`) rather than reads."""
     return kind.endswith(WRITES_SUFFIX)
 
 
@@ -55,7 +55,8 @@ def summarize_failure_trials(run: Run) -> pd.DataFrame:
         bad_s: the mean number of seconds per trial in which requests failed or hung.
         longest_s: the highest latency of a request in any trial.
         misled: the mean share of requests that reached a wrong node, such as a lagging replica.
-        even_s: the median time until the recovered replica got its share of reads again; inf if it mostly never did.
+        even_s: the median time until the recovered replica got its share of reads again. It is inf if the replica never
+            did in at least half of the trials.
         watched: the number of trials in which this rebalancing could be observed.
         never: the number of those trials in which the load was not rebalanced.
     """

@@ -68,8 +68,8 @@ def start_patroni_cluster(
 ) -> Iterator[tuple[ManagedCluster, PreparedReadLoad]]:
     """Start a second cluster under Patroni, with its shortest timeouts and the same data as the first cluster.
 
-    Yield the cluster, and a copy of `reads` that samples its CPU use. The cluster is removed on exit. `pids` are the
-    balancers' process IDs. Raises ClusterError, WaitTimeout.
+    Yield the new cluster, and a copy of the read load `reads` that samples the new cluster's CPU use. The cluster is
+    removed on exit. `pids` are the balancers' process IDs. Raises ClusterError, WaitTimeout.
     """
     run, name = reads.run, _get_patroni_cluster_name(p)
     provider = providers.get_provider(p.provider)

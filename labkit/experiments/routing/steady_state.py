@@ -83,7 +83,8 @@ def _schedule_round(
 ) -> list[ScheduledBlock[TargetProvider]]:
     """Schedule one round of a workload on all routes. Every other round runs the routes in reverse order.
 
-    The recorded round number can exceed `round_index`, because a disturbed round is repeated under a new number.
+    The recorded round number can exceed `round_index`, because a round in which other programs competed for the CPU is
+    repeated under a new number.
     """
     name = format_workload_label(load.name, state)
     number = 1 + max((block.round for block in _select_workload_blocks(reads, name)), default=-1)
@@ -129,7 +130,7 @@ def is_throughput_ratio_precise_enough(pairs: Sequence[tuple[float, float]], pre
 
     `pairs` holds the requests/s of round-robin and of the route in each round. The result is always False before
     `MIN_ROUNDS` rounds, because a few rounds may agree by chance. With this minimum, a 95 % confidence interval that is
-    checked after every round still has 93 to 95 % coverage. With a minimum of 3 it would have 91 to 94 %.
+    checked after every round still has 93 to 95 % coverage. With a minimum of 3 rounds, coverage would be 91 to 94 %.
     """
     if len(pairs) < MIN_ROUNDS:
         return False

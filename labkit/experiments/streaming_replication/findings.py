@@ -41,7 +41,7 @@ _WAL_STATUS_MEANINGS = {
 def read_required_events(run: Run, kind: type[E]) -> list[E]:
     """Return the events of one kind, in order.
 
-    If there are none, raises RunDamaged for a complete run and RunUnreadable for any other.
+    If there are no such events, raises RunDamaged if the run is complete, or RunUnreadable if it is not.
     """
     events, name = run.events_of(kind), kind.model_fields["kind"].default
     if not events and run.status == "complete":

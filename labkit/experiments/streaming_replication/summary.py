@@ -125,7 +125,7 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 
 def _read_events(run: Run, kind: type[E]) -> Sequence[E]:
-    """Return the events of one kind. Raises RunDamaged if a complete run has none; an interrupted run may lack them."""
+    """Return the events of one kind; an interrupted run may have none. Raises RunDamaged if a complete run has none."""
     return read_required_events(run, kind) if run.status == "complete" else run.events_of(kind)
 
 
