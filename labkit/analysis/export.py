@@ -175,12 +175,13 @@ def write_blocks_csv(run: Run, file: TextIO) -> None:
 def _tabulate_consistency_blocks(run: Run) -> pd.DataFrame:
     """Return one row per completed block of a read-consistency run, with fields named as in run.json.
 
-    - levels (str): the writers' synchronous_commit levels.
-    - think_s, delay_s (float): the think time, and the replicas' recovery_min_apply_delay, in seconds.
+    - levels (str): the writers' synchronous_commit levels, comma-separated.
+    - think_s (float): the think time before each read and write, in seconds.
+    - delay_s (float): the replicas' recovery_min_apply_delay, in seconds.
     - long_fork, long_fork_chances, and likewise for every other read anomaly (int): how often the anomaly occurred, and
       how often it could have occurred.
-    - first_reads, first_missed (int): the reads that directly followed a session's own write, and those that missed
-      that write. Present only if the run counted them.
+    - first_reads, first_missed (int): how many reads directly followed a session's own write, and how many of these
+      reads did not see the write. Present only if the run counted them.
     - write_read_p50_ms, write_read_p99_ms (float): the latency of a write plus the read after it.
     """
     rows = []

@@ -1,7 +1,7 @@
 """The animated diagram of a cluster, shared by the playground and by failover replays.
 
 `frame` defines the data of one moment, and the JavaScript in js/ draws it on live pages, in reports and in notebooks.
-Code that produces frames belongs to the callers.
+The playground and the replays build their own frames.
 """
 
 from labkit.analysis.animation.captions import format_count, format_loss

@@ -2,15 +2,15 @@
 
     const picture = labkitPicture.mount(element, {act})
 
-`act(verb, argument)` is called on a click. If it resolves to a string or fails, that message is shown as an error.
+A click calls `act(verb, argument)`. If that call fails or resolves to a string, the diagram shows the error message.
 
     picture.add(frames)          the output of `frames_to_json()`, parsed or not; frames that it already has are skipped
     picture.status(kind, words)  "live", "lost" (the connection) or "ended"; `words` is an optional message
     picture.destroy()
 
 The component draws in a shadow root with its own styles, so a page needs no CSS, and its Content Security Policy only
-has to allow the script. With `fill: true` it fills the window's height. The option `lessonHref(link)` maps a quest's
-link to a URL or null.
+has to allow the script. `mount` has two more options: `fill: true` makes the diagram as tall as the window, and
+`lessonHref(link)` maps the lesson link of a playground goal to a URL or null.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class ReplayClip:
     label: str
     frames: Sequence[Frame]
     start_s: float | None = None
-    """The moment that is shown first and in print. The default is the first frame."""
+    """The time of the frame that is shown initially, and on a printed page. The default is the first frame."""
     note: str = ""
     """The text below the time slider, which explains how the numbers were obtained."""
 

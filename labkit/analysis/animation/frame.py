@@ -56,7 +56,7 @@ class ActionButton:
     explanation: str = ""
     """One sentence, for a tooltip and for screen readers."""
     spare: bool = False
-    """Hide the button behind "more", because its action is not relevant at the moment."""
+    """Hide the button until the user clicks "more", because its action is not relevant at the moment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class PotentialLoss:
     rows: int
     at_least: bool = False
     at_most: int | None = None
-    """The upper bound of the loss; None if unknown. Used only with `at_least`, which makes `rows` a lower bound."""
+    """If `at_least` is true, the loss is between `rows` and this number. None if no upper bound is known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +203,7 @@ class LeaderLease:
 
 @dataclass(frozen=True, slots=True)
 class ActionStatus:
-    """The status line of the user's last action: either it is in progress, or it was refused or has failed.
+    """The status line of the user's last action, shown while the action runs or after it was refused or failed.
 
     While an action is in progress, all buttons are disabled.
     """
@@ -228,7 +228,7 @@ class Frame:
     at_risk: int | None = None
     """The number of rows that a failover would lose now, which the time slider shows as a chart.
 
-    The default is the smallest loss among the servers' `price` fields.
+    The default is the smallest loss that promoting any one server would cause (`ServerView.price`).
     """
     switches: tuple[OptionSelector, ...] = ()
     quests: tuple[PlaygroundQuest, ...] = ()

@@ -19,7 +19,7 @@ Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey"]
 """Colours that colour-blind readers can distinguish. Red marks a loss, a worse result or the second of two arms."""
 TONES: tuple[Tone, ...] = ("blue", "red", "green", "purple", "yellow", "sky", "grey")
 COLOURS = dict(zip(TONES, ("#0072b2", "#c4480a", "#00855f", "#b0558a", "#b87800", "#4aa3d6", "#7b848f"), strict=True))
-"""The light theme's colours, as in answer.css."""
+"""Colour name -> hex code in the light theme. The style sheet answer.css has the same values."""
 _ARM_TONES: dict[str, Tone] = {
     names.PRIMARY_ONLY: "blue",
     names.REPLICAS: "red",

@@ -187,4 +187,4 @@ OVERVIEW_METRICS = (
         lines=("1 min", "runnable now"),
     ),
 )
-"""The metrics that a report shows by default. The optional metrics are measured only in containers."""
+"""The metrics that a report shows by default. Those with `optional=True` are measured only in containers."""

@@ -60,8 +60,9 @@ def over_time(
     """Chart every metric of a load over time: a tab per metric, a row per workload and a column per arm.
 
     With `other`, two runs (or two lists of runs) appear side by side, with a row per workload and arm. `arms` selects
-    the arms to show. `metrics` selects metrics and shows them without tabs: ("throughput", "latency"). A metric that
-    was not measured, or is zero throughout, is reported in one line of text. Raises BadInput for an unknown metric.
+    the arms to show. `metrics`, such as ("throughput", "latency"), selects metrics and shows them without tabs. A
+    metric that was not measured, or is zero throughout, is reported in one line of text. Raises BadInput for an unknown
+    metric.
     """
     metric_names = [metric.name for metric in METRICS]
     if unknown := [name for name in metrics if name not in metric_names]:

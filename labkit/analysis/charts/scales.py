@@ -12,7 +12,7 @@ from labkit.analysis.summaries.formatting import format_number
 
 @dataclass(frozen=True)
 class Axis:
-    """The label and limits of an axis. Without limits it covers all values, and zero unless it is logarithmic."""
+    """The label and limits of an axis. By default an axis covers all values, and a linear axis also includes zero."""
 
     name: str = ""
     unit: str = ""

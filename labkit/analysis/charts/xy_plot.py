@@ -30,7 +30,7 @@ class Series:
     """One data series. NaN breaks a line.
 
     With the shape "columns", each point is a bar as wide as the smallest step between x values. Later series are drawn
-    over earlier ones. `low` and `high` give each point an error bar, and `labels` a label.
+    over earlier ones. `low` and `high` hold the ends of each point's error bar, and `labels` holds each point's label.
     """
 
     name: str

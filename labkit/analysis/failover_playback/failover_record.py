@@ -56,7 +56,7 @@ class NodeSample:
 
     @property
     def wal_end(self) -> int:
-        """The end of the WAL that a replica has received or replayed. After promotion, the LSN at promotion."""
+        """The highest LSN that a replica has received or replayed. On a promoted node it stays at the promotion LSN."""
         return max(self.received, self.replayed)
 
 
@@ -125,4 +125,4 @@ class FailoverRecord:
     steps: Sequence[tuple[int, str]] = ()
     """The start time and a one-sentence description of each step of the failover."""
     is_builtin_failover: bool = False
-    """True if the built-in failover ran, not an HA manager's. The old primary then stays down until `back_ns`."""
+    """True if the built-in failover ran, not an HA manager's. The old primary then stays down until it rejoins."""

@@ -4,7 +4,7 @@ A row counts as lost if it was acknowledged by that moment but is missing in the
 real failover, in which the primary stops before the replicas are queried. Three sources narrow the bounds:
 
 - The samples of WAL positions bound the LSN of each row.
-- The audit, which reads a node's rows back after the failover, shows exactly which rows are missing at its last LSN.
+- The audit, which reads a node's rows back after the failover, shows exactly which rows that node never received.
 - A commit that waited for k synchronous replicas is present on the k most advanced replicas.
 
 The bounds on LSNs are computed separately for each primary, over the rows that it acknowledged.
@@ -40,8 +40,8 @@ _MIN_COMMIT_BYTES = 40
 class PrimaryTenure:
     """A period in which one node was the primary, with the rows that it acknowledged in that period.
 
-    The period runs from `from_ns` to `until_ns`, the time at which the same node is promoted again, if ever. It does
-    not end when another node is promoted, because in a split brain the old primary keeps acknowledging rows.
+    The period starts at `from_ns` and ends only if the same node is promoted again, at `until_ns`. Promoting another
+    node does not end the period, because in a split brain the old primary keeps acknowledging rows.
 
     The LSN of each commit is not recorded, but labkit queries the primary's LSN regularly, which gives bounds:
     - A row that was acknowledged before such a query was sent has a lower LSN than the query's result.
@@ -65,9 +65,9 @@ class PrimaryTenure:
         self._requested_ns = to_int_array([s.asked_ns for s in samples])
         self._responded_ns = to_int_array([s.t_ns for s in samples])
         self._sync_replica_counts = [sample.waits_for for sample in samples]
-        # Binary search needs ascending LSNs, but after a crash the WAL resumes from an earlier LSN. So make both arrays
-        # ascending: raise each acknowledged LSN to the highest earlier one, and lower each insert LSN to the lowest
-        # later one. Both corrections can only widen the bounds on the number of rows.
+        # Binary search needs ascending LSNs, but after a crash the WAL resumes from an earlier LSN. So replace
+        # `_acknowledged_lsn` by its running maximum, and `_insert_lsn` by its running minimum taken from the last
+        # sample backwards. Both corrections can only widen the bounds on the number of rows.
         self._acknowledged_lsn = np.maximum.accumulate(
             to_int_array([s.flushed if commits_are_flushed else s.inserted for s in samples])
         )
@@ -184,7 +184,7 @@ class LossEstimator:
         )
 
     def tenure_at(self, at_ns: int) -> PrimaryTenure:
-        """Return the tenure of the node that was the newest primary at `at_ns`."""
+        """Return the tenure of the primary at `at_ns`. In a split brain, choose the primary that was promoted last."""
         return next((tenure for tenure in reversed(self.tenures) if tenure.from_ns <= at_ns), self.tenures[0])
 
     def previous_tenure(self, tenure: PrimaryTenure) -> PrimaryTenure | None:
@@ -224,7 +224,7 @@ class LossEstimator:
         )
 
     def estimate_promotion_losses(self, at_ns: int) -> dict[str, RowCountBounds]:
-        """Return bounds on the rows that promoting each other node at `at_ns` would lose. Omit nodes without data."""
+        """Return bounds on the rows that promoting each non-primary node at `at_ns` would lose, if it has data."""
         tenure = self.tenure_at(at_ns)
         others = [node for node in self.record.nodes if node != tenure.node]
         observations = {node: observation for node in others if (observation := self.estimate_node_state(node, at_ns))}
@@ -239,7 +239,7 @@ class LossEstimator:
         return {node: bounds for node, bounds in by_node.items() if bounds}
 
     def estimate_lost_row_count(self, tenure: PrimaryTenure, at_ns: int) -> RowCountBounds | None:
-        """Return bounds on the rows that promoting `tenure.node` has lost, as of `at_ns`.
+        """Return bounds on the number of rows lost up to `at_ns` because `tenure.node` was promoted.
 
         These are the rows that other primaries acknowledged, but that this node does not have.
         """

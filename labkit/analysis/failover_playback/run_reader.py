@@ -65,7 +65,7 @@ _PHASE_TEXTS = {
 
 
 def find_failovers(run: Run) -> list[Block]:
-    """Return the blocks that contain a failover. For a routing trial, return only its first block."""
+    """Return the blocks that contain a failover. A routing trial has a block per route: return only the first."""
     blocks: list[Block] = []
     trials = set()
     for block in sorted(run.blocks, key=lambda b: b.block):
@@ -100,7 +100,7 @@ def _read_audited_trial(
     """
     writes = run.table("writes", block=block.block) if run.has_table("writes", block.block) else None
     confirmed = _estimate_evenly_spaced_rows(spans) if writes is None else _group_acknowledged_rows(writes)
-    # Ignore the WAL samples if there is no `writes` table. Bounding the lost rows needs its exact commit times.
+    # The WAL samples can bound the lost rows only together with exact commit times, which are in the `writes` table.
     samples = {} if writes is None else _read_samples(run, block.block)
     faults = [event for event in run.events_of(happened.FaultInjected) if event.block == block.block]
     node_names = [*(node.name for node in run.record.nodes), block.old, *confirmed, *samples, block.new]
@@ -181,7 +181,7 @@ def _read_builtin_failover(run: Run, block: TrialBlock) -> FailoverRecord:
         if report.node in missed:
             since_ns = held_back_ns.get(report.node, at_ns)
             missed[report.node] = MissingRows(missed[report.node].rows, lsn if lsn > 0 else None, since_ns)
-        # Add the WAL positions that the failover itself queried. It may have finished between two regular samples.
+        # Add the WAL positions that the failover queried, because a whole failover can fit between two samples.
         if report.answers and report.node in samples:
             surveyed = NodeSample(
                 at_ns, at_ns, "replica", report.timeline, report.received or -1, report.replayed or -1
@@ -248,7 +248,7 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
 
 
 def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None:
-    """Read the failover of a routing trial, combining the writes of all routes."""
+    """Read the failover of a routing trial, combining the writes of all routing methods that the trial compared."""
     trial = [block for block in run.blocks_of(RouteBlock) if block.trouble_ns == first.trouble_ns]
     write_blocks = [
         block for block in trial if block.workload == names.APPEND_ROWS and run.has_table("ops", block.block)
@@ -320,7 +320,7 @@ def _read_samples(run: Run, block: int) -> dict[str, list[NodeSample]]:
         samples = by_node.setdefault(node, [])
         # A sample may lack the timeline for two reasons:
         # - The replica is not streaming. Keep its previous timeline.
-        # - It is streaming, but the database user cannot see the timeline. That may have changed, so use None.
+        # - It is streaming, but the database user cannot see its timeline. Use None, as the timeline may have changed.
         previous_timeline = samples[-1].timeline if samples and not streams else None
         timeline = reported_timeline if reported_timeline > 0 else previous_timeline
         received, replayed, flushed, inserted = positions

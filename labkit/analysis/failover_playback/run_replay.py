@@ -1,6 +1,7 @@
 """`labkit.replay`: chooses failover trials, builds their animation frames, and shows them in notebooks and reports.
 
-Near an event, every sample becomes a frame. Between events, only a few samples do.
+Near an event such as a fault or a promotion, every sample of the WAL positions becomes a frame. Between events, only a
+few samples do.
 """
 
 from __future__ import annotations
@@ -245,7 +246,8 @@ def _count_lost_rows(trial: AuditedBlock) -> int:
 def _rank_lossless_trial(trial: AuditedBlock) -> tuple[int, bool, bool]:
     """Return a sort key that favours instructive trials among those that lost no rows.
 
-    Prefer a large loss on the replica that was not promoted, then a lagging replica, then `synchronous_commit=on`.
+    Prefer trials in which promoting the other replica would have lost the most rows. Break ties in favour of trials
+    with a lagging or partitioned node, and then of those with `synchronous_commit=on`.
     """
     other_replica_loss = trial.other_lost or 0 if isinstance(trial, TrialBlock) else 0
     return other_replica_loss, trial.fault.endswith(("behind", "cut-off")), trial.level == "on"

@@ -21,7 +21,7 @@ second count the successful responses that arrived in that part.
     utilisation(run)   utilisation of servers, load generator, labkit, other programs and connections
     host_cpu(run)      the machine's CPU usage in each block, by consumer
     disturbances(run)  a warning if other programs took CPU from the measurement
-    disturbed_blocks   the numbers of the blocks in which that happened
+    disturbed_blocks   the numbers of the blocks in which other programs took CPU
     unaccounted(run)   a warning if the CPU usage of other programs is unknown
     uneven_speed(run)  a warning if the CPU was faster in some rounds than in others
     littles_law(run)   a check that users, throughput and latency are consistent

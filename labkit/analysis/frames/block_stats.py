@@ -22,9 +22,9 @@ def blocks(run: Run) -> pd.DataFrame:
     - block, round (int); workload, arm (str).
     - vus (float): the number of users; NaN for an open workload.
     - nodes (int): the number of nodes that served the load.
-    - generator_cpu_percent (float): relative to one core.
-    - phase (str), holds (bool), reasons (str): in a max-throughput run, the phase of the search for the highest rate,
-      whether the block's rate was sustained, and if not, why.
+    - generator_cpu_percent (float): the load generator's CPU usage, in percent of one core.
+    - phase (str): in a max-throughput run, the phase of the search for the highest rate.
+    - holds (bool): in a max-throughput run, whether the block's rate was sustained. reasons (str): if not, why.
     """
     rows = []
     for block in read_measured_blocks(run):

@@ -29,13 +29,14 @@ METRIC_COLUMNS = ["requests_per_s", "p50_ms", "p99_ms", "rto_ms"]
 def tabulate_block_times(run: Run) -> pd.DataFrame:
     """Return one row per measured block, in the order they ran, indexed by block number.
 
-    - workload, arm (str): as in the experiment's headline. phase (str).
+    - workload, arm (str): as in the experiment's main result table.
+    - phase (str): the phase of a load, or the scenario of a read-consistency block; otherwise "".
     - round (int): for trials, the number of the trial within its arm.
     - from_ns, to_ns: the measured part, without the warm-up. fault_ns: NaN without a fault.
     - begins_s: the start of the measured part when the arm's blocks are joined end to end.
     - `METRIC_COLUMNS` (float): throughput, latency and outage from run.json. NaN for a LoadBlock, whose values are
       computed from its requests instead.
-    - vus (float): virtual users. In a concurrency sweep this is the block's own number, otherwise the mean of its arm.
+    - vus (float): the mean number of virtual users over the arm's blocks; in a concurrency sweep, the block's own.
     - offered_per_s (float): the offered request rate.
     """
     rows = [
@@ -63,7 +64,9 @@ def tabulate_block_times(run: Run) -> pd.DataFrame:
 def faults(run: Run) -> pd.DataFrame:
     """List the faults and other operations on the cluster during the measured load.
 
-    workload, arm: str. second: float, when it began, on the time axis of `per_second`. what: str, such as `kill pg1`.
+    - workload, arm (str).
+    - second (float): when the operation began, on the time axis of `per_second`.
+    - what (str): a description of the operation, such as `kill pg1`.
     """
     blocks = tabulate_block_times(run).reset_index()
     # An operation that began before the first measurement, such as during the warm-up, is shown at second 0.
@@ -84,7 +87,7 @@ def faults(run: Run) -> pd.DataFrame:
 
 
 def is_concurrency_sweep(run: Run) -> bool:
-    """Return whether the run measures each arm at several user counts. Such blocks must not be pooled."""
+    """Return whether the run measures each arm at several user counts, whose results must be kept separate."""
     return run.experiment == "concurrency-sweep"
 
 

@@ -24,8 +24,12 @@ _MAX_REASONS_SHOWN = 3
 def tabulate_durability_trials(run: Run) -> pd.DataFrame:
     """Return one row per trial of a durability-matrix run.
 
-    - block, mode, level, fault, seed, verdict, rto_ms, rate_per_s, commit_p50_ms, commit_p99_ms: as in run.json.
-    - kept, lost, recovered, gone, wrong: row counts from the audit, which checks the written rows after the failover.
+    - block, fault, seed, mode (async, FIRST k or ANY k), level (synchronous_commit): the trial and its settings.
+    - rto_ms, rate_per_s, commit_p50_ms, commit_p99_ms: the outage, acknowledged rows per second and commit latency.
+    - verdict: the result of the audit, which reads the written rows back after the failover.
+    - kept, lost: acknowledged rows that the audit found, and did not find.
+    - recovered, gone: rows with an unknown commit outcome that the audit found, and did not find.
+    - wrong: rows that should not exist, or that exist more than once.
     - lost_late: lost rows that were acknowledged after labkit began to kill the primary; None if not recorded.
     - signalled_ms: the time that it took to signal all of the primary's processes; None if not recorded.
     - other_lost: the rows that would have been lost if the other replica had been promoted.
@@ -64,10 +68,10 @@ def summarize_trials_by_settings(
 def summarize_data_loss(trials: pd.DataFrame) -> dict[str, Any]:
     """Summarize the data loss of some trials.
 
-    - trials, judged, unknown: the number of all trials, of trials with a verdict, and of trials without one.
+    - trials: the number of trials. judged, unknown: how many of them have a verdict, and how many do not.
     - losing: the number of judged trials that lost acknowledged rows.
-    - bound: the exact 95 % upper bound on the fraction of losing trials; about 3/n if none lost rows.
-    - lost_p50, lost_min, lost_max: rows lost per losing trial.
+    - bound: the exact 95 % upper bound on the probability that a trial loses rows; about 3 ÷ judged if none did.
+    - lost_p50, lost_min, lost_max: the median, minimum and maximum of the lost rows, over the trials that lost any.
     - acknowledged: rows acknowledged in all judged trials.
     - rate_per_s, commit_p99_ms: medians over all trials.
     """

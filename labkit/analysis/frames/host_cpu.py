@@ -32,16 +32,17 @@ _CPU_FIELDS = ("cores", "generator", "lab", "kernel", "others", "idle", "stolen"
 def host_cpu(run: Run) -> pd.DataFrame:
     """Return the host's CPU usage, one row per block in execution order.
 
-    Includes the short extra rounds that change one setting (the `intervention`) to find the bottleneck. Omits blocks
-    without CPU data.
+    Includes the short extra rounds that change one setting to find the bottleneck. Omits blocks without CPU data.
 
     - block (int). cell (str): the combination of settings that the block measured.
-    - For load blocks also round (int); workload, arm, intervention (str); counts (bool): whether the block is included
-      in the run's results.
-    - CPU in cores (float), adding up to `cores`: one column per server on this machine, generator, lab (the labkit
-      process and its children), kernel (kernel threads), others, idle, stolen (by the hypervisor), and service if an
-      HTTP service was used. Unknown values are NaN; unknown lab, kernel and stolen CPU is included in others.
-    - disturbed (bool or None): whether others and stolen together exceeded 10 %.
+    - round (int); workload, arm (str): for load blocks only, like the next two columns.
+    - intervention (str): the setting that an extra round changed; otherwise "".
+    - counts (bool): whether the block is included in the run's results.
+    - CPU usage in cores (float), one column per consumer: each server on this machine, generator (the load generator),
+      lab (the labkit process and its children), kernel (kernel threads), others (other programs), idle, stolen (by the
+      hypervisor), and service if an HTTP service was used. These columns add up to the column `cores`. An unknown value
+      is NaN. If lab, kernel or stolen is unknown, its CPU usage is included in others.
+    - disturbed (bool or None): whether others and stolen together exceeded 10 % of the cores.
     """
     usage_by_block = cpu_usage_by_block(run)
     rows = []

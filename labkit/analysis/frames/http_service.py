@@ -27,7 +27,9 @@ def latency_breakdown_by_block(run: Run) -> pd.DataFrame:
     - workload, arm, phase (str); block, round (int).
     - requests (int), latency_ms (float): the number and mean latency of all requests in the measured part.
     - timed (int): the number of requests for which the service reported timings. A block without any has no row.
-    - wait_ms … way_out_ms (float): the mean of each part, over the timed requests.
+    - wait_ms, way_in_ms, handler_ms, pool_ms, query_ms, way_out_ms (float): the parts of the latency, averaged over the
+      timed requests. In order: the wait before sending, the way to the service, the service's own code, its wait for a
+      pooled connection, the query, and the way back.
     - added_up (float): the sum of the parts ÷ latency_ms. It is close to 1, but not exactly 1, because the service
       times only a sample of the requests.
     """
@@ -60,7 +62,8 @@ def cpu_per_request(run: Run) -> pd.DataFrame:
     """Return the CPU time per request on this machine, in microseconds, for each block.
 
     - workload, arm, phase (str); block, round (int).
-    - servers_us, service_us, generator_us (float): NaN if unknown. service_us is also NaN without a service.
+    - servers_us, service_us, generator_us (float): the CPU time of the PostgreSQL servers, the HTTP service and the
+      load generator; NaN if unknown. service_us is also NaN without a service.
     - idle_service_cores (float): CPU used by idle services while the load went directly to the nodes; NaN in other
       blocks.
     """
@@ -98,8 +101,8 @@ def tabulate_pool_stats(run: Run) -> pd.DataFrame:
     - workload, arm, node (str). All rounds are pooled.
     - size (float): open connections. queries_per_s (float).
     - query_ms, acquire_ms (float): the mean duration of a query, and of the wait for a connection.
-    - busy, queued (float): throughput × each of these durations. By Little's law, they are the mean number of queries
-      in flight and of requests waiting for a connection.
+    - busy, queued (float): the mean number of queries in flight, and of requests waiting for a connection. They are
+      computed by Little's law, as throughput × query_ms and throughput × acquire_ms.
     - in_use, waiting (float): the same two quantities, as sampled once a second.
     """
     usage = resources(run)

@@ -19,7 +19,7 @@ def interleaved(run: Run) -> pd.DataFrame:
     - node_cpus (float): the CPU quota of each node; NaN on shared cores.
     - batch (int): counted from 0. Batches with the same number cover the same period on all arms.
     - turn_s, measured_s (float): the duration of one time slice, and the measured time of the batch.
-    - requests_per_s (float): switching between arms lowers it, so use it only for ratios.
+    - requests_per_s (float): the throughput. Switching between arms lowers it, so use it only to compare arms.
     """
     rows = [
         (result.workload, result.node_cpus, arm, batch, result.turn_s, seconds, rate)

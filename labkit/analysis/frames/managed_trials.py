@@ -21,7 +21,7 @@ PHASES: tuple[names.FailoverPhase, ...] = get_args(names.FailoverPhase)
 BUILTIN_MANAGER = "labkit"
 """The manager name of the built-in failover.
 
-A real HA manager cannot have a shorter outage, because the built-in failover needs no consensus and fences the old
+Its outage is a lower bound for real HA managers, because the built-in failover needs no consensus and fences the old
 primary by killing its processes.
 """
 
@@ -31,28 +31,33 @@ def tabulate_managed_trials(run: Run) -> pd.DataFrame:
     """Return one row per trial, in the order they ran.
 
     Settings and result:
-    - block, seed (int); manager, preset, fault, mode, level, verdict, reason (str).
+    - block, seed (int); fault (str). manager, preset (str): the HA manager and its timing preset.
+    - mode, level (str): the replication mode (async, FIRST k or ANY k) and synchronous_commit.
     - arm (str): the display name of the manager and preset.
-    - kept, lost, wrong: row counts from the audit, which checks the written rows after the failover.
-    - fatal (bool): the fault stopped the old primary from serving. able (bool): it could still acknowledge writes.
+    - verdict, reason (str): the result of the audit, which reads the written rows back after the failover.
+    - kept, lost: acknowledged rows that the audit found, and did not find. wrong: unexpected or duplicated rows.
+    - fatal (bool): the fault stopped the old primary from serving.
+    - able (bool): the old primary could still acknowledge writes.
     - disturbed (bool): other programs took CPU from the trial.
     - timeout_s: the writers' transaction timeout. through (bool): writers used the user's pooler or proxy.
 
     Durations in ms:
     - rto_ms: the outage; inf if no row was acknowledged after it began, NaN if the trial acknowledged no row at all.
     - watched_ms: from the start of the outage until the writers stopped.
-    - client_ms: from writable_ms until a writer found that primary; NaN if the outage ended in another way.
-    - signalled_ms: from the first signal sent to the server to the last.
+    - client_ms: from when a primary was writable again until a writer committed on it; NaN if the outage ended in
+      another way.
+    - signalled_ms: the time that it took to signal all of the primary's processes when injecting the fault.
 
     Times in ms since the fault:
     - silent_ms, written_ms: the start and the end of the outage.
-    - detected_ms, elected_ms, promoted_ms: the end of each phase; NaN if the manager's log does not show it.
+    - detected_ms, elected_ms, promoted_ms: the end of each failover phase; NaN if the manager's log does not show it.
     - writable_ms: the new (or else the restarted) primary accepted writes; NaN if none did, or if this was not probed.
     - back_ms: the old primary was back as a replica.
 
     Roles after the fault:
     - failed_over (bool): another node became primary.
-    - restarted (bool): the old primary went down and was primary again before any other node. Both may be true.
+    - restarted (bool): the old primary went down and came back as primary before any other node was promoted. A
+      failover may still have followed.
     - divided (bool): split brain, two nodes acknowledged rows at the same time.
     - by_two, by_two_survived: rows acknowledged during the split brain, and those that survived (NaN: not read back).
     - claimed_by_two: two nodes reported being primary at the same time.

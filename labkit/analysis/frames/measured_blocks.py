@@ -32,7 +32,7 @@ LatencyKind = Literal["latency", "wait", "service"]
 _LATENCY_KINDS: tuple[LatencyKind, ...] = get_args(LatencyKind)
 
 MAX_CACHED_ROWS = 4_000_000
-"""The requests of a run stay in memory, at 15 bytes each, if there are at most this many."""
+"""A run's requests are cached in memory (15 bytes each) only if the run has at most this many requests."""
 MAX_TIME_BINS = 600
 """The maximum number of time bins per workload and arm: one per second for up to ten minutes."""
 ROWS_PER_PASS = 500_000
@@ -53,7 +53,7 @@ class RequestArrays:
     completed: BoolArray  # whether the request's response arrived in the measured part
 
     def get_successful_latencies_ms(self, column: LatencyKind) -> Float32Array:
-        """Return a time in ms for each successful request: latency, connection wait, or latency minus that wait."""
+        """Return each successful request's latency, connection wait or service time in ms, as `column` selects."""
         if column == "latency":
             return self.latency_ms[self.ok]
         if column == "wait":
@@ -239,7 +239,7 @@ class MeasuredBlock:
             )
 
     def _add_responses(self, batch: OpsRowGroup) -> None:
-        """Add a row group's responses to this block's counters `answers` and `ended`, which give the throughput.
+        """Add a row group's responses to the throughput counters: `answers` (successful) and `ended` (all).
 
         Unlike `_select_requests`, this includes a request that began before the measured part and ended after it.
         """
@@ -288,7 +288,7 @@ def compute_block_offsets(blocks: Sequence[LoadBlock]) -> list[float]:
 def choose_time_bin_widths(blocks: Sequence[LoadBlock]) -> list[float]:
     """Return the width in seconds of each block's time bins, for charts over time.
 
-    The width is 1 s. In a long run it grows, so that a workload and arm has at most `MAX_TIME_BINS` bins.
+    The width is 1 s. In a long run it grows, so that each arm has at most `MAX_TIME_BINS` bins per workload.
     """
     arms = group_by(blocks, lambda block: (block.workload, block.arm))
     seconds = {arm: sum(block.measured_s for block in arm_blocks) for arm, arm_blocks in arms.items()}
@@ -318,7 +318,10 @@ def list_result_blocks(run: Run) -> list[LoadBlock]:
 
 
 def list_bottleneck_test_blocks(run: Run) -> list[LoadBlock]:
-    """Return the blocks of the short extra rounds that look for the bottleneck. Each changes one setting, or none."""
+    """Return the blocks of the short extra rounds that look for the bottleneck.
+
+    Each block changes one setting, or is a control that changes none.
+    """
     return [block for block in run.blocks_of(LoadBlock) if block.intervention and block.measured_s > 0]
 
 

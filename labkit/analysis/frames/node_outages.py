@@ -3,8 +3,9 @@
 The error rate does not reveal an outage: a routing policy or a service may avoid the node, and a hung node blocks only
 a few requests.
 
-An outage is therefore detected from the failed queries of the metrics sampler. Its duration is the gap in the node's
-responses. If requests do not record their node (an HTTP service, k6), the sampler's timestamps give the duration.
+An outage is therefore detected when the metrics sampler fails to query the node. The outage lasts as long as the gap in
+the node's responses to the load. If requests do not record their node (an HTTP service, k6), the sampler's timestamps
+give the duration.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class _UnreachableSpan:
 
 @cache_per_run
 def find_outages(run: Run) -> list[NodeOutage]:
-    """List the outages of nodes under load. Skip injected stalls, and faults that the `routing` experiment injects."""
+    """List the outages of nodes under load, except injected server stalls and the `routing` experiment's faults."""
     loads = [block for block in run.blocks if isinstance(block, LoadBlock)]
     blocks = [block for block in loads if not (isinstance(block, RouteBlock) and block.trouble)]
     interleaved_nodes = {
@@ -128,7 +129,7 @@ def _is_between_blocks(blocks: Sequence[LoadBlock], span: _UnreachableSpan) -> b
 
 
 def _measure_downtime_ns(run: Run, block: LoadBlock, span: _UnreachableSpan) -> int:
-    """Return how long the node was down during a block; 0 if only the sampler's queries failed."""
+    """Return how long the node was down during a block; 0 if it kept serving while the sampler could not query it."""
     from_ns, to_ns = max(block.from_ns, span.earliest_ns), min(block.to_ns, span.to_ns)
     if from_ns >= to_ns:
         return 0

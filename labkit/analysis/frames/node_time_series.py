@@ -37,7 +37,7 @@ _BIN_HALF_WIDTH = 0.6
 This is slightly more than 0.5, so that a sample exactly on the edge between two bins is not missed.
 """
 _MAX_SAMPLE_DISTANCE = 1.5
-"""A bin without a sample takes the nearest one, up to this many sampling intervals away."""
+"""An empty time bin uses the nearest sample, if that sample is at most this many sampling intervals away."""
 
 
 @cache_frame_per_run

@@ -1,8 +1,9 @@
 """Percentiles of latencies that are not all in memory: exact two-pass selection, and pooling of summaries.
 
-The first pass counts the values per bucket. The second counts individual values, but only in the few buckets that hold
-a wanted rank: J. I. Munro, M. S. Paterson, "Selection and Sorting with Limited Storage", Theoretical Computer Science
-12 (1980). A value's bucket is the upper 18 bits of its float32 form, which preserve the order of non-negative numbers.
+The first pass counts the values per bucket. The second counts each distinct value, but only in the few buckets that
+contain a requested percentile. See J. I. Munro, M. S. Paterson, "Selection and Sorting with Limited Storage",
+Theoretical Computer Science 12 (1980). A value's bucket is the upper 18 bits of its float32 form, which preserve the
+order of non-negative numbers.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ The smallest positive latency (1 ns = 1e-6 ms) is larger than that, so bucket 0 
 """
 BUCKET_COUNT = (int(np.float32(2.0**31).view(np.uint32)) >> _LOW_BITS) - _BUCKET_OFFSET
 
-# Load generator summaries can be pooled only if their percentiles are at most this far apart, as in p0, p1, p2, ….
+# Load generator summaries can be pooled only if each lists a percentile at least every 1 % (p0, p1, p2, …).
 _MAX_PERCENT_GAP = 1.0
 
 

@@ -146,9 +146,9 @@ def errors(run: Run) -> pd.DataFrame:
 def per_second(run: Run) -> pd.DataFrame:
     """Return one row per second of measured time, with the rounds of an arm joined end to end.
 
-    Beyond ten minutes the bins get wider, so that each workload and arm has about 600. Each block is divided into equal
-    bins of about that width, so no bin is partial or spans two rounds. A block has no rows if its load generator
-    reported only a summary.
+    If an arm ran for over ten minutes, a row covers a wider time bin, so that each workload and arm has about 600 rows.
+    Each block is divided into equal bins of about that width, so no bin is partial or spans two rounds. A block has no
+    rows if its load generator reported only a summary.
 
     - workload, arm (str); round (int).
     - second (float): the middle of the bin on the arm's time axis.
@@ -271,7 +271,7 @@ def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Floa
 
     - requests: the number of requests that were due in the measured part.
     - responses: the number of successful responses that count towards throughput.
-    - latencies: the latency in ms of each of those requests that succeeded.
+    - latencies: the latency in ms of each successful request that was due in the measured part.
     """
     blocks = {block.block: block for block in list_result_blocks(run)}
     for batch in run.iter_table_batches("scripts", _SCRIPT_COLUMNS) if run.has_table("scripts") else ():

@@ -55,9 +55,10 @@ def resources(run: Run) -> pd.DataFrame:
 
     - workload, arm (str); round (int).
     - second (float): measured seconds of the arm. A rate is placed at the middle of its interval.
-    - node (str): a server, `host`, `generator` or `lab`.
+    - node (str): a server, `host` (the whole machine), `generator` (the load generator) or `lab` (labkit itself).
     - metric (str): includes the unit, as in lag_bytes, lag_s, memory_bytes or read_bytes_per_s. cpu_percent is relative
-      to one core, but for the host to all cores. cpu_percent_of_limit is relative to a server's CPU limit.
+      to one core, except for `host`, where 100 % means all cores. cpu_percent_of_limit is relative to a server's CPU
+      limit.
     - value (float). A metric that was not measured has no rows.
 
     A rate is computed from two consecutive samples of the same block. A counter that decreased (after a server restart)
@@ -79,8 +80,8 @@ def tabulate_resources_in_blocks(run: Run, blocks: Sequence[LoadBlock]) -> pd.Da
     block_index = np.searchsorted(from_ns, times, side="right") - 1
     samples = samples.assign(block_index=block_index)
     inside = (block_index >= 0) & (times < to_ns[block_index])
-    # On a busy machine, a block's last sample may be taken just after the block's end. Without that sample, a short
-    # block would have only one, and so no rate.
+    # On a busy machine, a block's last sample may be taken just after the block's end. Keep that sample: a short block
+    # may have only one other, and a rate needs two.
     late = (block_index >= 0) & ~inside & (times < (to_ns + (to_ns - warm_ns) * _MAX_LATENESS)[block_index])
     inside |= _select_samples_after_block_end(samples, inside & (times >= warm_ns[block_index]), late)
     metrics = _counters_to_rates(samples[inside]).sort_values("block_index", kind="stable")
@@ -168,8 +169,11 @@ def _empty_frame() -> pd.DataFrame:
 def disk_space(run: Run) -> pd.DataFrame:
     """Return each server's disk usage at the run's first and last sample; disk usage is sampled only rarely.
 
-    Columns: node (str); metric (str), data_directory_bytes or pg_wal_bytes, which is part of the former; first, last
-    (float), in bytes. The frame is empty if nothing was sampled.
+    The frame is empty if nothing was sampled.
+
+    - node (str).
+    - metric (str): data_directory_bytes (which includes pg_wal) or pg_wal_bytes.
+    - first, last (float): the size in bytes at the first and the last sample.
     """
     columns = ["node", "metric", "first", "last"]
     if not run.has_table("samples"):
@@ -214,7 +218,8 @@ def _list_metrics_missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
 def _list_rates_missing_from_slow_docker_stats(run: Run) -> list[dict[str, str]]:
     """List the rates that are missing for a running container because `docker stats` was updated too slowly.
 
-    A rate needs two samples per block. This covers blocks that are long enough only at Docker's usual update interval.
+    A rate needs two samples per block. Check the blocks that are long enough for two samples if Docker updates its
+    statistics every second, but too short if Docker is slow.
     """
     if run.record.sampler is None or run.record.provider != "docker":
         return []

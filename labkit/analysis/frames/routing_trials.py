@@ -20,11 +20,13 @@ def tabulate_routing_trials(run: Run) -> pd.DataFrame:
     - trouble (str): the fault, with the suffix `-writes` if the requests were writes.
     - route (str); trial, block (int).
     - disturbed (bool): other programs saturated the CPU.
-    - requests, errors, hanging (int); bad_s, longest_s (float): see `labkit.results.schema.FaultImpact`.
+    - requests, errors, hanging (int): the requests after the fault, and how many failed or took over a second.
+    - bad_s (float): how long requests failed or hung; see `labkit.results.schema.FaultImpact`.
+    - longest_s (float): the highest latency of any request after the fault.
     - misled (float): the fraction of requests that were routed to a node that should not have served them, such as a
-      lagging replica; NaN if the fault causes no such node.
-    - even_s (float): the time until the load was balanced again; inf if it never was, NaN if no node was back for long
-      enough to judge.
+      lagging replica; NaN if the faulted node was always allowed to serve them.
+    - even_s (float): the time until the recovered node served half its fair share of reads; inf if it never did, NaN if
+      no node was back for long enough to judge.
     """
     rows = []
     for block in run.blocks_of(RouteBlock):

@@ -159,8 +159,9 @@ _LITTLES_LAW_COLUMNS = ["workload", "arm", "vus", "answers_per_s", "mean_s", "in
 def piled_up(run: Run) -> pd.DataFrame:
     """Return one row per workload and arm whose requests piled up in a growing queue.
 
-    That is the case if throughput stayed below the offered rate, and late requests in a block took clearly longer than
-    early ones. Columns: workload, arm (str); offered_per_s, ended_per_s (float), in requests per second.
+    A queue counts as growing if throughput stayed below the offered rate, and requests at the end of a block took
+    clearly longer than those at its start. Columns: workload, arm (str); offered_per_s, ended_per_s (float), the
+    requests offered and the responses received per second.
     """
     rows = []
     for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
@@ -179,7 +180,7 @@ def piled_up(run: Run) -> pd.DataFrame:
 def _has_growing_latency(block: MeasuredBlock) -> bool:
     """Return whether successful requests took clearly longer in the last third of a block than in the first.
 
-    A request belongs to the third in which it was due or, if the block was interrupted, in which its response arrived.
+    Requests are assigned to thirds by their due time or, in an interrupted block, by the time of their response.
     """
     spans = block.iter_time_bins(block.measured_s / 3, 3, asked=not block.facts.interrupted)
     mean_ms = {third: float(rows.latency_ms[rows.ok].mean()) for third, rows in spans if rows.ok.any()}
@@ -189,8 +190,8 @@ def _has_growing_latency(block: MeasuredBlock) -> bool:
 def validity(run: Run) -> list[str]:
     """List the problems that invalidate the measurement, one sentence each; empty if it is valid.
 
-    These are the `validity_problems`, an error rate above 1 %, and a workload without a successful response on some
-    arm.
+    The problems are: a node outage, missing or damaged files, a wrong response, an error rate above 1 %, and an arm on
+    which a workload got no successful response.
     """
     problems, error_rate_problems = validity_problems(run), find_error_rate_problems(run)
     for row in iter_rows(headline(run)):

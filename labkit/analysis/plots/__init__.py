@@ -5,7 +5,7 @@
 The other figures take DataFrames:
 
     beside(frame, panels, missing)      panels for each workload, with the arms side by side on one y axis
-    headline(rounds, reference)         throughput with confidence intervals, next to the reference report's
+    headline(rounds, reference)         throughput with confidence intervals, next to the reference report's results
     differences(frame, original)        relative differences with confidence intervals
     ORIGINAL                            the panels of the reference report's charts, by title
 

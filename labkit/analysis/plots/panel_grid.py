@@ -148,8 +148,8 @@ def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, 
 def _bbox_without_ticks(ax: Axes, renderer: Any = None, **_: Any) -> BboxBase:
     """Return a panel's bounding box for matplotlib's layout, without measuring the panel's tick labels.
 
-    Measuring tick labels is the slowest part of the layout. It can be skipped here, because this panel's labels need no
-    more room than those of the panel to its left.
+    Measuring tick labels is the slowest part of the layout. This function is used only for panels to the right of the
+    first column. They share its axes, so their labels need no extra room.
     """
     panel, overhang = ax.get_window_extent(renderer), _TICK_OVERHANG_IN * ax.figure.dpi
     left_and_right = Bbox.from_extents(panel.x0 - overhang, panel.y0, panel.x1 + overhang, panel.y1)

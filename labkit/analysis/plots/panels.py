@@ -56,7 +56,7 @@ def _finish_axes(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
 
 
 def _largest_finite(limits: Iterable[float]) -> float:
-    """Return the largest finite limit, or 1 if that is zero or there is none."""
+    """Return the largest finite axis limit. Fall back to 1 if the largest is zero or no limit is finite."""
     return max((limit for limit in limits if np.isfinite(limit)), default=0.0) or 1.0
 
 

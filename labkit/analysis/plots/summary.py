@@ -90,7 +90,7 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
     """Draw relative differences as points with 95 % confidence intervals, one line per workload and metric.
 
     `frame`: rows of `compare.arms` or `compare.runs` for one pair of arms. A row without an interval gets no point.
-    `original`: the columns workload, arm, metric and relative, drawn as diamonds.
+    `original`: the reference report's differences (workload, arm, metric, relative), drawn as diamonds.
     """
     labels = []
     for index, row in enumerate(iter_rows(frame)):

@@ -34,7 +34,7 @@ def collect_k6_and_run_results(
 
     - source: the k6 test's name, the run's id, or `original` for the reference report.
     - arm: "" for a k6 test.
-    - counted: `requests`, or `iterations` for a k6 test that makes no HTTP requests.
+    - counted: what the row's figures count: `requests`, or `iterations` for a k6 test that makes no HTTP requests.
     - The other columns are those of `frames.headline`, NaN where unknown.
     """
     rows: list[Any] = [

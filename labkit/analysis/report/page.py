@@ -36,8 +36,8 @@ class ReportFrontMatter:
     """The content of a report that does not come from its notebook, such as the summary and the main charts.
 
     `facts` are short phrases for the report's first line, such as the date. `replay` and the chart `over_time` are
-    shown expanded. `build_all_metrics_chart` is called only if the notebook has no such chart.
-    `home` is the URL of an index page of reports.
+    shown expanded. `build_all_metrics_chart` builds a chart with a tab per metric, and is called only if the notebook
+    shows no tabbed chart itself. `home` is the URL of an index page of reports.
     """
 
     answer: Answer | None = None

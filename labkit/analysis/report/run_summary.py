@@ -71,8 +71,8 @@ def had_cpu_interference(run: Run) -> bool | None:
 def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answer:
     """Return the run's summary (`answer`) with node outages, validity problems and CPU warnings added."""
     if down := node_outages.describe_down_nodes(run):
-        # Put the outage into the headline. Give details only for injected faults, because unplanned outages are listed
-        # in full among the validity problems.
+        # Put the outage into the summary's heading. Give details only for injected faults, because unplanned outages
+        # are listed in full among the validity problems.
         injected = " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected)
         answer = answer.with_changes(says=injected or f"{down}.", adds=answer.heading, short=f"{down}; {answer.short}")
     # Warn about a noisy machine only if the summary shows times or rates (floats). Counts (ints) are unaffected.

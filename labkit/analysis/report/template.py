@@ -137,7 +137,7 @@ class CellExecutor:
         self.failed: dict[str, Any] | None = None
 
     def execute(self, cell: dict[str, Any]) -> None:
-        """Execute a code cell and store its outputs, unless papermill would skip it. Re-raises its exception."""
+        """Execute a code cell, unless it is tagged `skip-execution`, and store its outputs. Re-raise its exception."""
         if cell["cell_type"] != "code" or "skip-execution" in notebook_json.get_cell_tags(cell):
             return
         self.number += 1

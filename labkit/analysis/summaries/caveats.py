@@ -57,7 +57,7 @@ def _warn_about_cpu_quota(run: Run) -> list[Caveat]:
 
 
 def warn_about_unknown_cpu_use(run: Run) -> list[Caveat]:
-    """Warn that other programs' CPU use was not measured. Skip this if they are known to have taken CPU."""
+    """Warn if other programs' CPU use is unknown for some blocks, unless other blocks show that they took CPU."""
     phrase = "The run did not record whether other programs used the machine"
     is_unknown = frames.unaccounted(run) and summarize_cpu_interference(run) is None
     return [Caveat(phrase=phrase, tag="")] if is_unknown else []

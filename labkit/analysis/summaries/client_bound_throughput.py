@@ -23,9 +23,9 @@ class ClientBoundThroughputRows:
     """The throughput rows of a comparison that reflect how fast the clients sent, not how fast the server was."""
 
     client_limited: tuple[KeyFigure, ...] = ()
-    """All rows whose throughput the clients determined. The comparison's conclusion ignores them."""
+    """All rows in which the clients, not the server, set the throughput. The comparison's conclusion ignores them."""
     different_rates: tuple[KeyFigure, ...] = ()
-    """The subset in which the clients clearly sent at different rates in the baseline and the candidate."""
+    """The rows of `client_limited` in which the baseline's and candidate's clients clearly sent at different rates."""
 
 
 def find_client_bound_throughput_rows(
@@ -33,12 +33,13 @@ def find_client_bound_throughput_rows(
 ) -> ClientBoundThroughputRows:
     """Find the throughput changes between two imported runs that are caused by the clients, not by the server.
 
-    `rows` compare requests/s, mean latency and p99. By Little's law, the throughput of closed-loop clients can rise
-    only by the factor by which mean latency falls. A larger change must come from a fixed request rate, a different mix
-    of requests, or more clients.
+    `rows` holds the changes in requests/s, mean latency and p99. By Little's law, the throughput of closed-loop clients
+    can rise only by the factor by which mean latency falls. A larger change must come from a fixed request rate, a
+    different mix of requests, or more clients.
 
-    Very small changes are returned too, because they may be an artefact. Throughput is requests ÷ duration, and a round
-    lasts until its last request ends. A slower last request therefore lowers the computed throughput slightly.
+    Very small changes are returned too, because a single slow request can cause them. Throughput is requests ÷
+    duration, and a round lasts until its last request ends. A slower last request therefore lowers the computed
+    throughput slightly.
     """
     rates, means, p99_rows = ([r for r in rows if r.measure == name] for name in ("requests/s", "mean, ms", "p99, ms"))
     # Compute the lowest and highest throughput ratio B ÷ A that the changes in mean latency can explain. Use the

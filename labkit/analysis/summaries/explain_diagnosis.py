@@ -216,9 +216,9 @@ def _diagnose_timing_difference(primary: StatementTimings, replica: StatementTim
     if not remaining_low > (_DIFFERENT_FACTOR if evidence else 1):
         return evidence or {"cannot tell": f"Cause unknown: {same}, and {control}. {slow.node} may get less CPU."}
     extra_ms = _estimate_typical_ms(slow.took_ms) * (1 - 1 / remaining_ratio)
-    # Rule out the replica's row visibility checks as the cause if they cannot account for `extra_ms`. One check costs
-    # less than one row of the control query, which only generates and counts rows. So all checks together cost at most
-    # the number of rows × the control query's time per row.
+    # Rule out the replica's row visibility checks as the cause if they cannot account for `extra_ms`. The control query
+    # only generates and counts rows, yet takes longer per row than a visibility check. So all checks together cost at
+    # most the number of checked rows × the control query's time per row.
     if slow is primary or extra_ms > primary.all_visible_rows * _estimate_typical_ms(replica.control_ms) / CONTROL_ROWS:
         why = "" if slow is primary else ", and no sequential scan reads enough all-visible pages to explain it"
         hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)
@@ -261,7 +261,7 @@ def _describe_plan_difference(primary: StatementTimings, replica: StatementTimin
 
 
 def _describe_cold_start(primary: StatementTimings, replica: StatementTimings) -> str:
-    """Describe how many more pages the replica read from outside shared_buffers on its first execution, if many."""
+    """Report if the replica's first execution read far more pages from outside shared_buffers than the primary's."""
     extra_pages = replica.first_read - replica.read - (primary.first_read - primary.read)
     if extra_pages <= max(_PAGE_TOLERANCE * (replica.hit + replica.read), 10):
         return ""

@@ -57,7 +57,7 @@ def build_summary_output(answer: Answer) -> CellOutput:
 
 
 def build_follow_up_questions_output(answer: Answer, below: str) -> CellOutput:
-    """Return the cell output with a summary's follow-up questions and their answers, followed by the text `below`."""
+    """Return a notebook cell output with a summary's follow-up questions and answers. `below` is a footer text."""
     items = []
     for follow_up in answer.next:
         text = f"{follow_up.answer} `{follow_up.command}`".removesuffix(" ``")

@@ -75,7 +75,8 @@ def build_arm_comparison_rows(run: Run, arm: str, against: str, metric: str) -> 
     """Return a summary row for each workload that both arms measured in the same rounds.
 
     `metric` is a key of `METRIC_LABELS_AND_DIRECTIONS`. If the arms also alternated in short time slices, the
-    throughput change comes from those slices. The row's two values always come from the rounds.
+    throughput change comes from those slices. The baseline's and the candidate's own values always come from the
+    rounds.
     """
     rounds, rows = frames.rounds(run), []
     widened_by = get_interval_widening_factor(run)
@@ -111,7 +112,7 @@ def select_rows_to_plot(rows: Sequence[KeyFigure]) -> Sequence[KeyFigure]:
 def pair_values_by_round(
     blocks: pd.DataFrame, arm: str, against: str, metric: str
 ) -> tuple[pd.Series[float], pd.Series[float]]:
-    """Return the metric of the arms `against` and `arm` in the rounds that both completed.
+    """Return the metric's values for the baseline arm `against` and for `arm`, in the rounds that both completed.
 
     The two Series are indexed by round. `blocks` holds the rows of `frames.rounds` for one workload.
     """
@@ -174,7 +175,8 @@ def describe_no_significant_change(
 ) -> tuple[str, str, str]:
     """Return the headline, second sentence and short form of a summary in which no change is significant.
 
-    `max_effect` is the highest confidence limit. With effect="gain", where="on this machine" and max_effect=0.04:
+    `max_effect` is the largest effect that any row's confidence interval allows. For example,
+    effect="gain", where="on this machine" and max_effect=0.04 give:
     - "No significant gain."
     - "Any gain on this machine is under 4 %."
     - "no significant gain (−2 … +4 %)"

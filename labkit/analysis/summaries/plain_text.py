@@ -33,7 +33,7 @@ def list_summary_sentences(answer: Answer) -> SentenceList:
 
 
 def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, bold: Style = str) -> str:
-    """Render the question, conclusion, table, main warning and first follow-up question in at most `most` lines.
+    """Render a summary's question, conclusion, table, main warning and first follow-up in at most `most` lines.
 
     To fit, drop the follow-up question first, then the blank lines, then the last rows. The conclusion, the first
     validity problems and the warning are always kept.

@@ -58,11 +58,11 @@ class _Conclusion(NamedTuple):
 
 @compare.accept_single_runs
 def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) -> Answer:
-    """Compare B with A for each workload and arm that all runs share.
+    """Compare the candidate runs `b` with the baseline runs `a`, for each workload and arm that all runs share.
 
-    Each run counts as one value, and a confidence interval needs three runs each of A and B. `metrics` are names from
-    `compare.METRICS`. The default is throughput and p99 latency, or only the latency if any run had a fixed request
-    rate.
+    Each run is one observation, and a confidence interval needs at least three runs in each group. `metrics` are names
+    from `compare.METRICS`. The default is throughput and p99 latency, or only the latency if any run had a fixed
+    request rate.
     """
     if not metrics:
         metrics = ["p99_ms"] if any(map(_has_fixed_rate, [*a, *b])) else ["requests_per_s", "p99_ms"]
@@ -207,9 +207,9 @@ def _state_conclusion(
 ) -> _Conclusion:
     """State whether the candidate runs differ from the baseline runs, judging by the confidence intervals.
 
-    The result is inconclusive if other programs used the CPU (`disturbed`). Unlike rounds, runs are not paired, so such
-    a disturbance can cause or hide any difference. If the CPU use of other programs is unknown, as with attached
-    servers on this machine, the conclusion stands and only gets a warning.
+    The result is inconclusive if other programs used the CPU (`disturbed`). Unlike rounds, runs are not interleaved, so
+    the interference may have slowed only one group, and can cause or hide any difference. If the CPU use of other
+    programs is unknown, as with attached servers on this machine, the conclusion stands and only gets a warning.
     """
     differences = [text for measure, rows in by_measure.items() if (text := _describe_difference(measure, rows))]
     if disturbed:

@@ -12,7 +12,7 @@ function isDark() {
   return theme === "dark" || (theme !== "light" && PREFERS_DARK.matches);
 }
 
-// Chooses the layout and the font size (`em`) for a width in pixels. `height` is 0 unless the diagram must fit it.
+// Chooses the layout and the font size (`em`) for a width in pixels. `height` is the height limit, or 0 for none.
 // `readers` says whether the readers' panel is shown, which needs extra width.
 function chooseLayout(width, height, readers) {
   const wide = readers ? 80 : 64;

@@ -55,7 +55,7 @@ class InputHandler {
     else this.picture.press(button.dataset.verb, button.dataset.argument);
   }
 
-  /** Records the buttons' boxes after a layout change. One that has taken another's place briefly ignores clicks. */
+  /** Records where the buttons are after a layout change. A button in another's old place briefly ignores clicks. */
   measure() {
     const now = performance.now();
     const boxes = [...this.body.querySelectorAll(ACTION_BUTTONS)].map((button) => ({
@@ -87,7 +87,7 @@ class InputHandler {
   }
 
   // Runs `change` and restores the keyboard focus. If the focused element is gone, its enclosing group gets the focus.
-  // Another button never does, because the next key press would trigger an action that the user did not choose.
+  // Never focus another button, because the next key press would trigger an action that the user did not choose.
   preserveFocus(change) {
     const root = this.body.getRootNode();
     const focused = root.activeElement;

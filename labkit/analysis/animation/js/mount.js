@@ -11,7 +11,7 @@ function mount(element, options = {}) {
 
 function startReplay(element) {
   const clips = [...element.querySelectorAll("script[type='application/json']")];
-  // Without clips, an earlier copy of this script has already started the replay.
+  // Starting a replay removes its clips. If there are none, an earlier copy of this script has started it.
   if (!clips.length) return;
   const container = make("div");
   element.replaceChildren(container);

@@ -245,7 +245,7 @@ class Picture {
       this.isVisible &&
       wires.moving.length &&
       !REDUCED_MOTION.matches;
-    // Frames arrive at uneven intervals, so the dots follow the clock to move smoothly.
+    // Position the dots by the browser's clock: frames arrive at uneven intervals, and would make them jerk.
     if (flowing) wires.move(performance.now() / 1000);
     else if (this.moment !== null || REDUCED_MOTION.matches) wires.move(REDUCED_MOTION.matches ? 0 : this.moment);
     clearTimeout(this.timer);
