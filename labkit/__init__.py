@@ -8,7 +8,7 @@
     run.plot(["throughput", "latency", "cpu"])
     labkit.down("mine")
 
-`background_load` keeps a load running while you kill or promote nodes, and `audit` looks up its rows afterwards.
+`background_load` keeps a load running while you kill or promote nodes, and `audit` then checks which writes survived.
 `run("failover")` runs a ready-made experiment, and `open_run("latest")` reads a recorded run without a server.
 
 Names are loaded on first use, so that a load generator's process does not import the plotting libraries.

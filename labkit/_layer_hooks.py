@@ -1,7 +1,7 @@
-"""Callbacks through which low-level modules reach two higher-level ones without importing them.
+"""Callbacks that let low-level modules use higher-level code without importing it directly.
 
 `Run` needs the analysis code for methods such as `plot`, and `_internal/deprecation.py` needs the deprecated aliases.
-Each is imported on first use.
+The callbacks import that code on first use.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ class LabkitError(deprecation.LegacyAttributeSupport, Exception):
         node: the server concerned, or None.
         remedies: alternative fixes; `remedy` is the first of them, or None.
         log_tail: the last lines of the log of the server or program.
-        exit_code: the exit code of the command line.
+        exit_code: the status with which the `labkit` command exits after this error.
     """
 
     exit_code = 2

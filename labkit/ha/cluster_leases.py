@@ -1,6 +1,7 @@
-"""Leases: a run reserves a cluster, gets it in a healthy state even after a crashed run, and stops it afterwards.
+"""Cluster leases: reserve a cluster for a run, start it, and stop it afterwards.
 
-A run is one execution of an experiment. Three marker files record how a cluster has been used:
+A run is one execution of an experiment. A crashed run may leave its cluster broken, so the next run recreates the
+cluster unless it may hold the user's data. Each cluster can have three marker files, with these names and meanings:
 
     own           only runs have used the cluster, so it holds none of the user's data
     run           a run will stop the cluster when it ends
@@ -100,7 +101,7 @@ def _start_or_recreate_cluster(provider: ProviderName, spec: ClusterSpec, run: s
     existing = up_down.find_cluster(name, provider=provider)
     if isinstance(existing, ManagedCluster):
         return up_down.up(name, spec.replicas, provider=provider)
-    # Do not rely on `existing` here: it is None for a Docker cluster that has data but no containers.
+    # `existing is None` does not mean that the cluster is new: a Docker cluster may have data but no containers.
     if is_new := name not in cluster_provider.list_cluster_names():
         write_run_id_marker(provider, name, "own", run)
         write_run_id_marker(provider, name, "unfinished", run)

@@ -46,7 +46,7 @@ def up(
     makes_tables: bool = True,
     seeds: bool = True,
 ) -> Cluster:
-    """Start a cluster, or return it if it is already running: one primary `pg1` and its replicas `pg2` ….
+    """Start a cluster of one primary `pg1` and its replicas `pg2` …, or return it if it is already running.
 
         cluster = labkit.up("mine", replicas=2)
 
@@ -57,13 +57,15 @@ def up(
 
     `manager` (labkit, patroni, pg_auto_failover, repmgr) puts the cluster under that HA manager, which monitors it and
     fails over. An existing cluster keeps its data. `preset` selects the manager's timings (default, fastest), `timings`
-    overrides single values in the manager's own units, and `stores` is the number of members of its DCS. A managed
-    cluster keeps its manager, and also keeps these three options and `settings` unless they are given again.
+    overrides single values in the manager's own units, and `stores` is the number of members of its DCS. Later calls
+    keep the cluster's manager. They also keep `preset`, `timings`, `stores` and `settings` unless given again, except
+    that a new `preset` resets `timings`.
 
-    `makes_tables` and `seeds` select the privileges that are checked on attached servers: to create labkit's tables,
-    and to seed the users table.
+    On attached servers, `makes_tables` checks the privilege to create labkit's tables, and `seeds` checks the privilege
+    to fill the users table.
 
-    Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot run servers or lacks the manager.
+    Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
+    machine cannot run servers or lacks the manager.
     """
     cluster_provider, manager_record = providers.get_provider(provider), None
     if cluster_provider.declaration.owns_servers:

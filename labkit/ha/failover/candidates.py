@@ -54,8 +54,8 @@ class PromotionDecision:
             unknown, in which case `refusals` says so.
         unconfirmed: commits that only the primary has, and that were still waiting for a synchronous replica. No client
             saw them acknowledged, unless its session had lowered synchronous_commit or its wait was cancelled.
-        unproven: why the commits in `loss` may have been acknowledged, although the primary's last setting made commits
-            wait for replicas. Empty if that is ruled out, or if replication was asynchronous anyway.
+        unproven: why clients may have seen the commits in `loss` acknowledged, although the primary was configured for
+            synchronous replication. Empty if that is ruled out, or if replication was asynchronous.
     """
 
     chosen: SurveyedReplica | None
@@ -101,8 +101,8 @@ class FailedPrimaryEvidence:
         is_wal_end_known: whether its last known LSN is the end of its WAL, not just a lower bound.
         measure_loss: a function that returns the WAL and commits that the primary has and a given replica lacks.
         split_brain_nodes: the nodes that still hold commits made on a second primary during a split brain.
-        why_unproven: a function that takes a result of `measure_loss`. It returns why clients may have seen those
-            commits acknowledged despite synchronous replication, or "" if that is ruled out.
+        why_unproven: a function that takes the unreplicated commits from `measure_loss`. It returns why clients may
+            have seen them acknowledged despite synchronous replication, or "" if that is ruled out.
     """
 
     sync_settings: Sequence[SyncReplicationSetting] = ()
@@ -194,7 +194,7 @@ def choose_candidate(
 
 
 def keep_earlier_choice(decision: PromotionDecision, name: str) -> PromotionDecision:
-    """Return `decision` with the earlier choice `name` as its candidate, if that replica is still equally good.
+    """Change `decision` back to `name`, the replica chosen earlier, if it is as good as the newly chosen replica.
 
     Two replicas count as equally good if they differ only in how much WAL they have replayed so far.
     """

@@ -50,12 +50,13 @@ def find_diverged_nodes(
         name for name, other in others.items() if other.timeline > reference.timeline and name not in successors
     }
     undetermined = {name for name, other in others.items() if reference.conflicts_with(other) is None}
-    # If `primary` is itself recorded as diverged, it was promoted by hand, and its history is now the correct one. So
-    # invert the record: of the nodes whose timelines are inconclusive, the unrecorded ones count as diverged.
+    # If `primary` is itself marked as diverged, it was promoted by hand, and its history is now the correct one. So the
+    # marks are reversed: marked nodes are taken to share that history. An unmarked node counts as diverged if comparing
+    # its timeline history with the primary's is inconclusive.
     if primary.name in recorded:
         recorded = undetermined - recorded
-    # A second primary on the same timeline has diverged, and so have its replicas. These replicas are found through its
-    # replication slots, which are named after them.
+    # Another primary with the same timeline ID counts as diverged, and so do its replicas. Identify those replicas by
+    # the names of that primary's replication slots.
     for name in others.keys() - recorded:
         node, is_rejoining = cluster.node(name), progress_journal.read_rejoin_state(cluster, name).begun
         if others[name].timeline == reference.timeline and not is_rejoining and _would_start_as_primary(node):
@@ -80,8 +81,8 @@ def find_split_brain_nodes(
 ) -> list[str]:
     """Return the nodes, among `diverged` and `unresponsive`, that still hold commits made on a second primary.
 
-    A node is left out if the loss of its commits is already settled: an earlier failover has fenced it, or its rejoin
-    has begun.
+    A node is left out if an earlier failover has fenced it or its rejoin has begun, because its commits were given up
+    at that point.
     """
     abandoned = {name for name in read_diverged_nodes(cluster) if not _would_start_as_primary(cluster.node(name))}
     earlier_primaries = {node.name for node in unresponsive if _has_unresolved_split_brain_commits(node, last_primary)}

@@ -24,14 +24,14 @@ def fail_over(
 ) -> Node:
     """Promote `successor`, or else the replica with the most WAL, and set the cluster's `lost_commits`.
 
-    `successor` and `failed` may be empty, in which case the nodes are found automatically.
+    `failed` names the failed primary; if it is empty, that node is identified automatically.
     """
     with contextlib.ExitStack() as frozen:
         frozen.enter_context(_freeze_partitioned_nodes(cluster))
 
         def handle_promotion(new: Node) -> None:
-            # Unfreeze the partitioned nodes now. The failover still will not contact them: they did not respond while
-            # frozen, and the steps after the promotion query only nodes that did.
+            # Unfreeze the partitioned nodes now. The failover will not contact them, because its remaining steps use
+            # only the nodes that responded before the promotion.
             frozen.close()
             if on_promoted is not None:
                 on_promoted(new)

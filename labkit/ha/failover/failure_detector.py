@@ -21,7 +21,7 @@ SELECT concat_ws(' ', pg_current_wal_flush_lsn(), current_setting('synchronous_c
                  current_setting('synchronous_standby_names'))
 """
 _SLOW_LOGIN_S = 2.0
-"""The login timeout for a server that is known to be alive. On a busy machine a login takes longer than a query."""
+"""The connection timeout for a server that is known to be alive: on a busy machine, a login can be slow."""
 _STREAMING_QUERY = b"SELECT string_agg(application_name, ' ') FROM pg_stat_replication WHERE state = 'streaming'"
 
 

@@ -1,7 +1,7 @@
 """Repointing of the remaining replicas to a newly promoted primary.
 
-A replica that cannot follow is *left behind*: no commit on the new primary waits for it. The reason and its remedies
-are kept in a ClusterError that is not raised.
+A replica that cannot follow is *left behind*: no commit on the new primary waits for it. For each such replica, a
+ClusterError with the reason and the suggested fixes is stored instead of being raised.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class FollowingReplicas:
                     raise error
 
     def repoint(self, new: Node, deadline_s: float) -> None:
-        """Point the replicas at the new primary, and wait until the `able_to_follow` ones stream.
+        """Point the replicas at the new primary, and wait until those that are able to follow it are streaming.
 
         Replicas that need a rejoin are skipped.
         """

@@ -40,9 +40,9 @@ def is_responding(node: Node, timeout_s: float = _RESPONSE_TIMEOUT_S) -> bool:
 def enforce_timeout(timeout_s: float, sessions: Mapping[str, Connection]) -> Iterator[None]:
     """Time out statements on the client side during the with-block, because a hung server ignores statement_timeout.
 
-    `sessions` maps node names to connections. A connection that waits for the server for `timeout_s` without a pause is
-    shut down. Idle connections are left alone, however long the block takes. Raises WaitTimeout after a timeout, and
-    ClusterError for any other error of a statement.
+    `sessions` maps node names to connections. A connection is shut down once it has been continuously busy with a query
+    for `timeout_s`. Idle connections are left alone, however long the block takes. Raises WaitTimeout after a timeout,
+    and ClusterError for any other error of a statement.
     """
     ended = threading.Event()
     timed_out: list[str] = []

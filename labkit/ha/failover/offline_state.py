@@ -1,9 +1,9 @@
 """The state of a stopped or unresponsive server, read from its data directory and its log.
 
-The log also gives the history of synchronous replication on a primary: the postmaster logs each change of a setting,
-and a WAL sender logs when its standby becomes synchronous. The last value of `synchronous_standby_names` is not enough.
-An operator may have cleared the setting for a while, and any standby with a matching name can acknowledge commits,
-including one outside the cluster.
+A primary's log also shows when synchronous replication was in force: the postmaster logs each change of a setting, and
+a WAL sender logs when its standby becomes synchronous. The last value of `synchronous_standby_names` does not prove
+that every commit waited for a replica. An operator may have cleared the setting for a while, and any standby with a
+matching name can acknowledge commits, including one outside the cluster.
 """
 
 from __future__ import annotations
@@ -58,8 +58,9 @@ class SyncReplicationHistory:
     clock.
 
     Attributes:
-        in_force_since: the time since which the setting has certainly required enough replicas: the server's last
-            start, or the last change that may have raised the number. Infinite if the log shows neither.
+        in_force_since: the time since which the setting has certainly required enough replicas. This is the server's
+            last start, or a later change that may have made the setting stricter. Infinite if the log does not reach
+            back to the start.
         has_sync_standby: whether the log shows a standby becoming synchronous after `in_force_since`.
         weaker_until: the last time at which commits waited for too few replicas, or for standbys outside the cluster.
             None if the log shows no such time.
@@ -72,11 +73,11 @@ class SyncReplicationHistory:
     external_standbys: set[str] = field(default_factory=set)
 
     def explain_unproven_quorum(self, missing_since: float | None, replayed_until: float | None) -> str:
-        """Explain why unreplicated commits may have been acknowledged to clients; "" if they cannot have been.
+        """Explain why clients may have seen unreplicated commits acknowledged, or return "" if the log rules it out.
 
-        They cannot have been if the log shows that synchronous replication was in force before the first of them.
-        `missing_since` is the earliest possible time of the first unreplicated commit. `replayed_until` is the time up
-        to which a replica has replayed all commits.
+        The log must show that synchronous replication has been in force since before the first unreplicated commit.
+        `missing_since` is the earliest possible time of that commit. `replayed_until` is the time up to which a replica
+        has replayed all commits.
         """
         if reason := self.find_evidence_of_acknowledged_loss(missing_since):
             return reason
@@ -90,7 +91,8 @@ class SyncReplicationHistory:
     def find_evidence_of_acknowledged_loss(self, missing_since: float | None) -> str:
         """Describe any sign in the log that unreplicated commits were acknowledged; "" if there is none.
 
-        The signs are a period with a weaker setting, and a synchronous standby outside the cluster.
+        There are two signs: a synchronous standby outside the cluster, and commits that waited for too few replicas at
+        or after `missing_since`, the earliest possible time of the first unreplicated commit.
         """
         if self.external_standbys:
             return f"{join_with_and(sorted(self.external_standbys))}, outside this cluster, could acknowledge commits"
@@ -369,7 +371,7 @@ def _read_wal_segment_size(control: SupportsOfflineFileAccess) -> int:
 
 
 def find_wal_segment_range(names: Iterable[str], timeline: int, segment_bytes: int) -> tuple[int, int, int] | None:
-    """Return the newest timeline in pg_wal, the start LSN of its first segment and the end LSN of its last.
+    """Return the newest timeline in pg_wal, and the start and end LSN of that timeline's segment files.
 
     Returns None if there are no segments, or if all are older than `timeline`, the timeline in pg_control.
 

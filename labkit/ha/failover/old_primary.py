@@ -20,7 +20,7 @@ from labkit.ha.failover.offline_state import SyncReplicationHistory
 from labkit.ha.failover.rules import FailoverSafetyRule
 
 _LOG_LINES = (2000, 100_000)
-"""How many lines at the end of a log are searched for the server's start: few at first, to keep the outage short."""
+"""How many final log lines to search for the startup message, per attempt. Few at first, to keep the outage short."""
 # pg_last_xact_replay_timestamp() is NULL after a restart, so also use the time of the last replayed checkpoint, which
 # pg_control keeps.
 _REPLAYED_UNTIL = """
@@ -59,11 +59,11 @@ def identify_failed_primary(cluster: Cluster) -> Node:
 def check_primary_has_failed(old: Node, *, fenced: bool, certain: bool = False, others: Sequence[Node] = ()) -> None:
     """Raise ClusterError unless `old` was the primary and is unresponsive. A failover must not kill a working server.
 
-    A standby.signal file on `old` is an error too, because it suggests that the caller has named the wrong node. Two
-    arguments allow the file:
+    A standby.signal file on `old` is an error too, because it suggests that the caller has named the wrong node. The
+    file is tolerated in two cases:
 
     - `fenced`: an interrupted failover has created the file. `old` may then even be running as a replica.
-    - `certain`: the user insists on this node. Every unresponsive node in `others` must then have the file too.
+    - `certain`: the user insists that `old` was the primary, and every unresponsive node in `others` has the file too.
     """
     is_running = old.control.running()
     role = query_role_or_none(old) if is_running else None
@@ -130,7 +130,7 @@ class OldPrimary:
     def mark_diverged_replicas(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
     ) -> list[SurveyedReplica]:
-        """Return the surviving replicas, with `stray` set on those whose WAL history has diverged.
+        """Return the surviving replicas, with the `stray` flag set on those whose WAL history has diverged.
 
         They are compared with the old primary's timeline history, or with that of a survivor that is already promoted.
         """
@@ -161,12 +161,13 @@ class OldPrimary:
         Another unresponsive node may have been primary more recently, or the user may have named the wrong node. So the
         loss is measured against the node with the newest timeline and, among those, the most WAL.
 
-        labkit gives all nodes the same setting, yet the replicas' setting can overstate how safe the commits were:
+        All nodes normally have the same synchronous replication setting, so a replica's value can stand in for the
+        primary's. In two cases, commits may have waited for fewer replicas than that value says:
 
-        - A node that is down misses a change of the setting. So the primary's setting may have been weaker if a node is
-          unresponsive, or has not rejoined since an earlier failover.
-        - A rejoin makes the setting stricter before the rejoined node has caught up. Until that rejoin finishes,
-          earlier commits may be on no replica.
+        - A node is unresponsive, or has not rejoined since an earlier failover. The nodes' settings may then differ,
+          because a node that is down misses changes.
+        - A rejoin is unfinished. It makes the setting stricter before the rejoined node has caught up, so earlier
+          commits may be on no replica.
         """
         self._last_log_line = self.node.control.log_tail(1)
         unresponsive = [cluster.node(s.name) for s in survivors if not s.answers]
@@ -291,7 +292,7 @@ def _read_sync_replication_history(
 def _query_last_replayed_commit_time(
     survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
 ) -> float | None:
-    """Return a time such that a replica has replayed every commit made before it; None if unknown.
+    """Return the time up to which at least one replica has replayed all commits; None if unknown.
 
     The time is a Unix time on the old primary's clock.
     """
@@ -311,7 +312,7 @@ def _explain_unproven_quorum(
     """Explain why the commits in `loss` may have been acknowledged despite synchronous replication; "" if none was."""
     # Normally the primary's log must prove that commits waited for replicas. But if the primary's WAL is unreadable,
     # its log was probably lost with the same disk, and demanding proof would block the failover. Without the WAL, no
-    # commit is known to be missing, so object only if the log suggests that commits did not wait.
+    # commit is known to be missing, so return a reason only if the log suggests that commits did not wait.
     if not wal_was_read:
         return log.find_evidence_of_acknowledged_loss(replayed_until)
     if loss is None or loss.commits == 0:

@@ -15,7 +15,8 @@ class Policy:
     Attributes:
         max_lag_bytes: a replica that is further behind the primary's last known LSN is not promoted.
         accept_data_loss: promote even if committed rows may be lost. An ineligible replica is still refused.
-        priorities: node -> priority, as in HA managers. A higher priority breaks ties, and 0 is never promoted.
+        priorities: node -> failover priority. Among replicas with equal WAL the higher priority wins. A node with
+            priority 0 is never promoted.
         hold_writes: if the old primary used synchronous replication, the new one acknowledges no commit until a replica
             follows it. If False, writes resume sooner, but the first commits are briefly on one server only.
         deadline_s: the timeout of each step.

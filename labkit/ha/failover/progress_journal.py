@@ -130,7 +130,7 @@ def describe_unfinished_operation(cluster: Cluster) -> ClusterError | None:
 
 
 def hold_failover_lock(cluster: Cluster) -> AbstractContextManager[None]:
-    """Return the lock that allows one failover or rejoin at a time. Entering raises ClusterError if it is held."""
+    """Return a context manager that locks out other failovers and rejoins. It raises ClusterError if one is running."""
     reason = f"a failover or rejoin of cluster {cluster.name} is already in progress"
     busy = ClusterError(reason, remedy=make_text_remedy("wait until it ends"))
     return files.hold_lock(_get_provider_folder(cluster) / f".{cluster.name}.failover.lock", lambda _: busy)

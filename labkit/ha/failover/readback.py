@@ -109,7 +109,8 @@ class FailoverTrialRecorder:
     `views` maps a node's role to the rows read from that node, as (node name, row keys, transaction ids). The roles are
     `promoted` (the new primary), `other` (another replica) and `old` (the old primary).
 
-    `record_fault` sets `fault_timing`, and `audit_trial` sets `writes` and `audited`.
+    `record_fault` sets `fault_timing`, the time of the fault. `audit_trial` sets `writes`, the clients' write log, and
+    `audited`, the result of comparing that log with the surviving rows.
     """
 
     def __init__(self, run: Run, block: int, replication: SyncReplicationSetting, fault: str, seed: int) -> None:

@@ -121,10 +121,12 @@ def check_can_rebuild(old: Node, new: Node) -> None:
 
 
 def find_source_primary(cluster: Cluster, old: Node) -> Node:
-    """Return the primary that `old` should follow. Raises WaitTimeout, and ClusterError if there is none.
+    """Return the primary that `old` should follow, starting that primary if necessary.
 
-    If neither `old` nor the primary has standby.signal and the primary is down, this function starts the primary. No
-    other command would, because starting all nodes would bring up two primaries.
+    A stopped primary is started only if neither it nor `old` has standby.signal. The user cannot simply start the
+    cluster in that state, because both nodes would come up as primaries.
+
+    Raises ClusterError if there is no primary, or WaitTimeout if it does not start in time.
     """
     try:
         return cluster.find_rebuild_source(old.name)
@@ -175,8 +177,8 @@ def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) ->
     """Return the synchronous replication setting from before the failover lowered it.
 
     The result is the strictest setting found in three places: on the responsive nodes, in the configuration files of
-    `old`, and in the failover journal. A node that was down when the user changed the setting still has an outdated
-    value, so the user's new value counts for that node (pending_sync_config.py). Raises ClusterError, BadInput.
+    `old`, and in the failover journal. If the user changed the setting while a node was down, the user's new value
+    (pending_sync_config.py) is used instead of that node's outdated one. Raises ClusterError, BadInput.
     """
     settings = []
     for node in (new, *(node for node in cluster.replicas() if node is not old)):
@@ -210,7 +212,7 @@ def restore_sync_replication(
 
     The function then waits until earlier commits, too, are on as many replicas as the setting requires.
 
-    Raises ClusterError, and WaitTimeout after restoring the previous setting.
+    Raises ClusterError or WaitTimeout. After a timeout, `new` gets back the setting that it had before this call.
     """
     roles = cluster.roles()
     responsive = [node for node in cluster.nodes if roles[node.name] is not None]  # a hung node cannot be configured
@@ -292,7 +294,7 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
 def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
     """Stop the old primary, and return `old.control`, the object that reads and writes its data directory.
 
-    Raises WaitTimeout. Raises ClusterError, without stopping the node, if it cannot rejoin.
+    Raises ClusterError, without stopping the node, if it cannot rejoin, or WaitTimeout if it does not stop in time.
     """
     if old.name == new.name or new.role() != "primary":
         target = "itself" if old.name == new.name else f"{new.name}, which is not a primary"
@@ -369,8 +371,8 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
     old.control.stop("immediate")
     control.delete_data_directory()
     with new.session() as connection:
-        # Recreate the node's slot if it was invalidated. The node itself can cause this by requesting WAL that is
-        # already removed: the request moves the slot back to an LSN that the primary no longer has.
+        # Recreate the node's slot if it was invalidated. That can happen when the node requests WAL that the primary
+        # has already removed, because the request moves the slot back to the removed WAL.
         sql.create_slot(connection, old.name)
         if isinstance(control, SupportsBaseBackup) and not control.has_program("pg_basebackup"):
             control.take_base_backup(connection, old.build_replication_settings(new))
@@ -396,7 +398,7 @@ def _start_as_replica(
     """Start `old` as a replica of `new`, and wait until it streams steadily.
 
     `on_consistent` is called as soon as `old` has reached a consistent state and accepts connections. Raises
-    WaitTimeout, and ClusterError if the node can never follow.
+    ClusterError if the node can never follow `new`, or WaitTimeout if it takes too long.
     """
     control.write_file("standby.signal", "")
     settings = old.build_replication_settings(new) | {"recovery_target_timeline": "latest"}

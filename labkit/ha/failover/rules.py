@@ -3,14 +3,14 @@
 1. Eligibility. Among the responsive replicas, promote the one with the newest timeline, then with the most WAL
    (received, replayed or stored in pg_wal). Never promote a replica whose timeline is older than that of the primary or
    of another node, or one that has diverged. A timeline is identified by its history, not by its ID.
-2. Proof of no data loss. Either the primary's WAL was read to its end and the candidate has every commit in it, or so
-   many replicas respond that every commit is on one of them, under the weakest synchronous replication setting that any
-   server may have had. That quorum covers only commits made while the setting was in force (offline_state.py). An
-   unknown value never counts as proof.
+2. Proof of no data loss. Either of two proofs is enough. The WAL proof: the primary's WAL was read to its end, and the
+   candidate has every commit in it. The quorum proof: enough replicas respond that one of them must have every
+   acknowledged commit. This proof assumes the weakest synchronous replication setting that any server may have had, and
+   covers only commits made while that setting was in force (offline_state.py). An unknown value never counts as proof.
 3. Fencing. Before the promotion, kill every process of the old primary, and of each unresponsive node that could be a
    primary. A server that responds, even with an error, is alive.
-4. Synchronous replication afterwards. Restore the strictest earlier setting, capped at the number of replicas that
-   follow the new primary.
+4. Synchronous replication afterwards. Restore the strictest setting from before the failover, capped at the number of
+   replicas that follow the new primary.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class SurveyedReplica:
     timeline: int | None = None
     replay_paused: bool = False
     priority: int = DEFAULT_PRIORITY
-    """As in repmgr, Patroni and pg_auto_failover: higher is preferred, and 0 is never promoted."""
+    """The failover priority, as in HA managers: higher is preferred, and a node with 0 is never promoted."""
     role: Role = "replica"
     on_disk: int | None = None
     """The end of the WAL in pg_wal, read only if needed: pg_last_wal_receive_lsn() is NULL after a restart."""
@@ -167,7 +167,7 @@ def list_replicas_with_unknown_wal(survivors: Iterable[SurveyedReplica], chosen:
 def is_quorum_proven(
     survivors: Sequence[SurveyedReplica], setting: SyncReplicationSetting, chosen: SurveyedReplica | None = None
 ) -> bool:
-    """Return whether so many replicas are usable that one of them must have every commit acknowledged under `setting`.
+    """Return whether at least one usable replica must have every acknowledged commit, given the quorum `setting`.
 
     With ANY 2, for example, each commit is on two replicas, so at most one replica may be unusable. A replica is
     unusable if it does not respond, if the end of its WAL is unknown, or if it has diverged. A diverged replica may
@@ -261,7 +261,7 @@ def could_be_primary(*, has_standby_signal: bool | None, promote_requested: bool
 
 
 def cap_sync_setting(strictest: SyncReplicationSetting, followers: int) -> SyncReplicationSetting:
-    """Return the setting `strictest`, lowered to wait for at most `followers` replicas: ANY 2 with 1 gives ANY 1."""
+    """Return the setting `strictest`, capped at `followers` replicas. With one follower, ANY 2 becomes ANY 1."""
     k = min(strictest.k, followers)
     return replace(strictest, mode=strictest.mode if k else "off", k=k)
 

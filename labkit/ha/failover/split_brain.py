@@ -75,7 +75,7 @@ def _read_timeline_history_and_wal_end(node: Node) -> tuple[TimelineHistory, int
     with node.session() as connection:
         ((inserted,),) = connection.execute("SELECT pg_current_wal_insert_lsn()::text")
         target = wal.find_last_record_end(parse_lsn(inserted))
-        # A timeout is harmless: WAL records after the last commit may stay in the WAL buffers.
+        # Ignore a timeout: all commits are on disk by then, and only later WAL records can still be in the buffers.
         with contextlib.suppress(WaitTimeout):
             wait_until(
                 lambda: sql.read_wal_position(connection).highest_lsn >= target, _ASYNC_FLUSH_S, "WAL to be written"

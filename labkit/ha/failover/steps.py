@@ -78,9 +78,9 @@ class FailoverSteps:
     """One failover: each method is a step, and `run` executes them all in order. Call `close` afterwards.
 
     `old` is the primary that failed. It defaults to the old primary of an interrupted failover, or else to the only
-    unresponsive node. `primary_lsn`, `replication` and `timeline` are its last known state. `sessions` are open
-    connections to the survivors, which this object will close. A FailureDetector that has monitored the primary
-    provides these four arguments.
+    unresponsive node. `primary_lsn`, `replication` and `timeline` are its last known LSN, synchronous replication
+    setting and timeline. `sessions` are open connections to the other nodes, which this object will close. A
+    FailureDetector that has monitored the primary provides these four arguments.
 
     Raises ClusterError if another failover of this cluster is in progress, or if the failed node cannot be identified.
     """
@@ -236,8 +236,8 @@ class FailoverSteps:
     def promote(self) -> Node:
         """Promote the candidate. If it crashes before its recovery ends, promote the next one that the rules allow.
 
-        Raises ClusterError with the last lines of the server log, Refused if the next candidate would lose commits, and
-        WaitTimeout if the promotion takes too long.
+        Raises ClusterError, with the end of the server log, if the promotion fails. Raises Refused if promoting the
+        next candidate would lose commits, or WaitTimeout if the promotion takes too long.
         """
         with self._track_step(failover_steps.PROMOTE) as details:
             crashed: dict[str, ClusterError] = {}
@@ -283,8 +283,8 @@ class FailoverSteps:
     def repoint(self) -> list[str]:
         """Point the other survivors at the new primary, with a slot each, and return their names once they stream.
 
-        Replicas in `left_behind` are not waited for, and are not repointed if they need a rejoin. A replica that does
-        not stream in time is left behind too, and no commit waits for it.
+        This step does not wait for the replicas in `left_behind`, which cannot follow now, and skips those that need a
+        rejoin. A replica that does not stream in time is added to `left_behind`, and no commit waits for it.
         """
         with self._track_step(failover_steps.REPOINT) as details:
             new = self._require_chosen_replica()
@@ -469,7 +469,7 @@ class FailoverSteps:
         )
 
     def _choose_sync_setting(self, *, hold_writes: bool) -> SyncReplicationSetting:
-        """Return the old primary's synchronous replication setting, capped at the replicas that can follow the new one.
+        """Return the old primary's synchronous replication setting, capped at the number of replicas able to follow.
 
         If `hold_writes` is False, return asynchronous replication, so that commits need not wait for a replica.
         """
@@ -500,8 +500,8 @@ class FailoverSteps:
     def _write_standby_signal(self, node: Node) -> str:
         """Create standby.signal on a node, and record that. Return an error message, or "" on success."""
         if node is self.old:
-            # Save `fenced` before writing the file, so that no interruption leaves an unrecorded standby.signal. A
-            # resumed failover checks whether the fencing took effect.
+            # Record the fencing in the journal first, so that an interruption cannot leave an unrecorded
+            # standby.signal. A resumed failover checks whether the fencing took effect.
             self._save_progress(fenced=True)
         if not (problem := fencing.write_standby_signal(node)):
             self._fenced_nodes.append(node)

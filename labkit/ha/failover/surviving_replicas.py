@@ -41,11 +41,11 @@ def wait_for_pending_promotion(node: Node, sessions: Sessions) -> None:
     """
     connect_to_responsive_nodes([node], sessions)
     if node.name in sessions and offline_state.has_begun_promotion(node):
-        with contextlib.suppress(WaitTimeout):  # replay may be blocked, which the promote step reports
+        with contextlib.suppress(WaitTimeout):  # replay may be blocked; the promote step will report that
             try:
                 wait_until(lambda: sql.read_role(sessions[node.name]) == "primary", _PROMOTION_WAIT_S, "the promotion")
             except psycopg.OperationalError:
-                # The promotion crashed. The caller recognizes a crash only after the postmaster has exited.
+                # The server crashed while promoting. Wait for the postmaster to exit, or the caller misses the crash.
                 wait_until(lambda: not node.control.running(), _PROMOTION_WAIT_S, "the server to exit")
 
 

@@ -29,9 +29,9 @@ def check_successor(cluster: Cluster, old: Node, to: str) -> None:
 def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Log | None = None) -> Node:
     """Stop `old`, promote `to` or else the best replica, and return the new primary.
 
-    `old` stays down, even after an error. On the new primary, commits wait for as many replicas as before. If that
-    number can be reached only with `old`, commits block until the caller has rejoined it. If there are too few replicas
-    even with `old`, the setting is lowered, with a warning. Raises Refused, ClusterError, WaitTimeout.
+    `old` stays down, even after an error. On the new primary, commits wait for as many replicas as before. If `old` is
+    needed as one of those replicas, commits block until the caller has rejoined it. If there are too few replicas even
+    with `old`, synchronous_standby_names is lowered, with a warning. Raises Refused, ClusterError, WaitTimeout.
     """
     old.control.stop("fast")
     policy = Policy(priorities=build_successor_priorities(cluster, to), deadline_s=deadline_s, old_returns=True)

@@ -35,7 +35,8 @@ def read_old_primary_rows(old: Node, deadline_s: float = 60.0) -> tuple[Int64Arr
     """Start the fenced old primary, and return the keys and transaction ids of its rows, its last LSN and its timeline.
 
     The server runs as a replica without an upstream: it replays its own WAL to the end, and accepts no writes.
-    Afterwards it is stopped cleanly, as pg_rewind requires. Raises WaitTimeout, and ClusterError if it was not fenced.
+    Afterwards it is stopped cleanly, as pg_rewind requires. Raises ClusterError if the node was not fenced, or
+    WaitTimeout if it takes too long.
     """
     old.control.start()
     if isinstance(old.control, Isolatable):

@@ -34,8 +34,8 @@ def save_node_state(node: Node, manager: str) -> None:
 def restore_cluster(name: str, manager: str) -> None:
     """Return a stopped cluster to its state before an HA manager took control of it.
 
-    This restores the settings and slots, makes the node that accepted writes last the primary, and deletes
-    manager.json. The servers are left stopped. The saved state is deleted last, so that the next `up` can repeat an
+    This restores the settings and slots, and deletes manager.json. The node that most recently accepted writes becomes
+    the primary. The servers are left stopped. The saved state is deleted last, so that the next `up` can repeat an
     interrupted restore.
     """
     cluster = EmbeddedProvider().find(name)

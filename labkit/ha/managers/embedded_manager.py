@@ -59,7 +59,10 @@ class EmbeddedManager(ABC, Generic[C]):
 
     @abstractmethod
     def start_adopted_cluster(self, cluster: Cluster, stored: ManagerRecord) -> C | None:
-        """Start the stopped processes of a managed cluster and return it, or return None to have `up` call `adopt`."""
+        """Restart the stopped processes of an already managed cluster, and return the cluster.
+
+        An implementation may return None instead, in which case `up` continues by calling `adopt`.
+        """
 
     @abstractmethod
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
@@ -160,7 +163,7 @@ class EmbeddedManager(ABC, Generic[C]):
 def _hold_lock(name: str) -> AbstractContextManager[None]:
     """Hold the file lock `name` during a with-block.
 
-    `labkit.down` also takes the lock that is named after the cluster. So start processes only while holding that lock,
-    or a concurrent `down` could leave them running.
+    Start a cluster's processes only while holding the lock with the cluster's name. `labkit.down` takes that lock too,
+    so it cannot miss a process that is just being started.
     """
     return startup_checks.lock_cluster(paths.clusters_folder(), name, EmbeddedProvider.lock_deadline_s)

@@ -80,7 +80,10 @@ class ExternalCluster(ManagedCluster):
 
 
 def attach_cluster(name: str) -> Cluster:
-    """Return the cluster that $LABKIT_ATTACH names. Raises BadInput, listing all its problems; ClusterError."""
+    """Return the cluster that $LABKIT_ATTACH names.
+
+    Raises BadInput with every reason why the servers are unsuitable, or ClusterError if querying them fails.
+    """
     cluster = AttachProvider().find(name)
     if cluster is None:
         raise BadInput(
@@ -115,7 +118,7 @@ def wait_healthy(cluster: Cluster, replication: SyncReplicationSetting, deadline
     """Wait until exactly one node is primary and all others follow it, and return that primary.
 
     The primary must also have the synchronous replication setting `replication`. Call this inside the with-block of
-    `create_scratch_table`. Raises WaitTimeout, with the remaining problem.
+    `create_scratch_table`. Raises WaitTimeout, which says why the cluster is still not healthy.
     """
     mark, problem = secrets.token_hex(8), ""
 

@@ -20,7 +20,7 @@ class FaultType:
         description: one sentence that explains the fault to the user.
         server, agent, store, links: what the fault does to PostgreSQL, to the manager's process on the node, to the
             DCS, and to the network. Empty if it leaves that component alone.
-        to: the role of the node that the fault targets, or that is observed during the fault.
+        to: the role of the node that the fault targets. If the fault targets no node, the role of the node to observe.
         unit: the unit of the fault's size, such as `ms` for a delay; empty if the fault has no size.
         default_amount, max_amount: the size if the user gives none, and the largest allowed size, in `unit`.
     """

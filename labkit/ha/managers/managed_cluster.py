@@ -180,7 +180,8 @@ class ManagedCluster(Cluster):
     def wait_healthy(self, deadline_s: float = 120.0) -> None:
         """Wait until one node is primary, all others stream from it, and the manager reports the same.
 
-        Raises WaitTimeout with the remaining problem, or ClusterError immediately if waiting cannot help.
+        Raises WaitTimeout, which says why the cluster is still not healthy, or ClusterError at once if waiting cannot
+        help.
         """
         problem, running_agents = "", [name for name, agent in self.agents.items() if agent.running()]
 
@@ -278,7 +279,7 @@ class ManagedCluster(Cluster):
     def heal(self, fault: ManagedFault | Node | str | None = None, node: Node | str | None = None) -> None:  # type: ignore[override]
         """Undo an injected fault on `node`: resume processes, heal the network, or restart the manager's programs.
 
-        Without a fault this is `Cluster.heal`. Raises ClusterError.
+        If `fault` is not a ManagedFault, this only heals the network, like `Cluster.heal`. Raises ClusterError.
         """
         if not isinstance(fault, ManagedFault):
             super().heal(fault or node)

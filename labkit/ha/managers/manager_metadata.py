@@ -121,10 +121,10 @@ def _validate_patroni_timings(timings: Mapping[str, int]) -> str:
 def _build_patroni_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_start_timeout: int) -> TimingPreset:
     """Build a Patroni preset, with the failover times that Patroni's documentation states.
 
-    The longest outage is the "Worst case failover time for primary failure" in the entry for primary_start_timeout. If
-    the whole node dies, only the detection time is documented: ttl is "the length of time before initiation of the
-    automatic failover process", and the leader renews it every loop_wait. The documentation does not say how long that
-    process takes.
+    If PostgreSQL is killed, the longest outage is the "Worst case failover time for primary failure" given under
+    primary_start_timeout. If the whole node dies, only the detection time is documented: ttl is "the length of time
+    before initiation of the automatic failover process", and the leader renews its lease every loop_wait. The
+    documentation does not say how long the failover itself takes.
     """
     restart_s = primary_start_timeout + loop_wait if primary_start_timeout else 0
     return TimingPreset(
@@ -147,9 +147,9 @@ def _build_pigsty_preset(ttl: int, loop_wait: int, retry_timeout: int, primary_s
     sum of the best cases, and its longest is the sum of the worst cases.
 
     If PostgreSQL is killed, detection takes up to loop_wait, and the restart attempt up to primary_start_timeout. If
-    the node is killed, its lease expires after ttl - loop_wait to ttl instead. In both cases a replica then notices
-    within loop_wait, and needs 0.1 to 2 s to take the lock and promote. Pigsty's last phase, the load balancer's health
-    checks, is omitted: labkit's writers find the primary themselves.
+    the node is killed, its leader lease expires between (ttl - loop_wait) and ttl seconds later. In both cases a
+    replica notices within loop_wait that there is no leader, and needs 0.1 to 2 s to take the leader lock and promote.
+    Pigsty's last phase, the load balancer's health checks, is omitted: labkit's writers find the primary themselves.
     """
     postgres_killed_s = 0.1, loop_wait + primary_start_timeout + loop_wait + 2
     node_killed_s = ttl - loop_wait + 0.1, ttl + loop_wait + 2
@@ -234,8 +234,9 @@ def _add_repmgr_fencing(preset: TimingPreset, check_s: int, timeout_s: int, send
     """Add the fencing from repmgr's manual, "Monitoring standby disconnections on the primary node", to a preset.
 
     The primary's repmgrd checks pg_stat_replication every `check_s`, and stops its server once no replica has been
-    listed for `timeout_s`. An unresponsive replica stays listed for `sender_ms` (wal_sender_timeout). The replicas do
-    not wait for the fencing, so these three times together must be shorter than a failover, or there are two primaries.
+    listed for `timeout_s`. An unresponsive replica stays listed for `sender_ms` (wal_sender_timeout). The replicas
+    promote without waiting for the fencing. To avoid two primaries, the sum of these three times must be less than the
+    failover time.
     """
     fence = {
         "child_nodes_check_interval": check_s,
@@ -285,8 +286,8 @@ PG_AUTO_FAILOVER = ManagerMetadata(
         DEFAULT_PRESET: _build_pg_auto_failover_preset(5000, 5000, 2, 2000, 20_000, 30_000, 10_000, 20),
         # pg_auto_failover accepts 1 ms for every timing. But a node reports only once a second, and not at all while
         # its server restarts, so a node_considered_unhealthy_timeout below 3 s would exclude replicas from elections.
-        # The 2 s of primary_demote_timeout, in which an old primary must stop itself, may be too short: a partitioned
-        # old primary may still accept writes after the new one has begun to.
+        # primary_demote_timeout gives an old primary 2 s to stop itself. That may be too short for a partitioned
+        # primary, in which case the old and the new primary both accept writes for a while.
         FASTEST_PRESET: _build_pg_auto_failover_preset(1000, 1000, 1, 500, 3000, 2000, 1000, 2),
     },
     min_timings=dict.fromkeys(_build_pg_auto_failover_preset(1, 1, 1, 1, 1, 1, 1, 1).timings, 1),

@@ -16,7 +16,7 @@ SELECT {START_TIME_SQL}, current_database(), current_setting('synchronous_commit
 
 
 def find_uri_problems(through: str) -> list[str]:
-    """Return the reasons why `through` is not a valid URI for a single host. They never quote its password."""
+    """Return the reasons why `through` is not a valid single-host URI, without quoting the URI's password."""
     if problem := find_syntax_problem(through):
         return [problem]
     keywords = conninfo_to_dict(through)
@@ -31,9 +31,10 @@ def build_writer_conninfo(through: str) -> str:
 
 
 def check_reaches_primary(through: str, primary: Node, table: str) -> None:
-    """Raise BadInput unless the proxy address reaches `primary` and can write to `table` there.
+    """Check that the proxy URI `through` reaches `primary`, and that its user may write to `table`.
 
-    Raises ClusterError if the direct connection to `primary` fails.
+    The database and synchronous_commit must be the same as on a direct connection. Raises BadInput if a check fails, or
+    ClusterError if the direct connection to `primary` fails.
     """
     with primary.session() as connection:
         ((start_time, database, level, oid, _),) = connection.execute(_IDENTIFY_SERVER_SQL, [table, table])

@@ -1,4 +1,4 @@
-"""A monitor that records when each node claims to be primary, and when it first accepts a commit.
+"""A monitor that records when each node reports itself as primary, and when it first accepts a commit.
 
 Leaving recovery does not prove that a node accepts writes: its manager may keep it read-only, or its commits may wait
 for a replica that does not follow yet. The load generator's clients cannot show when writes become possible either,
@@ -29,10 +29,9 @@ _CONNECT_TIMEOUT_S = 2
 class RoleMonitor:
     """Polls pg_is_in_recovery() on every node during a with-block. Each node has its own threads, in case it hangs.
 
-    A *claim* is a period in which a node reports itself as primary in every poll. At the start of each claim,
-    one probe transaction is committed on the writers' `table`. The probe rolls back its row, so it leaves no data, but
-    it writes WAL and waits for synchronous replicas as the writers' commits do. Times are relative to the run's
-    `epoch_ns`.
+    Whenever a node begins to report itself as primary, a probe transaction is retried there until it commits. The probe
+    inserts a row into `table`, rolls back to a savepoint, and commits. So it leaves no data, but writes WAL and waits
+    for synchronous replicas like any other write. Times are relative to `epoch_ns`, the run's time origin.
     """
 
     def __init__(self, nodes: Sequence[Node], table: str, epoch_ns: int) -> None:

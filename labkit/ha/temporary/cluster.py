@@ -161,7 +161,7 @@ class TemporaryCluster(Cluster):
     # --- helpers ----------------------------------------------------------------------------------------------------
 
     def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
-        """Return an error's suggested fix as a Python call, because the CLI refuses a cluster that a test is using."""
+        """Build an error's hint that suggests a Python call, because the CLI refuses to act on a test's cluster."""
         call = _PYTHON_CALLS.get(verb, "cluster.reset()").format(node=repr(arguments.get("node")))
         return make_text_remedy(f"`{call}` {effect}".strip())
 

@@ -49,8 +49,10 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
             new = c.failover()
 
     The cluster has its own name and ports. It is deleted at the end, even if this process is killed. `settings` are
-    PostgreSQL settings for every node. Raises BadInput, ClusterError, and ProviderUnavailable if this machine cannot
-    run servers.
+    PostgreSQL settings for every node.
+
+    Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
+    machine cannot run servers.
     """
     name, all_settings = cluster_leases.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
     startup_checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))

@@ -37,8 +37,8 @@ class BuiltinCluster(ManagedCluster):
     manager = "labkit"
 
     def __init__(self, cluster: Cluster, folder: Path, links: Relays | None) -> None:
-        # labkit's TCP relays tell which node a connection comes from by the working directory of the connecting
-        # process. So give the watcher a directory that belongs to no node.
+        # Give the watcher a directory that belongs to no node: labkit's TCP relays use the working directory of a
+        # connecting process to identify the node that it belongs to.
         self.watcher = BackgroundAgent("watcher", folder / "watcher")
         super().__init__(cluster, {}, [self.watcher], links)
         self.unmanaged_cluster = cluster

@@ -87,7 +87,7 @@ class FailoverWatcher:
             )
 
     def _check_replicas(self, detector: FailureDetector, streaming: set[str]) -> None:
-        """Write the status file, and start the recovery of one node that does not stream, unless one is in progress.
+        """Write the status file. If no node is being recovered, start recovering one that does not stream.
 
         Also keep a connection open to each streaming replica, so that a failover need not connect first.
         """

@@ -184,8 +184,8 @@ class PatroniCluster(ManagedCluster):
 
     def set_timings(self, timings: Mapping[str, int]) -> None:
         """Change the timings of every Patroni agent, with immediate effect. Raises ClusterError."""
-        # Send the change to every node. A PATCH makes that Patroni run its HA loop at once, even if the values are
-        # unchanged.
+        # Send the PATCH to every agent, so that each runs its HA loop at once and loads the new timings. An agent does
+        # so even if another agent has already stored the same values.
         for node in self.rest:
             self._patch_config(timings, node)
 
@@ -209,7 +209,8 @@ class PatroniCluster(ManagedCluster):
 
         Waits until the change has taken full effect, so that Patroni would promote only a replica that has every
         synchronous commit. Returns each replica's sync_state from pg_stat_replication. Raises BadInput if k exceeds the
-        number of running replicas, ClusterError, or WaitTimeout; after a timeout the previous settings are restored.
+        number of running replicas, and ClusterError if a request fails. After a timeout, restores the previous settings
+        and raises WaitTimeout.
 
         With `wait=False`, returns an empty dict as soon as Patroni accepts the change, even if too few replicas are
         running.
@@ -353,7 +354,7 @@ def _is_leader(member: Mapping[str, Any]) -> bool:
 
 
 def _list_sync_standbys(members: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the replicas that Patroni considers synchronous. While there are any, it promotes no other node."""
+    """Return the replicas that Patroni considers synchronous. If there are any, only they can be promoted."""
     return sorted(member["name"] for member in members if member["role"] in ("sync_standby", "quorum_standby"))
 
 
@@ -362,8 +363,8 @@ def _has_expected_sync_standbys(
 ) -> bool:
     """Return whether as many running replicas are synchronous as Patroni's configuration requires.
 
-    That is synchronous_node_count replicas. In `quorum` mode, every replica that may be promoted must be synchronous
-    too.
+    The required number is synchronous_node_count. In `quorum` mode, it is the number of promotable replicas if that is
+    higher.
     """
     mode, k = config.get("synchronous_mode"), int(config.get("synchronous_node_count") or 1)
     promotable = [

@@ -28,8 +28,9 @@ PASSWORD_NAMES = [configuration.REST_USER, "etcd"]
 # While the cluster starts, use the `fastest` preset, but give the primary 300 s to start before Patroni fails over.
 _STARTUP_TIMINGS = {**PATRONI.presets[FASTEST_PRESET].timings, "primary_start_timeout": 300}
 _LEADER_KEY_TTL_S, _HEALTHY_TIMEOUT_S = 60, 180.0
-# Give Patroni a dummy `ctl` login for its requests to other members, which are read-only and need no password. Without
-# one it would send the real REST API password, even to another user who listens on a dead member's port.
+# Give Patroni a dummy `ctl` login for its requests to other members, which are read-only and need no password.
+# Otherwise Patroni would send the real REST API password, which another user could capture by listening on a dead
+# member's port.
 _ANONYMOUS_CTL_LOGIN = {"PATRONI_CTL_USERNAME": "anonymous", "PATRONI_CTL_PASSWORD": "none"}
 
 
@@ -131,8 +132,9 @@ class PatroniDeployment:
         """Start each Patroni that is not running, and wait until the cluster is healthy.
 
         If the whole cluster is stopped and exactly one data directory is a primary's, that node is written to etcd as
-        the leader, because a replica with equal WAL could otherwise win the election. Such a start also uses the
-        timings of the `fastest` preset, so the caller must apply the requested timings afterwards with `set_timings`.
+        the leader, because a replica with equal WAL could otherwise win the election. In that case the cluster also
+        starts with the timings of the `fastest` preset, so the caller must apply the requested timings afterwards with
+        `PatroniCluster.set_timings`.
 
         Raises ClusterError, WaitTimeout.
         """
@@ -150,7 +152,7 @@ class PatroniDeployment:
             exited = [node for node in self.cluster.nodes if not self.cluster.agents[node.name].running()]
             if not exited or any(node in without_agent for node in exited):
                 raise
-            for node in exited:  # the first loop skipped these agents, because they were still shutting down
+            for node in exited:  # these agents were still shutting down above, so they were not started
                 self._start_agent(node)
             self.cluster.wait_healthy(_HEALTHY_TIMEOUT_S)
 

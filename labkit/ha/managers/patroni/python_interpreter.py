@@ -1,8 +1,8 @@
-"""The search for a Python interpreter with which the servers' user can run Patroni.
+"""The search for a Python interpreter that can run Patroni as the OS user that runs the PostgreSQL servers.
 
-Patroni must run as that user, because it refuses to run as root and starts PostgreSQL itself. To start a server it
-executes its interpreter again. If the user cannot execute it, for example because a parent folder has mode 0700,
-Patroni fails with exit code 255 and no message. So each candidate is tested first, in this order:
+Patroni must run as that user, because it refuses to run as root and starts PostgreSQL itself. To start a server,
+Patroni launches a second Python process. If the user cannot execute the interpreter, for example because a parent
+folder has mode 0700, Patroni fails with exit code 255 and no message. So each candidate is tested first, in this order:
 
 1. `LABKIT_PYTHON`: if it is set, it is either used or reported as an error, never skipped
 2. the interpreter that runs labkit

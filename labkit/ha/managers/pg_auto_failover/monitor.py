@@ -92,7 +92,7 @@ class Monitor:
                 "unix_socket_directories": "",
                 "shared_preload_libraries": EXTENSION,
                 "cluster_name": self.state.name,
-                # labkit parses the monitor's decisions from its log. So fix the format, and keep STATEMENT lines out.
+                # labkit parses the monitor's decisions from its log. So pin the log format, and omit STATEMENT lines.
                 "log_line_prefix": "%m [%p] %a %e ",
                 "log_timezone": "UTC",
                 "log_min_error_statement": "panic",

@@ -137,7 +137,7 @@ class KeeperManagedServer(EmbeddedServer):
     def start(self) -> None:
         """Start pg_autoctl, and wait until it has started the server in the role that the monitor assigns.
 
-        Raises WaitTimeout, and ClusterError if the port is taken or pg_autoctl exits.
+        Raises ClusterError if the port is taken or pg_autoctl exits, or WaitTimeout if the start takes too long.
         """
         if self.running():
             super().start()  # on a running server, this only resumes its processes if they are frozen

@@ -148,7 +148,7 @@ class RepmgrCluster(ManagedCluster):
         control.server.stop("fast")
         control.server.prepare_to_start()
         with source.session() as connection:
-            # pg_rewind reads the timeline from the control file, which a promotion alone does not write at once.
+            # pg_rewind reads the timeline from pg_control, which a promotion updates only at the next checkpoint.
             connection.execute("CHECKPOINT")
         arguments = [
             "node",
