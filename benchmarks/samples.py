@@ -54,7 +54,7 @@ def experiment_of(name: str) -> str:
 
 def copy_as_sample(run: Run, samples: Path) -> Path:
     """Copy the files that a run's report needs, and return the new folder. Omit logs, which contain local paths."""
-    left_out = (layout.DERIVED, layout.LOGS, layout.LEDGERS, *OMITTED_TABLES.get(run.experiment, ()))
+    left_out = (layout.DERIVED, layout.LOGS, layout.WRITE_LOGS, *OMITTED_TABLES.get(run.experiment, ()))
     folder = samples / run.experiment / run.path.name
     shutil.copytree(run.path, folder, ignore=shutil.ignore_patterns(".*", *left_out))
     if layout.EVENTS in left_out:

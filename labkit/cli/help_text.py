@@ -10,18 +10,18 @@ import click
 
 COMMAND_GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Get started": {
-        "playground": ("playgrounds", "Crash and fail over three real servers in the browser."),
+        "playground": ("playground_command", "Crash and fail over three real servers in the browser."),
         "doctor": ("clusters", "Check that this machine can run labkit."),
         "lab": ("jupyter_lab", "Open the lessons in JupyterLab."),
     },
     "Measure, and read the results": {
         "run": ("run_command", "Run an experiment and write its report."),
-        "capture": ("captures", "Build a workload from a server's real queries."),
+        "capture": ("capture_command", "Build a workload from a server's real queries."),
         "import": ("import_results", "Analyse results of pgbench, k6 or JMeter."),
         "runs": ("list_runs", "List recorded runs with their results."),
         "report": ("report_commands", "Show the summary of a run and write its report again."),
         "compare": ("report_commands", "Compare runs of one experiment."),
-        "audit": ("audits", "Check again whether a run lost acknowledged rows."),
+        "audit": ("audit_command", "Check again whether a run lost acknowledged rows."),
         "clean": ("list_runs", "Delete old runs."),
     },
     "Work with a cluster by hand": {
@@ -32,7 +32,7 @@ COMMAND_GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "dataset": ("datasets", "Create or drop the users table."),
         "replicas": ("nodes", "Rebuild, stop or remove replicas."),
         "balancer": ("balancers", "Start a load balancer in front of a cluster."),
-        "service": ("services", "Serve the users table over HTTP."),
+        "service": ("service_command", "Serve the users table over HTTP."),
         "down": ("clusters", "Stop a cluster."),
     },
     "Change the primary": {

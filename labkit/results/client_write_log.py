@@ -53,7 +53,7 @@ class WriteLogFile:
         self._epoch_ns = epoch_ns
         self._closing = threading.Event()
         # fsync runs in a thread, so that it does not block the load.
-        self._sync_thread = threading.Thread(target=self._sync_periodically, name="labkit-ledger", daemon=True)
+        self._sync_thread = threading.Thread(target=self._sync_periodically, name="labkit-write-log", daemon=True)
         self._sync_thread.start()
 
     def record_intent(self, key: int, rows: int, node: int, now: int) -> None:
@@ -138,7 +138,7 @@ class WriteLogTail:
             self._unread += more
         if self._nodes is None:
             if self._unread[: len(_MAGIC)] != _MAGIC[: len(self._unread)]:
-                raise RunUnreadable(f"{self._path} is not a ledger")
+                raise RunUnreadable(f"{self._path} is not a write log")
             names, newline, rest = self._unread[len(_MAGIC) :].partition(b"\n")
             if not newline:
                 return []
@@ -235,7 +235,7 @@ def _read_records(path: Path, since: int = 0) -> tuple[np.ndarray[Any, Any], lis
     with path.open("rb") as file:
         magic, names = file.readline(), file.readline()
         if magic != _MAGIC or not names.endswith(b"\n"):
-            raise RunUnreadable(f"{path} is not a ledger, or is truncated before its first record")
+            raise RunUnreadable(f"{path} is not a write log, or is truncated before its first record")
         file.seek(since * _DTYPE.itemsize, os.SEEK_CUR)
         content = file.read()
     return np.frombuffer(content, dtype=_DTYPE, count=len(content) // _DTYPE.itemsize), json.loads(names)
@@ -271,6 +271,6 @@ def read_writes(run: Run, block: int | None = None) -> pd.DataFrame:
         }
         frames.append(pd.DataFrame({"block": layout.parse_block_number(path), **frame_columns}))
     if not frames:
-        what = "ledger of writes" if block is None else f"ledger of trial {block}"
+        what = "write log" if block is None else f"write log of trial {block}"
         raise RunUnreadable(f"{run.id} holds no {what}, so there is nothing to audit")
     return pd.concat(frames, ignore_index=True) if len(frames) > 1 else frames[0]

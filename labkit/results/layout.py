@@ -20,7 +20,7 @@ View = Literal["promoted", "other", "old"]
 """The node that rows were read back from: the new primary, the other replica, or the failed primary."""
 
 RECORD, EVENTS = "run.json", "events.jsonl"
-LOGS, LEDGERS, DERIVED = "logs", "ledger", "derived"
+LOGS, WRITE_LOGS, DERIVED = "logs", "ledger", "derived"
 NOTEBOOK, PAGE, SUMMARY = "notebook.ipynb", "report.html", "summary.json"
 DISK_RESERVE_FILE = ".reserve"  # reserves space for run.json, so that a run that filled the disk can be marked failed
 LOCK_FILE = ".driven"  # locked by the process that executes the run
@@ -28,7 +28,7 @@ LATEST = "latest"
 
 NOTEBOOK_SUFFIX, PAGE_SUFFIX = ".ipynb", ".html"
 
-_PART, _PARTIAL, _LEDGER, _ROUTE = ".parquet", ".partial", ".ledger", ".route"
+_PART, _PARTIAL, _WRITE_LOG, _ROUTE = ".parquet", ".partial", ".ledger", ".route"
 _BLOCK = "block-"
 
 
@@ -85,17 +85,17 @@ def is_shard(part: Path, of: Path) -> bool:
 
 def write_log_path(folder: Path, block: int) -> Path:
     """Return the path of the client-side transaction log of a block in progress."""
-    return folder / LEDGERS / f"{block_prefix(block)}{_LEDGER}"
+    return folder / WRITE_LOGS / f"{block_prefix(block)}{_WRITE_LOG}"
 
 
 def list_write_logs(folder: Path, prefix: str = "") -> list[Path]:
     """Return the client-side transaction logs still on disk whose names start with `prefix`, sorted."""
-    return sorted((folder / LEDGERS).glob(f"{prefix}*{_LEDGER}"))
+    return sorted((folder / WRITE_LOGS).glob(f"{prefix}*{_WRITE_LOG}"))
 
 
 def writer_target_file_path(folder: Path, block: int) -> Path:
     """Return the path of the file that tells a block's writers which node to use."""
-    return folder / LEDGERS / f"{block_prefix(block)}{_ROUTE}"
+    return folder / WRITE_LOGS / f"{block_prefix(block)}{_ROUTE}"
 
 
 def parse_block_number(path: Path) -> int | None:
@@ -106,7 +106,7 @@ def parse_block_number(path: Path) -> int | None:
 
 def list_block_files(folder: Path) -> list[Path]:
     """Return the files of all blocks, finished or not: Parquet files, write logs and the writers' target files."""
-    return [file for name in (*BLOCK_TABLES, LEDGERS) for file in sorted((folder / name).glob(f"{_BLOCK}*"))]
+    return [file for name in (*BLOCK_TABLES, WRITE_LOGS) for file in sorted((folder / name).glob(f"{_BLOCK}*"))]
 
 
 def live_stats_path(folder: Path, block: int) -> Path:

@@ -304,7 +304,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         if damaged := self.find_damaged_files():
             raise damaged[0]
         if any(not self.has_table("writes", number) for number in finished):
-            raise RunUnreadable(f"{self.id} lacks the ledger of a finished trial; it cannot be resumed")
+            raise RunUnreadable(f"{self.id} lacks the write log of a finished trial; it cannot be resumed")
 
     # --- logs and derived files -----------------------------------------------------------------------------------
 

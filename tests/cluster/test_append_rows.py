@@ -1,4 +1,4 @@
-"""Writers on real servers: the ledger records the true outcome of every transaction."""
+"""Writers on real servers: the write log records the true outcome of every transaction."""
 
 from __future__ import annotations
 
@@ -104,20 +104,20 @@ def test_cancelled_sync_rep_wait_is_recorded_as_ok_with_warning(cluster: Cluster
 
 
 def _outcomes(load: WriteLoad) -> set[int]:
-    assert load.spec.ledger is not None
-    return set(client_write_log.read_write_log_columns(load.spec.ledger)[0]["outcome"][0].tolist())
+    assert load.spec.write_log is not None
+    return set(client_write_log.read_write_log_columns(load.spec.write_log)[0]["outcome"][0].tolist())
 
 
 def test_client_write_log_keeps_every_attempt_and_marks_in_flight_writes_after_sigkill(
     cluster: Cluster, generators: GeneratorPool, begin: Begin
 ) -> None:
     load = begin(writers=4, timeout_s=5)
-    assert load.spec.ledger is not None
-    path = load.spec.ledger
+    assert load.spec.write_log is not None
+    path = load.spec.write_log
     wait_until(lambda: len(client_write_log.read_write_log_columns(path)[0]["key"]) > 200, 30, "200 transactions")
     for pid in generators.pids:
         os.kill(pid, signal.SIGKILL)
-    with pytest.raises(LoadError, match="ledger is kept"):
+    with pytest.raises(LoadError, match="write log is kept"):
         load.stop()
     with cluster.primary().session() as connection:
         wait_until(lambda: _no_writer(connection), 30, "the last transaction to end")

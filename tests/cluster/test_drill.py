@@ -204,7 +204,7 @@ def test_sigterm_during_a_drill_fails_the_run_and_stops_the_servers(
     assert run.status == "failed"
     assert all(part in run.problem for part in ("after route()", "SIGTERM", "not healthy")), run.problem
     assert running() == []
-    assert (client_write_log.read_writes(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
+    assert (client_write_log.read_writes(run)["outcome"] == "ok").sum() > 10, "the write log of the writers is kept"
     with pytest.raises(ClusterError, match=r"is not healthy.*labkit\.down\(.*purge=True\)"):
         FailoverDrill(labkit.Failover.build(SMALL))
     labkit.down(NAME, purge=True)
@@ -228,7 +228,7 @@ def test_sigkill_during_a_drill_ends_the_writers_and_leaves_the_run_interrupted(
     assert psutil.wait_procs(workers, timeout=60)[1] == []
     assert run.state == "cut off"
     assert "was killed" in invoke("runs", "-n", "1").output
-    assert (client_write_log.read_writes(run)["outcome"] == "ok").sum() > 10, "the ledger of the writers is kept"
+    assert (client_write_log.read_writes(run)["outcome"] == "ok").sum() > 10, "the write log of the writers is kept"
     wait_until(lambda: not running(), 60, "the end of the servers with their job")
     labkit.down(NAME, purge=True)
 

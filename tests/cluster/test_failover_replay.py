@@ -45,7 +45,7 @@ def test_replayed_potential_loss_at_promotion_matches_the_audit(mode: str, fault
         least, most = unaudited[node].low, unaudited[node].high
         assert most is not None
         assert least <= rows <= most < record.acknowledged[trial.old].count_until(trial.promoted_ns), (
-            "bounds from WAL positions and the ledger, without the audit"
+            "bounds from WAL positions and the write log, without the audit"
         )
 
     if mode == "ANY 1":

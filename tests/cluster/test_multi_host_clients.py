@@ -62,8 +62,8 @@ def acknowledged(run: Run) -> pd.DataFrame:
 
 
 def wait_acknowledged_by(load: WriteLoad, node: str, transactions: int = 50) -> None:
-    assert load.spec.ledger is not None
-    path, before = load.spec.ledger, client_write_log.count_records(load.spec.ledger)
+    assert load.spec.write_log is not None
+    path, before = load.spec.write_log, client_write_log.count_records(load.spec.write_log)
     wait_until(lambda: client_write_log.count_acknowledged(path, node, before) >= transactions, 30, f"writes on {node}")
 
 

@@ -30,7 +30,7 @@ def stage() -> Iterator[PlaygroundEngine]:
 
 
 def missing_on(stage: PlaygroundEngine, name: str) -> set[int]:
-    """Return the acknowledged orders that a node lacks, using only the ledger file and the table."""
+    """Return the acknowledged orders that a node lacks, using only the write log file and the table."""
     written, _ = client_write_log.read_write_log_columns(stage.control.links.folder / "customers.ledger")
     present, _ = readback.read_primary_rows(stage.control.cluster.node(name), shop_workload.TABLE)
     return set(np.setdiff1d(written["key"][written["outcome"][0] == client_write_log.OK], present).tolist())

@@ -1,4 +1,4 @@
-"""A trial's ledger is summarized as the time spans in which each node acknowledged rows."""
+"""A trial's write log is summarized as the time spans in which each node acknowledged rows."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from labkit.results.schema import AcknowledgementSpan
 SECOND = 1_000_000_000
 
 
-def ledger(*writes: tuple[str, float, str]) -> pd.DataFrame:
-    """Build a ledger of two-row transactions from (node, end time in seconds, outcome)."""
+def write_log(*writes: tuple[str, float, str]) -> pd.DataFrame:
+    """Build a write log of two-row transactions from (node, end time in seconds, outcome)."""
     rows = [
         {"key": 2 * number, "rows": 2, "node": node, "outcome": outcome, "done_ns": int(second * SECOND)}
         for number, (node, second, outcome) in enumerate(writes)
@@ -21,7 +21,7 @@ def ledger(*writes: tuple[str, float, str]) -> pd.DataFrame:
 
 
 def test_pause_in_commits_splits_acknowledged_periods_and_failed_writes_are_excluded() -> None:
-    written = ledger(
+    written = write_log(
         ("pg1", 2.0, "ok"), ("pg1", 1.2, "ok"), ("pg2", 1.5, "ok"), ("pg1", 1.6, "fail"), ("pg1", 9.0, "ok")
     )
     first, second, third = find_acknowledgement_spans(written, np.array([0, 4, 5, 8, 9]))
@@ -33,10 +33,10 @@ def test_pause_in_commits_splits_acknowledged_periods_and_failed_writes_are_excl
 
 
 def test_survivor_count_is_unknown_when_rows_were_not_read_back() -> None:
-    (span,) = find_acknowledgement_spans(ledger(("pg1", 1.0, "ok"), ("pg1", 1.1, "unknown")), None)
+    (span,) = find_acknowledgement_spans(write_log(("pg1", 1.0, "ok"), ("pg1", 1.1, "unknown")), None)
     assert (span.rows, span.survived) == (2, None)
 
 
 def test_write_log_without_acknowledged_writes_has_no_acknowledged_periods() -> None:
-    assert find_acknowledgement_spans(ledger(("pg1", 1.0, "fail")), None) == []
-    assert find_acknowledgement_spans(ledger(), np.array([1])) == []
+    assert find_acknowledgement_spans(write_log(("pg1", 1.0, "fail")), None) == []
+    assert find_acknowledgement_spans(write_log(), np.array([1])) == []

@@ -23,7 +23,7 @@ def keys(values: Iterable[int]) -> audit.Keys:
     return np.array(list(values), dtype=np.int64)
 
 
-def _ledger(outcomes: list[str], rows: int = 1) -> pd.DataFrame:
+def _write_log(outcomes: list[str], rows: int = 1) -> pd.DataFrame:
     count = len(outcomes)
     return pd.DataFrame(
         {
@@ -40,7 +40,7 @@ def _ledger(outcomes: list[str], rows: int = 1) -> pd.DataFrame:
 def test_audit_finds_all_injected_deletions_duplicates_and_unexpected_rows(
     outcomes: list[str], data: st.DataObject
 ) -> None:
-    writes = _ledger(outcomes)
+    writes = _write_log(outcomes)
     acknowledged = [i for i, outcome in enumerate(outcomes) if outcome == "ok"]
     uncertain = [i for i, outcome in enumerate(outcomes) if outcome in ("unknown", "ok-with-warning")]
     deleted = set(data.draw(st.lists(st.sampled_from(acknowledged), unique=True))) if acknowledged else set()
@@ -63,7 +63,7 @@ def test_audit_finds_all_injected_deletions_duplicates_and_unexpected_rows(
 
 @given(st.lists(OUTCOMES, max_size=20), st.integers(1, 5))
 def test_audit_counts_every_row_of_a_transaction(outcomes: list[str], rows: int) -> None:
-    writes = _ledger(outcomes, rows)
+    writes = _write_log(outcomes, rows)
     everything = keys(range(len(outcomes) * rows))
     found = audit.audit_writes(writes, everything)
     assert len(found.kept) == outcomes.count("ok") * rows
@@ -71,22 +71,22 @@ def test_audit_counts_every_row_of_a_transaction(outcomes: list[str], rows: int)
 
 
 def test_failed_promotion_gives_an_unknown_verdict_instead_of_zero_lost_rows() -> None:
-    found = audit.audit_writes(_ledger(["ok"] * 5), None)
+    found = audit.audit_writes(_write_log(["ok"] * 5), None)
     assert found.verdict == "unknown"
     assert re.search("nothing.* 5 acknowledged", found.reason)
     assert set(found.counts.values()) == {None}
 
 
 def test_empty_table_means_all_acknowledged_rows_are_lost() -> None:
-    assert len(audit.audit_writes(_ledger(["ok"] * 5), keys([])).lost) == 5
+    assert len(audit.audit_writes(_write_log(["ok"] * 5), keys([])).lost) == 5
 
 
 def test_verdict_is_unknown_without_acknowledged_writes() -> None:
-    assert audit.audit_writes(_ledger(["unknown"] * 3), keys([])).verdict == "unknown"
+    assert audit.audit_writes(_write_log(["unknown"] * 3), keys([])).verdict == "unknown"
 
 
 def test_rows_read_before_the_last_acknowledgement_give_no_verdict() -> None:
-    found = audit.audit_writes(_ledger(["ok"] * 5), keys([0, 1, 2]), read_ns=2)
+    found = audit.audit_writes(_write_log(["ok"] * 5), keys([0, 1, 2]), read_ns=2)
     assert found.verdict == "unknown"
     assert re.search("^2 rows.* after", found.reason)
 

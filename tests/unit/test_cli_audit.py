@@ -1,4 +1,4 @@
-"""Output and exit codes of `labkit audit` for runs with many trials or without a ledger. No server."""
+"""Output and exit codes of `labkit audit` for runs with many trials or without a write log. No server."""
 
 from __future__ import annotations
 
@@ -76,9 +76,9 @@ def test_missing_evidence_of_one_trial_does_not_block_other_verdicts(tmp_path: P
     missing.unlink()
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
-    intact, without_ledger, without_rows = done.stdout.splitlines()
+    intact, without_write_log, without_rows = done.stdout.splitlines()
     assert re.search("^trial 0 .*passed", intact)
-    assert re.search("^trial 1 .*no verdict.*no ledger", without_ledger)
+    assert re.search("^trial 1 .*no verdict.*no write log", without_write_log)
     assert re.search("^trial 2 .*no verdict.*restore", without_rows)
     assert f"{missing} is missing" in without_rows
     assert f"damaged: {missing} is missing" in done.stderr
@@ -91,7 +91,7 @@ def test_missing_evidence_of_one_trial_does_not_block_other_verdicts(tmp_path: P
 def test_damaged_client_write_log_affects_only_its_own_trial(tmp_path: Path) -> None:
     run = matrix(tmp_path, [(SAFE, [0, 1, 2]), (SAFE, [0, 1, 2])])
     damaged = run.path / "ledger" / "block-00000.ledger"
-    damaged.write_bytes(b"no ledger at all")
+    damaged.write_bytes(b"no write log at all")
     done = invoke("audit", str(run.path))
     assert done.exit_code == 1
     first, second = done.stdout.splitlines()
@@ -109,7 +109,7 @@ def test_audit_without_a_client_write_log_prints_the_recorded_verdicts_as_unchec
     recorded = json.loads((path / "run.json").read_text(encoding="utf-8"))["blocks"]
     done = invoke("audit", str(path))
     assert done.exit_code == 2
-    assert "no ledger" in done.stderr
+    assert "no write log" in done.stderr
     first, *lines = done.stdout.splitlines()
     assert "verdicts stored in run.json" in first
     for line, b in zip(lines, recorded, strict=True):

@@ -143,7 +143,7 @@ def test_each_file_is_hashed_once_per_opened_run(tmp_path: Path, monkeypatch: py
 
 
 def acknowledged_twice(root: Path, where: str) -> Run:
-    """Record a failover whose ledger has one of 3 keys twice: as two transactions, or as two outcomes of one."""
+    """Record a failover whose write log has one of 3 keys twice: as two transactions, or as two outcomes of one."""
     run = RunStore(root).create("failover", {"mode": "ANY 1", "level": "on"})
     file = run.path / "ledger" / "block-00000.ledger"
     book = client_write_log.WriteLogFile(file, ["pg1", "pg2"], epoch_ns=0)
@@ -168,7 +168,7 @@ def test_key_acknowledged_twice_is_a_write_log_defect_and_counts_once(where: str
     run = acknowledged_twice(tmp_path, where)
     judged = audit.audit_run(run, 0)
     assert (judged.verdict, judged.acknowledged_count) == ("unknown", 3)
-    assert re.search("ledger.* 1 key .* 6$", judged.reason)
+    assert re.search("write log.* 1 key .* 6$", judged.reason)
     assert findings.tabulate_main_metrics(run).loc[0, "acknowledged"] == 3
     assert findings.tabulate_writes_by_outcome(run).loc["acknowledged"].to_dict() == {"transactions": "4", "rows": "3"}
     assert set(findings.tabulate_results(run).loc["acknowledged and there"]) == {"3"}

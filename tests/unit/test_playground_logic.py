@@ -1,4 +1,4 @@
-"""Playground logic that needs no server, and the tailing of the write ledger."""
+"""Playground logic that needs no server, and the tailing of the write log."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def test_write_log_tail_reads_each_record_once_while_the_log_stays_small(tmp_pat
     file = tmp_path / "ledger"
     tail, seen = WriteLogTail(file), []
     assert tail.read_new() == []
-    ledger = WriteLogFile(file, ["pg1", "pg2"], 0, most_transactions=5)
+    write_log = WriteLogFile(file, ["pg1", "pg2"], 0, most_transactions=5)
     for key in range(100):
-        ledger.record_intent(key, 1, 1, key)
+        write_log.record_intent(key, 1, 1, key)
         if key % 3 == 0:
             seen += tail.read_new()
-        ledger.record_outcome(key, 1, 1, key, OK)
-    ledger.close()
+        write_log.record_outcome(key, 1, 1, key, OK)
+    write_log.close()
     seen += tail.read_new()
     tail.close()
     assert [(e.key, e.node, e.kind) for e in seen] == [(k, "pg2", kind) for k in range(100) for kind in (INTENT, OK)]
@@ -37,9 +37,9 @@ def test_write_log_tail_reads_each_record_once_while_the_log_stays_small(tmp_pat
 
 
 def test_write_log_tail_waits_for_the_rest_of_a_partial_record(tmp_path: Path) -> None:
-    ledger = WriteLogFile(tmp_path / "whole", ["pg1"], 0)
-    ledger.record_intent(7, 1, 0, 0)
-    ledger.close()
+    write_log = WriteLogFile(tmp_path / "whole", ["pg1"], 0)
+    write_log.record_intent(7, 1, 0, 0)
+    write_log.close()
     tail, seen = WriteLogTail(tmp_path / "slow"), []
     with (tmp_path / "slow").open("wb", buffering=0) as slow:
         for byte in (tmp_path / "whole").read_bytes():

@@ -28,7 +28,7 @@ RELEASED = sorted(path.parent for path in (paths.project_folder() / "tests" / "r
 EVERY = [*RunStore(paths.sample_runs_folder()).paths(), *RELEASED]
 KEPT_ALL, LOST_ROWS = "422c93", "3c6e03"
 WITHOUT_REQUESTS = ("durability-matrix", "managed-failover", "promotion-crash", "quorum-commit", "read-consistency")
-LEDGER_REMOVED = "ff2598"
+WRITE_LOG_REMOVED = "ff2598"
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def test_every_run_has_a_summary_and_its_requests_reproduce_the_reported_figures
         assert len(figures[["workload", "arm", "requests_per_s", "p99_ms"]])
     assert list(requests)[:6] == ["workload", "arm", "node", "round", "latency_ms", "outcome"]
     assert {"workload", "arm", "round", "second", "requests_per_s", "p99_ms"} <= set(seconds)
-    if run.experiment in WITHOUT_REQUESTS or run.id.endswith(LEDGER_REMOVED):
+    if run.experiment in WITHOUT_REQUESTS or run.id.endswith(WRITE_LOG_REMOVED):
         assert requests.empty
         assert seconds.empty
         assert "no per-request data" in str(told[-1].message)

@@ -219,7 +219,7 @@ def test_deleted_readback_rows_give_an_unknown_verdict_rather_than_zero_loss(tmp
     assert [row[name] for name in ("acknowledged", "lost", "recovered", "gone")] == [None] * 4
     assert "not kept" in audit.audit_run(run, 0).reason
     assert findings.tabulate_writes_by_outcome(run).loc["acknowledged", "rows"] == f"{ROWS:,}", (
-        "the ledger is still available"
+        "the write log is still available"
     )
 
 

@@ -1,4 +1,4 @@
-"""Split-brain detection: reported if and only if no single change of primary explains the ledger."""
+"""Split-brain detection: reported if and only if no single change of primary explains the write log."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ commits = st.lists(st.tuples(st.integers(0, 100), st.integers(0, 5), st.integers
 """Commit time, time from sending to commit, and time from commit to response."""
 
 
-def ledger(writes: Sequence[Write], outcome: str = "ok") -> pd.DataFrame:
-    """Build a ledger of transactions with two rows each."""
+def write_log(writes: Sequence[Write], outcome: str = "ok") -> pd.DataFrame:
+    """Build a write log of transactions with two rows each."""
     frame = pd.DataFrame(writes, columns=["node", "intent_ns", "done_ns"]).astype({"node": "category"})
     return frame.assign(key=2 * np.arange(len(writes)), rows=2, outcome=outcome)
 
@@ -37,7 +37,7 @@ def test_clean_failover_is_not_a_split_brain(
     """Every commit of the new primary is later than all of the old one; the responses may arrive in any order."""
     promoted = max(at for at, _, _ in before) + outage + 1
     writes = written("pg1", before) + written("pg2", after, promoted)
-    assert detect_split_brain(ledger(writes), None, LONG) is None
+    assert detect_split_brain(write_log(writes), None, LONG) is None
 
 
 @given(commits, commits)
@@ -53,7 +53,7 @@ def test_split_brain_is_found_exactly_when_commits_on_two_primaries_must_have_ov
             for moment in range(-10, 120)
         )
 
-    found = detect_split_brain(ledger(first + second), np.array([0, 1]), LONG)
+    found = detect_split_brain(write_log(first + second), np.array([0, 1]), LONG)
     assert (found is None) == (follows(second, first) or follows(first, second))
     if found is not None:
         assert found.from_ns <= found.to_ns
@@ -64,23 +64,23 @@ def test_split_brain_is_found_exactly_when_commits_on_two_primaries_must_have_ov
 
 def test_split_brain_counts_acknowledged_and_surviving_rows_per_primary() -> None:
     writes = [("pg1", at, at + 1) for at in range(0, 100, 10)] + [("pg2", at, at + 1) for at in range(55, 200, 10)]
-    found = detect_split_brain(ledger(writes), np.arange(20, 1000), LONG)
+    found = detect_split_brain(write_log(writes), np.arange(20, 1000), LONG)
     # The overlap lasts from the first response of pg2, at 56, to the last intent of pg1, at 90.
     assert found == SplitBrain(
         from_ns=56, to_ns=90, acknowledged={"pg1": 2 * 4, "pg2": 2 * 4}, survived={"pg1": 0, "pg2": 2 * 4}
     )
-    unread = detect_split_brain(ledger(writes), None, LONG)
+    unread = detect_split_brain(write_log(writes), None, LONG)
     assert unread is not None
     assert unread.survived is None
 
 
 def test_failback_after_a_pause_is_not_a_split_brain() -> None:
     there_and_back = [("pg1", 0, 1), ("pg1", 10, 11), ("pg2", 50, 51), ("pg2", 60, 61), ("pg1", 100, 101)]
-    assert detect_split_brain(ledger(there_and_back), None, pause_ns=80) is None
-    assert detect_split_brain(ledger(there_and_back), None, pause_ns=LONG) is not None
+    assert detect_split_brain(write_log(there_and_back), None, pause_ns=80) is None
+    assert detect_split_brain(write_log(there_and_back), None, pause_ns=LONG) is not None
 
 
 def test_unacknowledged_writes_are_no_evidence_of_split_brain() -> None:
     writes = [("pg1", 0, 1), ("pg2", 5, 6), ("pg1", 9, 10)]
-    assert detect_split_brain(ledger(writes, "unknown"), None, LONG) is None
-    assert detect_split_brain(ledger([]), None, LONG) is None
+    assert detect_split_brain(write_log(writes, "unknown"), None, LONG) is None
+    assert detect_split_brain(write_log([]), None, LONG) is None

@@ -1,4 +1,4 @@
-"""Clients that keep committing on any node that accepts writes, and the ledger of their acknowledged commits."""
+"""Clients that keep committing on any node that accepts writes, and the write log of their acknowledged commits."""
 
 from __future__ import annotations
 

@@ -105,7 +105,7 @@ def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | No
         return _read_session_requests(run, blocks) if run.has_table("sessions") else None
     if isinstance(first, StreamingReplicationBlock):
         return _read_commit_requests(run)
-    return _read_ledger_requests(run, blocks) if client_write_log.has_writes(run) else None
+    return _read_write_log_requests(run, blocks) if client_write_log.has_writes(run) else None
 
 
 def _read_load_requests(run: Run) -> pd.DataFrame:
@@ -143,7 +143,7 @@ def _read_commit_requests(run: Run) -> pd.DataFrame | None:
     return pd.DataFrame(rows) if rows else None
 
 
-def _read_ledger_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
+def _read_write_log_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame:
     rows = _join_block_columns(client_write_log.read_writes(run), blocks, "from_ns", "to_ns", "fault_ns")
     done_ns = rows["done_ns"].where(rows["done_ns"] >= 0)
     rows = rows.assign(start_ns=rows["intent_ns"], latency_ns=done_ns - rows["intent_ns"])

@@ -44,7 +44,7 @@ WRITERS = 10
 # Each writer pauses this long between orders, which limits the ten writers to 210 orders a second.
 _THINK_S = 0.048
 # The writers' log of orders and their outcomes starts afresh after this many orders, when it has grown to 5 MB.
-_LEDGER_ORDERS = 100_000
+_WRITE_LOG_ORDERS = 100_000
 _WINDOW_NS = 1_000_000_000
 _PAUSE_TARGET = "nobody"
 
@@ -83,7 +83,7 @@ class OrderWriters:
         write_load.recreate_append_table(cluster, OrderWorkload())
         self.targets: tuple[str, ...] = ()
         self.acknowledged = 0
-        self._route, ledger = folder / "customers.route", folder / "customers.ledger"
+        self._route, write_log = folder / "customers.route", folder / "customers.ledger"
         self._sent_ns: dict[int, int] = {}
         self._recent: deque[tuple[int, int]] = deque()
         """The acknowledgement time and the latency of each order of the last second, in nanoseconds."""
@@ -99,14 +99,14 @@ class OrderWriters:
             timeout_s=ENDLESS_DURATION_S,
             seed=0,
             part=folder,
-            ledger=ledger,
-            ledger_transactions=_LEDGER_ORDERS,
+            write_log=write_log,
+            write_log_transactions=_WRITE_LOG_ORDERS,
             # In a split brain, commits may hang on one of the two primaries. `least-in-flight` then sends new orders to
             # the other primary, so that some writers keep working.
             policy="least-in-flight",
             route=self._route,
         )
-        self._tail, self._load = WriteLogTail(ledger), EndlessLoad(spec)
+        self._tail, self._load = WriteLogTail(write_log), EndlessLoad(spec)
 
     def route_to_servers(self, servers: Sequence[str]) -> None:
         """Route the writers to `servers`, abandoning orders in flight elsewhere. An empty list pauses them."""

@@ -196,8 +196,8 @@ class UserCommandTrial:
         if wait_healthy(self._cluster, observer.replication, p.return_s) is not observer.old:
             raise ClusterError(f"{observer.old.name} is no longer the primary, though fault_command was not run yet")
         print_notice(f"trial {observer.block}: running fault_command, with {observer.old.name} as primary")
-        ledger_path = layout.write_log_path(observer.run.path, observer.block)
-        with contextlib.closing(client_write_log.WriteLogTail(ledger_path)) as tail:
+        write_log_path = layout.write_log_path(observer.run.path, observer.block)
+        with contextlib.closing(client_write_log.WriteLogTail(write_log_path)) as tail:
             tail.read_new()
             observer.record_fault(observer.old, SignalTiming(time.monotonic_ns()))
             try:

@@ -145,7 +145,7 @@ class BlockRunner:
             spec = replace(spec, stop_file=self.stop_file)
         if isinstance(load, InsertWorkload):
             inserts = replace(load, first_key=block_number * _KEYS_PER_BLOCK)
-            spec = replace(spec, workload=inserts, ledger=layout.write_log_path(run.path, block_number))
+            spec = replace(spec, workload=inserts, write_log=layout.write_log_path(run.path, block_number))
         if isinstance(serving, RoutingStrategy):
             spec = serving.apply_routing(spec)
         files = [shard.live_file for shard in spec.split(self.generators.shards) if shard.live_file]
@@ -176,8 +176,8 @@ class BlockRunner:
         self.bar.update(progress_before_s + length_s)
         # Move the client's log of write transactions into the run's tables. Ctrl-C skips this step; the analysis then
         # reads the log file instead.
-        if spec.ledger is not None:
-            client_write_log.move_write_log_to_table(spec.ledger, run, block_number)
+        if spec.write_log is not None:
+            client_write_log.move_write_log_to_table(spec.write_log, run, block_number)
         block = build_block_record(run, spec, cell, shards, **extra)
         run.record_blocks(block)
         if self.live and not live:

@@ -56,7 +56,7 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
                 pool.idle = _RotatingIdleList(max(1, int(warmup_requests / _WARMUP_EXECUTIONS)))
         return node_pools
     hosts: HostSelector
-    if spec.clients.balancer_conninfo and spec.ledger is not None:
+    if spec.clients.balancer_conninfo and spec.write_log is not None:
         hosts = MultiHostSelector([[spec.clients.balancer_conninfo]], spec.clients.lifetime_s)
         servers = ServerIdentifier(spec.targets)
         writers = [ProxiedConnection(hosts, spec.workload, servers) for _ in range(spec.clients.connections)]

@@ -90,7 +90,7 @@ class LoadEngine:
         self._pick = self._route.pick if self._route else make_picker(self._pools)
         if spec.policy == "latency-weighted":
             recorder.pack_into = add_latency_tracking(recorder.pack_into, self._pools)
-        self._ledger = open_write_log(spec)
+        self._write_log = open_write_log(spec)
         rng = np.random.default_rng(spec.seed)
         self._parameters, self._check = self._transport.generate_requests(rng), self._transport.make_result_checker()
         self._timeout_ns = int(spec.timeout_s * 1e9)
@@ -139,7 +139,7 @@ class LoadEngine:
         interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
         if self._stopped and self._outstanding:
-            interrupted, grace_ns = True, _READ_GRACE_NS if self._ledger is None else _WRITE_GRACE_NS
+            interrupted, grace_ns = True, _READ_GRACE_NS if self._write_log is None else _WRITE_GRACE_NS
             self._loop(until=time.monotonic_ns() + min(self._timeout_ns, grace_ns), drain=True, stopped=True)
         self._time_out_remaining_requests()
         self._recorder.flush()
@@ -167,8 +167,8 @@ class LoadEngine:
             slot.wait_for_cancellation(until)
         self._poller.close()
         self._transport.close()
-        if self._ledger is not None:
-            self._ledger.close()
+        if self._write_log is not None:
+            self._write_log.close()
 
     def _start_arrivals(self) -> None:
         if isinstance(self._spec.arrivals, ClosedLoop):
@@ -196,7 +196,13 @@ class LoadEngine:
         running although the load has already been asked to stop.
         """
         clock, wait, by_fd, pools = time.monotonic_ns, self._poller.wait, self._by_fd, self._pools
-        recorder, check, pick, send, ledger = self._recorder, self._check, self._pick, self._send_request, self._ledger
+        recorder, check, pick, send, write_log = (
+            self._recorder,
+            self._check,
+            self._pick,
+            self._send_request,
+            self._write_log,
+        )
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.record_size, recorder.limit
         epoch = self._spec.epoch_ns
         # A load is `plain` if it has a constant number of users and no think time. The loop then sends each user's next
@@ -244,10 +250,10 @@ class LoadEngine:
                 is_suspect = result is None or result.status > _TUPLES_OK or not check(result, slot.parameters)
                 if is_suspect and self._handle_suspect_response(slot, result, now):
                     continue
-                if ledger is not None:
+                if write_log is not None:
                     if slot.warning and self._handle_suspect_response(slot, result, now):
                         continue
-                    ledger.record_acknowledged(slot, now)
+                    write_log.record_acknowledged(slot, now)
                 start, sent, at = slot.start_ns, slot.sent_ns, recorder.offset
                 pack(buffer, at, start - epoch, sent - start, now - start, result.ntuples, 0, slot.node, slot.script)
                 recorder.offset += size
@@ -284,8 +290,8 @@ class LoadEngine:
             self._requeue_and_reconnect(slot, start, now)
             return
         slot.parameters = parameters = request or next(self._parameters)
-        if self._ledger is not None:
-            self._ledger.record_intent(slot, now)
+        if self._write_log is not None:
+            self._write_log.record_intent(slot, now)
         try:
             if slot.send(parameters):
                 slot.pool.set_write_polling(slot, True)
@@ -417,8 +423,8 @@ class LoadEngine:
         self._drop_connection(slot, sqlstate, records.CLIENT_ERROR_MESSAGES[sqlstate], now)
 
     def _fail_request(self, slot: ConnectionSlot, now: int, sqlstate: str, rows: int, outcome: int) -> None:
-        if self._ledger is not None:
-            self._ledger.record_failure(slot, now, outcome, sqlstate)
+        if self._write_log is not None:
+            self._write_log.record_failure(slot, now, outcome, sqlstate)
         wait_ns = slot.sent_ns - slot.start_ns
         self._record_failure(slot.start_ns, wait_ns, now, slot.node, sqlstate, rows, outcome, slot.script)
 

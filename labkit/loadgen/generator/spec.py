@@ -59,8 +59,8 @@ class LoadSpec:
         start_ns: the earliest start time, on the monotonic clock.
         stop_file: the load ends early when this file appears.
         live_file: the file for per-second statistics, see `labkit.loadgen.generator.live_stats`.
-        ledger: the write log, a file that records each write transaction before it is sent, and then its outcome.
-        ledger_transactions: the write log is rotated after this many transactions, or never if None.
+        write_log: the write log, a file that records each write transaction before it is sent, and then its outcome.
+        write_log_transactions: the write log is rotated after this many transactions, or never if None.
         checked_share: for HTTP, the fraction of responses whose JSON is parsed and verified. The others get only a
             quick check of status and body.
         extra_table_file: the Parquet file for an additional table, if any: `timings` (the latency breakdown) for HTTP,
@@ -83,13 +83,13 @@ class LoadSpec:
     start_ns: int = 0
     stop_file: Path | None = None
     live_file: Path | None = None
-    ledger: Path | None = None
+    write_log: Path | None = None
     policy: Policy = "round-robin"
     route: Path | None = None
     clients: MultiHostClientSpec | None = None
     checked_share: float = 0.05
     extra_table_file: Path | None = None
-    ledger_transactions: int | None = None
+    write_log_transactions: int | None = None
 
     @property
     def fails_fast_if_node_down(self) -> bool:
@@ -120,7 +120,7 @@ class LoadSpec:
                 seed=int(seeds[i]),
                 part=layout.shard_path(self.part, i),
                 live_file=self.live_file and layout.shard_path(self.live_file, i),
-                ledger=self.ledger and layout.shard_path(self.ledger, i),
+                write_log=self.write_log and layout.shard_path(self.write_log, i),
                 clients=self.clients
                 and replace(self.clients, connections=compute_even_share(self.clients.connections, i, n)),
                 extra_table_file=self.extra_table_file and layout.shard_path(self.extra_table_file, i),

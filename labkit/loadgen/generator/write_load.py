@@ -42,7 +42,7 @@ class WriteLoad(BackgroundJob[LoadStats]):
         """The node that the writers are routed to, or None if they find the primary themselves."""
         self.unfinished_transactions = 0
         """The number of transactions whose outcome was never logged, because the load generator was killed."""
-        self._ledger = layout.write_log_path(run.path, spec.block)
+        self._write_log = layout.write_log_path(run.path, spec.block)
 
     def route_to(self, node: Node) -> None:
         super().route_to(node)
@@ -53,22 +53,24 @@ class WriteLoad(BackgroundJob[LoadStats]):
 
         Raises LoadError if the load ends first, and WaitTimeout if the wait takes too long.
         """
-        earlier_records = client_write_log.count_records(self._ledger)
+        earlier_records = client_write_log.count_records(self._write_log)
         where = f" on {self.serving}" if self.serving else ""
         self.wait_until(
-            lambda: client_write_log.count_acknowledged(self._ledger, self.serving, earlier_records) >= transactions,
+            lambda: client_write_log.count_acknowledged(self._write_log, self.serving, earlier_records) >= transactions,
             deadline_s,
             format_quantity(transactions, "more acknowledged transaction") + where,
         )
 
     def _build_crash_error(self) -> LoadError:
         remedy = Remedy("audit", "reads it", run=self.run.id)
-        return LoadError("the load generator died; its ledger is kept", remedy=remedy)
+        return LoadError("the load generator died; its write log is kept", remedy=remedy)
 
     def _on_stopped(self) -> None:
         if self.route is not None:
             self.route.unlink()
-        self.unfinished_transactions = client_write_log.move_write_log_to_table(self._ledger, self.run, self.spec.block)
+        self.unfinished_transactions = client_write_log.move_write_log_to_table(
+            self._write_log, self.run, self.spec.block
+        )
 
 
 def recreate_append_table(cluster: Cluster, workload: AppendRowsWorkload, deadline_s: float = 30.0) -> None:
@@ -128,5 +130,5 @@ def start_writers(
         route_file.parent.mkdir(exist_ok=True)
         target_selection.write_route_file(route_file, serving)
     spec = build_block_spec(run, block, workload, targets, ClosedLoop(writers, think_s), duration_s, timeout_s, seed)
-    spec = replace(spec, ledger=layout.write_log_path(run.path, block), route=route_file, clients=clients)
+    spec = replace(spec, write_log=layout.write_log_path(run.path, block), route=route_file, clients=clients)
     return WriteLoad(run, generators, spec, serving)

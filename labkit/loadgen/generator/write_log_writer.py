@@ -19,24 +19,26 @@ _OUTCOMES = {records.OK: OK, records.FAIL: FAIL, records.UNKNOWN: UNKNOWN}
 class WriteLogWriter:
     """Logs each write transaction of a load on the client: first the intent to send it, then its outcome."""
 
-    def __init__(self, ledger: WriteLogFile, rows: int) -> None:
-        self._ledger, self._rows = ledger, rows
+    def __init__(self, write_log: WriteLogFile, rows: int) -> None:
+        self._write_log, self._rows = write_log, rows
 
     def record_intent(self, slot: ConnectionSlot, now: int) -> None:
         """Record that a connection's transaction is about to be sent. Call this just before sending it."""
         slot.warning = ""
-        self._ledger.record_intent(_get_transaction_key(slot), self._rows, slot.node, now)
+        self._write_log.record_intent(_get_transaction_key(slot), self._rows, slot.node, now)
 
     def record_acknowledged(self, slot: ConnectionSlot, now: int) -> None:
-        self._ledger.record_outcome(_get_transaction_key(slot), self._rows, slot.node, now, OK)
+        self._write_log.record_outcome(_get_transaction_key(slot), self._rows, slot.node, now, OK)
 
     def record_failure(self, slot: ConnectionSlot, now: int, outcome: int, sqlstate: str) -> None:
         """Log a transaction that failed or has an unknown outcome. A commit with a warning is logged as WARNED."""
-        ledger_outcome = WARNED if sqlstate == records.COMMIT_WARNING else _OUTCOMES[outcome]
-        self._ledger.record_outcome(_get_transaction_key(slot), self._rows, slot.node, now, ledger_outcome, sqlstate)
+        write_log_outcome = WARNED if sqlstate == records.COMMIT_WARNING else _OUTCOMES[outcome]
+        self._write_log.record_outcome(
+            _get_transaction_key(slot), self._rows, slot.node, now, write_log_outcome, sqlstate
+        )
 
     def close(self) -> None:
-        self._ledger.close()
+        self._write_log.close()
 
 
 class ProxiedWriteLogWriter(WriteLogWriter):
@@ -53,7 +55,7 @@ class ProxiedWriteLogWriter(WriteLogWriter):
         assert isinstance(slot, ProxiedConnection)
         key = _get_transaction_key(slot)
         slot.servers.identify(
-            slot.server_start_time, lambda node: self._ledger.record_outcome(key, self._rows, node, now, OK)
+            slot.server_start_time, lambda node: self._write_log.record_outcome(key, self._rows, node, now, OK)
         )
 
     def close(self) -> None:
@@ -64,13 +66,13 @@ class ProxiedWriteLogWriter(WriteLogWriter):
 
 def open_write_log(spec: LoadSpec) -> WriteLogWriter | None:
     """Open the client-side log of a load's write transactions, or return None if it has none. Raises BadInput."""
-    if spec.ledger is None:
+    if spec.write_log is None:
         return None
     if not isinstance(spec.workload, AppendRowsWorkload):
-        raise BadInput(f"a ledger needs rows with client-generated keys; workload {spec.workload.name} has none")
-    ledger = WriteLogFile(spec.ledger, [t.name for t in spec.targets], spec.epoch_ns, spec.ledger_transactions)
+        raise BadInput(f"a write log needs rows with client-generated keys; workload {spec.workload.name} has none")
+    write_log = WriteLogFile(spec.write_log, [t.name for t in spec.targets], spec.epoch_ns, spec.write_log_transactions)
     writer_class = ProxiedWriteLogWriter if spec.clients and spec.clients.balancer_conninfo else WriteLogWriter
-    return writer_class(ledger, spec.workload.rows_per_tx)
+    return writer_class(write_log, spec.workload.rows_per_tx)
 
 
 def _get_transaction_key(slot: ConnectionSlot) -> int:

@@ -96,7 +96,7 @@ def audit_writes(writes: pd.DataFrame, present: Keys | None, read_ns: int | None
     if len(reused := attempted[occurrences > 1]):
         keys = format_quantity(len(reused), "key")
         return DataLossAudit(
-            "unknown", f"the ledger is wrong: it holds {keys} more than once, as {reused[0]}", **classes
+            "unknown", f"the write log is wrong: it holds {keys} more than once, as {reused[0]}", **classes
         )
     if late_count:
         rows_were = format_quantity(late_count, "row was", "rows were")

@@ -54,7 +54,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
         if damaged:
             raise damaged[0]
         _print_recorded_verdicts(run, list(selected.values()), as_json)
-        raise RunUnreadable(f"{run.id} keeps no ledger of writes, so there is nothing to audit")
+        raise RunUnreadable(f"{run.id} keeps no write log, so there is nothing to audit")
     audits = {number: _audit_trial(run, number) for number in selected} or {0: _audit_trial(run)}
     loss_allowed = {n for n, b in selected.items() if audit.is_loss_allowed(audits[n], b.replication)}
     passed = {n: result.verdict == "true" or n in loss_allowed for n, result in audits.items()}
@@ -77,7 +77,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
         if in_flight:
             click.echo(
                 f"{counted(in_flight, 'transaction has', 'transactions have')} no outcome: labkit was killed "
-                "mid-transaction. If the whole machine crashed, the last second of the ledger may be missing too"
+                "mid-transaction. If the whole machine crashed, the last second of the write log may be missing too"
             )
     for error in damaged:
         click.echo(f"damaged: {error_text.format_error(error)}", err=True)
