@@ -26,7 +26,7 @@ def render_page(page: Path) -> str:
 _BLOCK_DESCRIPTIONS = {
     schema.LoadBlock: "one period of load",
     schema.RouteBlock: "one period of load on one route",
-    schema.TrialBlock: "one failover trial",
+    schema.BuiltinFailoverBlock: "one failover trial",
     schema.ManagedFailoverBlock: "one fault trial on a cluster with an HA manager",
     schema.ConsistencyBlock: "one period of reads and writes, with one read policy and one scenario",
     schema.QuorumCommitBlock: "one period of writes, with one replication mode and commit level",

@@ -11,9 +11,9 @@ from fix_records import a_host, a_host_cpu, a_server
 
 from labkit._internal.names import Anomaly, ReadPolicy
 from labkit.results.schema import (
+    AnomalyExampleOperation,
     AnomalySummary,
     ConsistencyBlock,
-    ExampleOperation,
     FaultInterval,
     NodeAvailabilityInterval,
 )
@@ -23,8 +23,10 @@ SECOND, MS = 1_000_000_000, 1_000_000
 CHANCES = 20_000
 
 
-def moment(who: str, did: str, node: str, versions: dict[int, int], from_ms: float, to_ms: float) -> ExampleOperation:
-    return ExampleOperation(
+def moment(
+    who: str, did: str, node: str, versions: dict[int, int], from_ms: float, to_ms: float
+) -> AnomalyExampleOperation:
+    return AnomalyExampleOperation(
         who=who,
         did=did,
         node=node,
@@ -34,7 +36,7 @@ def moment(who: str, did: str, node: str, versions: dict[int, int], from_ms: flo
     )
 
 
-WITNESSES: dict[Anomaly, list[ExampleOperation]] = {
+WITNESSES: dict[Anomaly, list[AnomalyExampleOperation]] = {
     "stale-own-write": [
         moment("session 7", "wrote", "pg1", {19: 4}, 0, 1.2),
         moment("session 7", "read", "pg3", {19: 3}, 9.4, 9.9),

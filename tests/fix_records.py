@@ -6,12 +6,12 @@ from typing import Any
 
 from labkit.results.schema import (
     AuditRowCounts,
+    BuiltinFailoverBlock,
     Host,
     HostCpu,
     LoadBlock,
     SamplerOverhead,
     ServerRoleAndSettings,
-    TrialBlock,
 )
 
 COUNTS = {"kept": 3, "lost": 0, "recovered": 0, "gone": 0}
@@ -26,7 +26,7 @@ def a_load(**facts: Any) -> LoadBlock:
     return LoadBlock(**whole | facts)
 
 
-def a_trial(**facts: Any) -> TrialBlock:
+def a_trial(**facts: Any) -> BuiltinFailoverBlock:
     """Return the record of a failover trial that lost no rows."""
     whole: dict[str, Any] = {"block": 0, "mode": "ANY 1", "level": "on", "fault": "kill", "seed": 1}
     whole |= {"old": "pg1", "new": "pg2", "decision": [], "choices": {}, "overridden": [], "times": {}}
@@ -34,7 +34,7 @@ def a_trial(**facts: Any) -> TrialBlock:
     whole |= {"problems": {}, "read_ns": 400, "views": ["promoted"], "verdict": "true", "reason": "all 3 are there"}
     whole |= {"transactions": {"ok": 3}, "last_before_ns": 90, "first_after_ns": 210, "rto_ms": 0.00012}
     whole |= {"rate_per_s": 3e7, "commit_p50_ms": 1e-6, "commit_p99_ms": 1e-6, "counts": AuditRowCounts(**COUNTS)}
-    return TrialBlock(**whole | facts)
+    return BuiltinFailoverBlock(**whole | facts)
 
 
 def a_host() -> Host:

@@ -16,7 +16,13 @@ from labkit.errors import BadInput, RunUnreadable
 from labkit.experiments.failover.findings import AUDIT_CLASS_LABELS
 from labkit.results import client_write_log
 from labkit.results.checkers import audit, completeness, consistency
-from labkit.results.schema import VERDICT_DESCRIPTIONS, ConsistencyBlock, ManagedFailoverBlock, TrialBlock, Verdict
+from labkit.results.schema import (
+    VERDICT_DESCRIPTIONS,
+    BuiltinFailoverBlock,
+    ConsistencyBlock,
+    ManagedFailoverBlock,
+    Verdict,
+)
 from labkit.results.store import Run, open_run
 
 _MAX_RANGES = 10
@@ -45,7 +51,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     run = open_run(run_name)
     if run.blocks and isinstance(run.blocks[0], ConsistencyBlock):
         context.exit(_audit_read_consistency(run, block, as_json))
-    trials = [b for b in run.blocks if isinstance(b, TrialBlock | ManagedFailoverBlock)]
+    trials = [b for b in run.blocks if isinstance(b, BuiltinFailoverBlock | ManagedFailoverBlock)]
     selected = {b.block: b for b in trials if block is None or b.block == block}
     if block is not None and not selected:
         raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_range([b.block for b in trials])}")
@@ -154,14 +160,16 @@ def _describe_verdict(verdict: Verdict, reason: str, counts: Mapping[str, int | 
     return ", ".join([f"{counted(lost, 'acknowledged row is', 'acknowledged rows are')} lost", *others])
 
 
-def _format_combination_suffix(run: Run, trial: TrialBlock | ManagedFailoverBlock | None) -> str:
+def _format_combination_suffix(run: Run, trial: BuiltinFailoverBlock | ManagedFailoverBlock | None) -> str:
     """Return a space and the trial's settings, to print after "trial 3"; "" if all trials have the same settings."""
     if run.experiment not in ("durability-matrix", "managed-failover") or trial is None:
         return ""
     return f" {trial.comparison_group_key}"
 
 
-def _print_recorded_verdicts(run: Run, trials: Sequence[TrialBlock | ManagedFailoverBlock], as_json: bool) -> None:
+def _print_recorded_verdicts(
+    run: Run, trials: Sequence[BuiltinFailoverBlock | ManagedFailoverBlock], as_json: bool
+) -> None:
     """Print the verdicts that were stored in run.json when the run was recorded."""
     rows = [b.model_dump(include={"block", "verdict", "reason", "counts"}) | {"recorded": True} for b in trials]
     lines = ["verdicts stored in run.json, not checked again:"] if trials else []

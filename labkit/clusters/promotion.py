@@ -79,8 +79,9 @@ def skip_used_timeline_ids(connection: sql.Connection, newest: int) -> None:
 def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 30.0) -> None:
     """Call pg_promote and wait until the node has left recovery. It is no error if recovery has already ended.
 
-    This polls every millisecond, whereas pg_promote's own wait polls every 100 ms. Raises ClusterError if the promotion
-    fails. Raises WaitTimeout after `deadline_s`; the promotion may still complete later.
+    This polls every millisecond, whereas pg_promote's own wait polls every 100 ms. Raises ClusterError, with the end of
+    the server log, if the promotion fails. Raises WaitTimeout after `deadline_s`; the promotion may still complete
+    later.
     """
     try:
         # Ignore the error "recovery is not in progress": it means that an earlier pg_promote has just completed.

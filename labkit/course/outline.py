@@ -11,6 +11,7 @@ from typing import Any
 
 from labkit._internal import paths
 
+# The lessons in course order. `make generated` updates this list.
 LESSONS = (
     # generated: lessons
     "00_start_here.ipynb",

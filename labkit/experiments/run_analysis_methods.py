@@ -19,7 +19,7 @@ from labkit.errors import LabkitError, RunDamaged, RunUnreadable
 from labkit.experiments import catalogue
 from labkit.results import layout
 from labkit.results.checkers import completeness
-from labkit.results.schema import LoadBlock, ManagedFailoverBlock, TrialBlock
+from labkit.results.schema import BuiltinFailoverBlock, LoadBlock, ManagedFailoverBlock
 from labkit.results.schema.answer import Answer
 from labkit.results.schema.base import TruthyVerdictString
 from labkit.results.store import Run
@@ -56,7 +56,7 @@ def explain_failure(run: Run) -> str | None:
 
 def describe_lost_rows(run: Run) -> list[str]:
     """Return a phrase such as ["12 acknowledged rows are lost in 2 of 8 trials"], or [] if no row was lost."""
-    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedFailoverBlock)]
+    trials = [block for block in run.blocks if isinstance(block, BuiltinFailoverBlock | ManagedFailoverBlock)]
     lost = [trial.counts.lost for trial in trials if trial.counts is not None and trial.counts.lost]
     if not lost:
         return []

@@ -49,7 +49,7 @@ _METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto
 def compare(
     before: RunReference | Sequence[RunReference], after: RunReference | Sequence[RunReference]
 ) -> MetricIndexedFrame:
-    """Compare `run.table()` of a baseline and a candidate. Each is a run, its name, several runs, or their label.
+    """Compare the metrics of a baseline and a candidate. Pass each as a run, a run name, a list of runs or a label.
 
         assert labkit.compare(before, after).loc["p99_ms", "relative_high"].max() < 0.1
 

@@ -28,7 +28,7 @@ from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.experiments.capacity_checks import check_resource_limits
 from labkit.experiments.run_lookup import open_recorded_run as open_recorded_run
 from labkit.experiments.server_parameters import ClusterParameters, ServerParameters
-from labkit.ha import cluster_leases, up_down
+from labkit.ha import cluster_for_run, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results import layout
 from labkit.results.schema import PostgresqlInstallation, ServerRoleAndSettings
@@ -127,7 +127,7 @@ def run_on_cluster_without_sigterm_handler(
     check_resource_limits(p)
     spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.creates_tables, seeds=p.seeds_users_table)
     with (
-        cluster_leases.reserve_clusters(p.provider, p.cluster),
+        cluster_for_run.reserve_clusters(p.provider, p.cluster),
         _manage_run_lifecycle(p) as run,
         contextlib.ExitStack() as progress,
         contextlib.ExitStack() as lease,
@@ -135,7 +135,7 @@ def run_on_cluster_without_sigterm_handler(
         with _show_startup_progress(p, p.replicas + 1):
             beside()
             cluster = lease.enter_context(
-                cluster_leases.lease_cluster(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand)
+                cluster_for_run.lease_cluster(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand)
             )
         try:
             _record_cluster(run, p, cluster)
@@ -232,9 +232,9 @@ def open_run_with_cluster_factory(
 
     with (
         interrupts.raise_on_sigterm(),
-        cluster_leases.reserve_clusters(p.provider, p.cluster, *names),
+        cluster_for_run.reserve_clusters(p.provider, p.cluster, *names),
         _manage_run_lifecycle(p, resumed) as run,
-        cluster_leases.lease_disposable_clusters(p.provider, run.id, p.cluster, *names),
+        cluster_for_run.lease_disposable_clusters(p.provider, run.id, p.cluster, *names),
     ):
         try:
             yield run, recreate

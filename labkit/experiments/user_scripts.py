@@ -24,7 +24,7 @@ from labkit.experiments.server_parameters import ClusterParameters
 from labkit.ha import up_down
 from labkit.loadgen.dataset import DatasetSpec, pgbench
 from labkit.loadgen.generator import server_limits
-from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
@@ -284,7 +284,7 @@ def _describe_load(p: ScriptParameters, serving: Mapping[Arm, ServingNodes], clu
         nodes = ", ".join(f"{node.name} ({node.host}:{node.port})" for node in cluster.nodes)
         lines.append(f"  up to {p.session_connections_per_node} to each of {nodes}")
         lines.append(
-            f"Sessions also write a table of their own on {primary.name}, {registers.TABLE}; the run drops it."
+            f"Sessions also write a table of their own on {primary.name}, {register_table.TABLE}; the run drops it."
         )
     return lines
 

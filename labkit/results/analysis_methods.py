@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from labkit.results import analysis_hook
 from labkit.results.schema.answer import Answer
-from labkit.results.schema.blocks import AuditedBlock
+from labkit.results.schema.blocks import FailoverBlockBase
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -40,12 +40,12 @@ class AnalysisMixin:
         return analysis_hook.load_analysis_api().explain_failure(self)
 
     @property
-    def trials(self) -> list[AuditedBlock]:
+    def trials(self) -> list[FailoverBlockBase]:
         """The failover trials, each with its data-loss audit (`verdict`, `counts`), outage (`rto_ms`) and `fault_ns`.
 
         Raises RunUnreadable unless it is a run of failover, durability-matrix or managed-failover.
         """
-        return cast("list[AuditedBlock]", cast(Any, self).blocks_of(AuditedBlock))
+        return cast("list[FailoverBlockBase]", cast(Any, self).blocks_of(FailoverBlockBase))
 
     def report(self, path: str | Path | None = None) -> Path:
         """Write the run's report as one HTML page, and return its path.

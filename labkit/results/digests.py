@@ -24,7 +24,7 @@ def hash_file(file: Path) -> str:
 
 
 def hash_text(text: str) -> str:
-    """Return the digest of a text in UTF-8, which equals the digest of its file."""
+    """Return the digest of `text` encoded as UTF-8. A file with the same bytes has the same digest."""
     return _hash_bytes(text.encode())
 
 

@@ -301,9 +301,9 @@ class RunTables:
         return [name for name in self._digests if name.startswith(path_prefix)]
 
     def _filter_parts_without_digest(self, parts: Sequence[Path]) -> list[Path]:
-        """Return the Parquet files that have no checksum in run.json and that this object did not write.
+        """Return the Parquet files that have no digest in run.json and that this object did not write.
 
-        Returns [] for a run that was recorded before labkit stored checksums.
+        Returns [] for a run that was recorded before labkit stored digests.
         """
         if self._record is None or self._record.digests is None:
             return []

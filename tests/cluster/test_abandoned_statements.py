@@ -22,7 +22,7 @@ from labkit.ha.managers.external_cluster import SCRATCH_TABLE, create_scratch_ta
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.loadgen.generator.spec import LoadSpec
@@ -147,16 +147,16 @@ def test_sessions_leave_no_blocked_commit_and_record_a_cancelled_wait_as_unknown
 ) -> None:
     primary, run = cluster.primary(), RunStore(tmp_path).create("read-consistency", {})
     asked = SessionWorkload(2, 0, 2, 1, ("on",), after_write_s=0, wait_s=0, warmup_s=0, timeout_s=60, seed=1)
-    registers.create_table(cluster, 4)
+    register_table.create_table(cluster, 4)
     with ThreadPoolExecutor(1) as here, blocked_commits(primary), primary.session() as operator:
         generators = GeneratorPool(1, here)
         with run_background_sessions(cluster, run, generators, "primary-only", asked, 0, []) as load:
             first, *_ = wait_until(lambda: waiting(primary), 20, "a commit to wait")
             operator.execute("SELECT pg_cancel_backend(%s)", [first])
-            done = f"SELECT sum(version) FROM {registers.TABLE}"
+            done = f"SELECT sum(version) FROM {register_table.TABLE}"
             wait_until(lambda: operator.execute(done).fetchone() == (1,) and first in waiting(primary), 20, "the next")
         wait_until(lambda: not backends(primary), 30, "all backends to exit")
-    registers.drop_table(cluster)
+    register_table.drop_table(cluster)
     assert load.result is not None
     assert load.result.sqlstates == {records.COMMIT_WARNING: 1}
     assert set(run.table("sessions").query("op == 'write'")["outcome"]) == {"unknown"}

@@ -344,9 +344,9 @@ def test_balancer_command_routes_reads_and_writes_until_ctrl_c(fronted: Cluster)
 LAB = """
 import sys, time
 from pathlib import Path
-from labkit.ha.up_down import find
+from labkit.ha.up_down import find_cluster
 from labkit.loadgen.routing.balancers import balancer
-cluster = find("fronted")
+cluster = find_cluster("fronted")
 logs, *names = sys.argv[1:]
 running = [balancer(name).start(cluster, Path(logs), balancer(name).modes[-1], connections=5) for name in names]
 print(*(pid for each in running for pid in each.pids), flush=True)

@@ -25,7 +25,7 @@ from labkit.clusters.providers.docker.provider import IMAGE_VARIABLE, ComposePro
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
-from labkit.ha import cluster_leases, up_down
+from labkit.ha import cluster_for_run, up_down
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"docker-{os.getpid()}"
@@ -191,10 +191,10 @@ def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_rem
         docker("rm", "--force", f"{name}-pg1")
         with (
             pytest.raises(ClusterError, match="data of yours"),
-            cluster_leases.lease_disposable_clusters("docker", "run", name),
+            cluster_for_run.lease_disposable_clusters("docker", "run", name),
         ):
             pass
-        with cluster_leases.lease_cluster(
+        with cluster_for_run.lease_cluster(
             "docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False
         ):
             assert not reservation.read_run_id_marker("docker", name, "own")

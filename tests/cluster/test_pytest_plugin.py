@@ -19,7 +19,7 @@ import labkit
 from labkit._internal import paths
 from labkit.clusters.system import external_commands, processes
 from labkit.clusters.waiting import wait_until
-from labkit.ha import cluster_leases
+from labkit.ha import cluster_for_run
 
 # Of the installed plugins, only xdist and labkit's are wanted.
 UNWANTED = ("schemathesis", "faker", "locust", "anyio", "hypothesispytest", "platformdirs")
@@ -95,8 +95,8 @@ with labkit.cluster(replicas=0) as cluster:
     if not os.fork():  # it outlives its parent, until the test closes their input
         os.read(0, 1)
         os._exit(0)
-    print((cluster.nodes[0].control.state.data / "postmaster.pid").read_text().splitlines()[6].split()[1], flush=True)
-    input()
+    print((cluster.nodes[0].control.state.data_directory / "postmaster.pid").read_text().splitlines()[6].split()[1],
+    flush=True) input()
 """
 
 
@@ -160,8 +160,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         segment = int(user.stdout.readline())
         assert segment in shared_memory_segments()
         started = psutil.Process(user.pid).children()
-        with cluster_leases.reserve_temporary_cluster(
-            "embedded", cluster_leases.make_temporary_cluster_name()
+        with cluster_for_run.reserve_temporary_cluster(
+            "embedded", cluster_for_run.make_temporary_cluster_name()
         ):  # a concurrent lease must not remove the cluster
             assert all(process.is_running() for process in started)
         if kill_guard:
@@ -170,8 +170,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         user.kill()
         user.wait()
         if kill_guard:
-            with cluster_leases.reserve_temporary_cluster(
-                "embedded", cluster_leases.make_temporary_cluster_name()
+            with cluster_for_run.reserve_temporary_cluster(
+                "embedded", cluster_for_run.make_temporary_cluster_name()
             ):  # the next lease removes the orphaned cluster
                 pass
         wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")

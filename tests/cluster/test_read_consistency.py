@@ -29,7 +29,7 @@ from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.runner import read_consistency
 from labkit.ha import up_down
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.results.schema import ConsistencyBlock
 from labkit.results.store import Run
@@ -59,7 +59,7 @@ def sessions_that_progress(cluster: Cluster, run: Run, generators: GeneratorPool
                 time.sleep(seconds)
                 return
             time.sleep(seconds)
-            versions = f"SELECT version FROM {registers.TABLE} WHERE key >= {asked.registers} ORDER BY key"
+            versions = f"SELECT version FROM {register_table.TABLE} WHERE key >= {asked.registers} ORDER BY key"
             before = column(versions)
 
             def have_progressed() -> bool:
@@ -181,7 +181,7 @@ def test_policies_are_measured_with_user_scripts(servers: Cluster, tmp_path: Pat
     shown = user_scripts.dry_run(ReadConsistency.build(values | {"setup": ""}))
     assert "note.sql writes:" in shown
     assert "up to 18 " in shown
-    assert f"{servers.primary().name}, {registers.TABLE}" in shown
+    assert f"{servers.primary().name}, {register_table.TABLE}" in shown
     with servers.primary().session() as connection:
         found = connection.execute("SELECT session, count(*) FROM notes GROUP BY session").fetchall()
     acknowledged = run.table("sessions")
@@ -228,23 +228,23 @@ def test_attached_servers_are_measured_and_left_unchanged(
     monkeypatch.setenv("LABKIT_ATTACH", str(write_attach_file(cluster, tmp_path)))
     theirs = {"provider": "attach", "scenarios": "steady", "policies": "primary-only,token-wait"}
     run = read_consistency(ReadConsistency.build(QUICK | theirs))
-    assert registers.TABLE in capsys.readouterr().out
+    assert register_table.TABLE in capsys.readouterr().out
     assert [block.reads > 0 for block in run.blocks_of(ConsistencyBlock)] == [True, True]
     with (
-        table_ownership.reserve_table([cluster.primary()], registers.TABLE),
+        table_ownership.reserve_table([cluster.primary()], register_table.TABLE),
         pytest.raises(Declined, match="another job"),
     ):
         read_consistency(ReadConsistency.build(QUICK | theirs))
     with cluster.primary().session() as connection:
-        assert is_created_by_labkit(connection, registers.TABLE) is None
-        connection.execute(f"CREATE TABLE {registers.TABLE} ()")
+        assert is_created_by_labkit(connection, register_table.TABLE) is None
+        connection.execute(f"CREATE TABLE {register_table.TABLE} ()")
         before = list(paths.runs_folder().glob("*/*"))
         theirs["policies"] = "primary-only,remote-apply"
         try:
             with pytest.raises(BadInput, match="did not create"):
                 read_consistency(ReadConsistency.build(QUICK | theirs))
         finally:
-            connection.execute(f"DROP TABLE {registers.TABLE}")
+            connection.execute(f"DROP TABLE {register_table.TABLE}")
         with pytest.raises(BadInput, match=r"all 2 replicas.* 0"):
             read_consistency(ReadConsistency.build(QUICK | theirs))
         assert list(paths.runs_folder().glob("*/*")) == before
@@ -257,10 +257,10 @@ def test_consistency_check_table_owned_by_another_user_is_not_replaced(
     theirs = AttachProvider().find("theirs")
     assert theirs is not None
     with cluster.primary().session() as connection:
-        connection.execute(f"CREATE TABLE {registers.TABLE} ()")
-        mark_as_created_by_labkit(connection, registers.TABLE, "registers of somebody else")
+        connection.execute(f"CREATE TABLE {register_table.TABLE} ()")
+        mark_as_created_by_labkit(connection, register_table.TABLE, "registers of somebody else")
         try:
             with pytest.raises(BadInput, match="another user"):
-                registers.check_table_replaceable(theirs)
+                register_table.check_table_replaceable(theirs)
         finally:
-            connection.execute(f"DROP TABLE {registers.TABLE}")
+            connection.execute(f"DROP TABLE {register_table.TABLE}")

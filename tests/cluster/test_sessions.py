@@ -12,7 +12,7 @@ from labkit._internal.names import ReadPolicy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.results.store import Run, RunStore
@@ -31,14 +31,14 @@ def run_sessions(
     cluster: Cluster, run: Run, generators: GeneratorPool, policy: ReadPolicy, block: int = 0
 ) -> pd.DataFrame:
     """Run sessions until 100 writes are committed, and return their operations in the order in which they began."""
-    registers.create_table(cluster, WORKLOAD.registers + WORKLOAD.sessions)
+    register_table.create_table(cluster, WORKLOAD.registers + WORKLOAD.sessions)
     with (
         run_background_sessions(
             cluster, run, generators, policy, WORKLOAD, block, [node.name for node in cluster.nodes]
         ) as load,
         cluster.primary().session() as connection,
     ):
-        enough = f"SELECT FROM {registers.TABLE} HAVING sum(version) >= 100"
+        enough = f"SELECT FROM {register_table.TABLE} HAVING sum(version) >= 100"
         wait_until(lambda: connection.execute(enough).rowcount, 60, "100 writes")
     assert load.result is not None
     assert load.result.sqlstates == {}
@@ -56,11 +56,11 @@ def test_row_versions_increase_with_each_write_and_every_session_operation_is_re
     for _, versions in writes.groupby("key")["version"]:
         assert list(versions) == list(range(1, len(versions) + 1))
     with cluster.primary().session() as connection:
-        rows = dict(connection.execute(f"SELECT key, version FROM {registers.TABLE}").fetchall())
+        rows = dict(connection.execute(f"SELECT key, version FROM {register_table.TABLE}").fetchall())
     assert {key: rows[key] for key in writes["key"]} == writes.groupby("key")["version"].max().to_dict()
     snapshots = run.table("snapshots", block=0)
     assert {len(versions) for versions in snapshots["versions"]} == {WORKLOAD.registers}
-    registers.drop_table(cluster)
+    register_table.drop_table(cluster)
 
 
 @pytest.mark.parametrize("policy", ["primary-only", "token-skip", "token-wait"])
@@ -70,4 +70,4 @@ def test_primary_only_and_lsn_token_policies_give_read_your_writes(
     done = run_sessions(cluster, run, generators, policy)
     for _, own in done[done["key"] >= WORKLOAD.registers].groupby("session"):
         assert list(own["version"]) == sorted(own["version"])
-    registers.drop_table(cluster)
+    register_table.drop_table(cluster)

@@ -16,7 +16,7 @@ from labkit.analysis.report.template import read_template_cells
 from labkit.course import outline
 from labkit.course.runtime.lesson_spec import load_lesson
 from labkit.experiments.catalogue import EXPERIMENTS, get_default_parameters
-from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.get_user import GetUserWorkload
 from labkit.loadgen.workloads.search_users import SearchUsersWorkload
@@ -102,8 +102,8 @@ def test_sql_shown_in_a_lesson_matches_the_workload_statements(path: Path) -> No
         GetUserWorkload.statement,
         SearchUsersWorkload.statement,
         AppendRowsWorkload().statement,
-        registers.READ,
-        registers.WRITE,
+        register_table.READ,
+        register_table.WRITE,
     }
     assert set(re.findall(r"(?m)^(.*(?:FROM users|INTO appended|labkit_registers)\b.*?);", shown)) <= sent
 

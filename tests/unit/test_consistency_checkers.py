@@ -44,7 +44,7 @@ def snapshots(*seen: tuple[int, str, int, list[int]]) -> pd.DataFrame:
 
 
 def judged(sessions: pd.DataFrame, seen: pd.DataFrame | None = None, bound_ms: float = 100) -> ConsistencyResult:
-    return consistency.check_row_consistency(
+    return consistency.find_read_anomalies(
         sessions, seen, measured_span_ns=(0, 1000 * MS), bound_ms=bound_ms, primary_since={"pg1": 0, "pg2": 500 * MS}
     )
 
@@ -120,7 +120,7 @@ def test_session_checkers_match_brute_force_definitions(
 )
 def test_long_fork_checker_finds_exactly_the_incomparable_snapshots(seen: list[tuple[int, list[int]]]) -> None:
     versions = np.array([each for _, each in seen], dtype=np.int32).reshape(len(seen), len(seen[0][1]))
-    result = consistency.find_snapshot_conflicts(versions, np.array([node for node, _ in seen], dtype=np.int64))
+    result = consistency.find_long_fork_pairs(versions, np.array([node for node, _ in seen], dtype=np.int64))
 
     def contradict(one: int, other: int) -> bool:
         return bool((versions[one] > versions[other]).any() and (versions[one] < versions[other]).any())
@@ -243,7 +243,7 @@ def test_first_read_after_a_write_is_counted_per_synchronous_commit_level() -> N
         (0, "write", 0, 2, "pg1", 7 * MS, 8 * MS, "unknown", 0),
         (0, "read", 0, 1, "pg3", 9 * MS, 10 * MS, "ok", 0),
     )
-    counted = consistency.check_row_consistency(
+    counted = consistency.find_read_anomalies(
         sessions, None, measured_span_ns=(0, 99 * MS), bound_ms=100, primary_since={}, levels=("on", "off")
     )
     assert [tuple(first.values()) for first in counted.first_reads] == [

@@ -167,7 +167,7 @@ def acknowledged_twice(root: Path, where: str) -> Run:
 def test_key_acknowledged_twice_is_a_write_log_defect_and_counts_once(where: str, tmp_path: Path) -> None:
     run = acknowledged_twice(tmp_path, where)
     judged = audit.audit_run(run, 0)
-    assert (judged.verdict, judged.acknowledged_count) == ("unknown", 3)
+    assert (judged.verdict, judged.acknowledged) == ("unknown", 3)
     assert re.search("write log.* 1 key .* 6$", judged.reason)
     assert findings.tabulate_main_metrics(run).loc[0, "acknowledged"] == 3
     assert findings.tabulate_writes_by_outcome(run).loc["acknowledged"].to_dict() == {"transactions": "4", "rows": "3"}

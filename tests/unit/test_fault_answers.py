@@ -17,7 +17,7 @@ from labkit.experiments import catalogue
 from labkit.experiments.durability_matrix import findings as durability
 from labkit.experiments.quorum_commit import findings as quorum
 from labkit.experiments.quorum_commit.summary import describe_sync_commit_cost
-from labkit.results.schema import AuditRowCounts, Block, PromotionAttemptBlock, QuorumCommitBlock, TrialBlock
+from labkit.results.schema import AuditRowCounts, Block, BuiltinFailoverBlock, PromotionAttemptBlock, QuorumCommitBlock
 from labkit.results.store import Run
 
 MATRIX, QUORUM, CRASH = "durability-matrix", "quorum-commit", "promotion-crash"
@@ -37,7 +37,7 @@ def sample(experiment: str, blocks: Sequence[Block] | None = None, **parameters:
 
 def matrix(*facts: dict[str, Any], **parameters: Any) -> Run:
     """Build a run with one trial per dict of overrides. The default is async commits that survived a kill."""
-    first = sample(MATRIX).blocks_of(TrialBlock)[0]
+    first = sample(MATRIX).blocks_of(BuiltinFailoverBlock)[0]
     return sample(MATRIX, [first.with_changes(block=i, **fact) for i, fact in enumerate(facts)], **parameters)
 
 

@@ -21,7 +21,7 @@ import labkit
 from labkit._internal import paths
 from labkit.errors import BadInput, RunDamaged, RunUnreadable
 from labkit.results.checkers import audit
-from labkit.results.schema import QuorumCommitBlock, TrialBlock
+from labkit.results.schema import BuiltinFailoverBlock, QuorumCommitBlock
 from labkit.results.store import Run, RunStore
 
 RELEASED = sorted(path.parent for path in (paths.project_folder() / "tests" / "releases").glob("*/runs/*/*/run.json"))
@@ -99,7 +99,7 @@ def test_failed_requests_are_listed_and_fail_the_run(make_run: Callable[..., Run
 
 def test_failover_time_series_includes_transactions_acknowledged_after_the_fault() -> None:
     run = labkit.open_run(KEPT_ALL)
-    (trial,) = run.blocks_of(TrialBlock)
+    (trial,) = run.blocks_of(BuiltinFailoverBlock)
     requests, seconds = run.requests(), run.per_second()
     assert requests["outcome"].value_counts().to_dict() == {name: n for name, n in trial.transactions.items() if n}
     assert trial.new in set(requests.loc[requests["phase"] == "after the fault", "node"])

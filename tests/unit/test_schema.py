@@ -25,11 +25,11 @@ from labkit.experiments.quorum_commit import findings as quorum_commit
 from labkit.results import event_types
 from labkit.results.schema import (
     BLOCK_CLASSES,
+    BuiltinFailoverBlock,
     Event,
     PromotionAttemptBlock,
     RunRecord,
     StoredModel,
-    TrialBlock,
     events,
     trial_events,
 )
@@ -231,7 +231,7 @@ def test_wrong_types_and_unknown_fields_are_rejected_on_write(run: Run) -> None:
         event_types.build_event("fault", fault="kill", node="pg1", at_ns=1, colour="red")
     with pytest.raises(TypeError, match=r"LoadBlock.*durability-matrix"):
         run.record_blocks(a_load())
-    with pytest.raises(TypeError, match=r"TrialBlock.*no colour"):
+    with pytest.raises(TypeError, match=r"BuiltinFailoverBlock.*no colour"):
         run.record_blocks(a_trial(colour="red"))
     assert read_run(run.path).record == run.record
 
@@ -268,9 +268,9 @@ def test_blocks_are_not_revalidated_on_append_or_read(run: Run) -> None:
     run.record_blocks(blocks[-1])
     run.set_status("measured")
     assert all(known is block for known, block in zip(run.blocks, blocks, strict=True))
-    assert all(known is block for known, block in zip(run.blocks_of(TrialBlock), blocks, strict=True))
+    assert all(known is block for known, block in zip(run.blocks_of(BuiltinFailoverBlock), blocks, strict=True))
     again = read_run(run.path)
-    assert all(known is block for known, block in zip(again.blocks, again.blocks_of(TrialBlock), strict=True))
+    assert all(known is block for known, block in zip(again.blocks, again.blocks_of(BuiltinFailoverBlock), strict=True))
 
 
 def test_every_experiment_has_a_block_type() -> None:

@@ -30,7 +30,7 @@ from labkit.analysis.charts import (
 from labkit.analysis.formatting import SentenceList
 from labkit.analysis.summaries import formatting, html, paired_changes
 from labkit.experiments import catalogue
-from labkit.results.schema import LoadBlock, TrialBlock
+from labkit.results.schema import BuiltinFailoverBlock, LoadBlock
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run, read_run
 
@@ -179,7 +179,7 @@ def test_failover_summary_counts_lost_rows_and_phases_sum_to_the_outage():
 
 def test_summary_names_a_manager_that_would_refuse_to_promote(tmp_path):
     run = read_run(Path(shutil.copytree(labkit.open_run("422c93").path, tmp_path / "failover" / "copy")))
-    (trial,) = run.blocks_of(TrialBlock)
+    (trial,) = run.blocks_of(BuiltinFailoverBlock)
     assert "refuse" not in str(labkit.verdicts(run))
     run.update(blocks=[trial.with_changes(choices=trial.choices | {"repmgr": None})])
     assert "repmgr would refuse" in str(labkit.verdicts(read_run(run.path)))

@@ -12,7 +12,7 @@ from fix_cli import invoke
 from labkit._internal.secret_masking import mask_secrets
 from labkit.clusters.waiting import wait_until
 from labkit.course.lessons.who_should_promote import LESSON
-from labkit.course.runtime import session
+from labkit.course.runtime import lesson_session
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments import catalogue
 from labkit.experiments.managed_failover.parameters import ManagedFailover
@@ -38,7 +38,7 @@ def test_shell_commands_and_client_address_are_refused_from_parameter_files_and_
     assert re.search(f"{name}: .*not taken.*file", done.output)
     assert "hunter2" not in done.output
     cells = {"In": [f"# Parameters\n{name} = {OWN[name]!r}"], name: OWN[name], **EXTERNAL}
-    for read in (ManagedFailover.from_notebook, lambda namespace: session.read_parameters(LESSON, namespace)):
+    for read in (ManagedFailover.from_notebook, lambda namespace: lesson_session.read_parameters(LESSON, namespace)):
         with pytest.raises(BadInput, match=r"not taken.*notebook"):
             read(cells)
 

@@ -23,7 +23,7 @@ from labkit.analysis.failover_playback.failover_record import (
 from labkit.results import failover_steps
 from labkit.results.checkers import audit
 from labkit.results.layout import View
-from labkit.results.schema import Block, ConsistencyBlock, ManagedFailoverBlock, RouteBlock, TrialBlock
+from labkit.results.schema import Block, BuiltinFailoverBlock, ConsistencyBlock, ManagedFailoverBlock, RouteBlock
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
 
@@ -73,7 +73,7 @@ def find_failovers(run: Run) -> list[Block]:
             if block.trouble in ("failover", "patroni-failover") and block.trouble_ns not in trials:
                 trials.add(block.trouble_ns)
                 blocks.append(block)
-        elif isinstance(block, TrialBlock | ManagedFailoverBlock) or (
+        elif isinstance(block, BuiltinFailoverBlock | ManagedFailoverBlock) or (
             isinstance(block, ConsistencyBlock) and block.promoted
         ):
             blocks.append(block)
@@ -82,7 +82,7 @@ def find_failovers(run: Run) -> list[Block]:
 
 def read_failover(run: Run, block: Block) -> FailoverRecord | None:
     """Read the failover in a block from `find_failovers`; None if too little was stored. Raises RunUnreadable."""
-    if isinstance(block, TrialBlock):
+    if isinstance(block, BuiltinFailoverBlock):
         return _read_builtin_failover(run, block)
     if isinstance(block, ManagedFailoverBlock):
         return _read_managed_failover(run, block)
@@ -92,7 +92,7 @@ def read_failover(run: Run, block: Block) -> FailoverRecord | None:
 
 
 def _read_audited_trial(
-    run: Run, block: TrialBlock | ManagedFailoverBlock, spans: list[tuple[str, int, int, int]]
+    run: Run, block: BuiltinFailoverBlock | ManagedFailoverBlock, spans: list[tuple[str, int, int, int]]
 ) -> FailoverRecord:
     """Build the FailoverRecord of a trial whose rows were audited after the failover.
 
@@ -126,7 +126,7 @@ def _read_audited_trial(
         back_ns=block.back_ns or NEVER_NS,
     )
     views: dict[View, tuple[str | None, int | None]] = {"promoted": (block.new, record.lost)}
-    if isinstance(block, TrialBlock):
+    if isinstance(block, BuiltinFailoverBlock):
         others = (s.node for s in block.decision if s.answers and s.node != block.new and not s.replay_paused)
         views["other"] = next(others, None), block.other_lost
     missed = {}
@@ -143,7 +143,7 @@ def _read_audited_trial(
 
 
 def _infer_lost_rows(
-    block: TrialBlock | ManagedFailoverBlock, confirmed: Mapping[str, AcknowledgedRows], rows: int
+    block: BuiltinFailoverBlock | ManagedFailoverBlock, confirmed: Mapping[str, AcknowledgedRows], rows: int
 ) -> dict[str, AcknowledgedRows]:
     """Infer which rows were lost when only their count n is known: assume the last n that the primary acknowledged."""
     lost = {block.old: rows}
@@ -155,7 +155,7 @@ def _infer_lost_rows(
     return {node: AcknowledgedRows(done_ns, done_ns) for node, done_ns in tails.items()}
 
 
-def _read_builtin_failover(run: Run, block: TrialBlock) -> FailoverRecord:
+def _read_builtin_failover(run: Run, block: BuiltinFailoverBlock) -> FailoverRecord:
     last_ns, first_ns = block.last_before_ns or block.fault_ns, block.first_after_ns or block.to_ns
     total = block.counts.kept + block.counts.lost
     rows_before_fault = min(total, round(block.rate_per_s * (min(last_ns, block.fault_ns) - block.from_ns) / 1e9))

@@ -29,7 +29,7 @@ from labkit.analysis.failover_playback.failover_record import NS_PER_MS, NS_PER_
 from labkit.analysis.failover_playback.loss_bounds import LossEstimator
 from labkit.analysis.failover_playback.server_views import ServerViewBuilder
 from labkit.errors import BadInput
-from labkit.results.schema import AuditedBlock, Block, ManagedFailoverBlock, TrialBlock
+from labkit.results.schema import Block, BuiltinFailoverBlock, FailoverBlockBase, ManagedFailoverBlock
 from labkit.results.store import Run, open_run
 
 _MAX_LISTED = 12
@@ -210,7 +210,7 @@ def replay(run: Run | str, trial: int | None = None) -> Replay:
 
 def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
     """Choose a few instructive trials, each with a short label."""
-    trials = [block for block in blocks if isinstance(block, AuditedBlock)]
+    trials = [block for block in blocks if isinstance(block, FailoverBlockBase)]
     if len(blocks) == 1 or not trials:
         kinds = {getattr(block, "trouble", None) or block.comparison_group_key: block for block in reversed(blocks)}
         return sorted(kinds.items(), key=lambda item: item[1].block)[:_MAX_CLIPS]
@@ -219,7 +219,7 @@ def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
     sync_losing = [trial for trial in losing if trial.replication.guaranteed_replicas]
     sync_lossless = [trial for trial in lossless if trial.replication.guaranteed_replicas]
     async_lossless = [trial for trial in lossless if not trial.replication.guaranteed_replicas]
-    criteria: list[tuple[str, Sequence[AuditedBlock], Callable[[AuditedBlock], object]]] = [
+    criteria: list[tuple[str, Sequence[FailoverBlockBase], Callable[[FailoverBlockBase], object]]] = [
         ("Synchronous, yet rows lost", sync_losing, _count_lost_rows),
         ("Most rows lost", losing, _count_lost_rows),
         ("Synchronous, none lost", sync_lossless, _rank_lossless_trial),
@@ -239,25 +239,25 @@ def _select_trials(blocks: Sequence[Block]) -> list[tuple[str, Block]]:
     return list(chosen.values())[:_MAX_CLIPS]
 
 
-def _count_lost_rows(trial: AuditedBlock) -> int:
+def _count_lost_rows(trial: FailoverBlockBase) -> int:
     return trial.counts.lost if trial.counts else 0
 
 
-def _rank_lossless_trial(trial: AuditedBlock) -> tuple[int, bool, bool]:
+def _rank_lossless_trial(trial: FailoverBlockBase) -> tuple[int, bool, bool]:
     """Return a sort key that favours instructive trials among those that lost no rows.
 
     Prefer trials in which promoting the other replica would have lost the most rows. Break ties in favour of trials
     with a lagging or partitioned node, and then of those with `synchronous_commit=on`.
     """
-    other_replica_loss = trial.other_lost or 0 if isinstance(trial, TrialBlock) else 0
+    other_replica_loss = trial.other_lost or 0 if isinstance(trial, BuiltinFailoverBlock) else 0
     return other_replica_loss, trial.fault.endswith(("behind", "cut-off")), trial.level == "on"
 
 
-def _count_split_brain_rows(trial: AuditedBlock) -> int:
+def _count_split_brain_rows(trial: FailoverBlockBase) -> int:
     """Count the rows that each primary acknowledged in a split brain, and return the smaller count; 0 without one."""
     split_brain = trial.split_brain if isinstance(trial, ManagedFailoverBlock) else None
     return min(split_brain.acknowledged.values(), default=0) if split_brain else 0
 
 
-def _outage_ms(trial: AuditedBlock) -> float:
+def _outage_ms(trial: FailoverBlockBase) -> float:
     return math.inf if trial.rto_ms is None else trial.rto_ms

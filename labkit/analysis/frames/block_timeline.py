@@ -11,12 +11,12 @@ from labkit.analysis.frames import managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results.schema import (
     Block,
+    BuiltinFailoverBlock,
     ConsistencyBlock,
     LoadBlock,
     ManagedFailoverBlock,
     QuorumCommitBlock,
     StreamingReplicationBlock,
-    TrialBlock,
 )
 from labkit.results.schema.events import ServerStalled, UserOperation
 from labkit.results.store import Run
@@ -75,7 +75,7 @@ def faults(run: Run) -> pd.DataFrame:
     ]
     operations += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(ServerStalled)]
     # Trials may run concurrently, so match each trial's fault by block number, not only by time.
-    trials = [block for block in run.blocks if isinstance(block, TrialBlock | ManagedFailoverBlock)]
+    trials = [block for block in run.blocks if isinstance(block, BuiltinFailoverBlock | ManagedFailoverBlock)]
     trial_faults = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
     rows = [
         (block.workload, block.arm, block.begins_s + (at_ns - block.from_ns) / 1e9, description)
@@ -103,7 +103,7 @@ def _build_block_row(run: Run, block: Block) -> dict[str, Any]:
     if isinstance(block, ConsistencyBlock):
         row |= {"workload": block.workload, "arm": block.policy, "round": block.round, "phase": block.scenario}
         return row | {"requests_per_s": block.reads_per_s, "p50_ms": block.read_p50_ms, "p99_ms": block.read_p99_ms}
-    assert isinstance(block, QuorumCommitBlock | TrialBlock | ManagedFailoverBlock)
+    assert isinstance(block, QuorumCommitBlock | BuiltinFailoverBlock | ManagedFailoverBlock)
     row |= {"workload": APPEND_ROWS, "arm": block.comparison_group_key, "requests_per_s": block.rate_per_s}
     row |= {"p50_ms": block.commit_p50_ms, "p99_ms": block.commit_p99_ms}
     if not isinstance(block, QuorumCommitBlock):

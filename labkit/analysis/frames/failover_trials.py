@@ -15,7 +15,7 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.errors import RunUnreadable
-from labkit.results.schema import TrialBlock
+from labkit.results.schema import BuiltinFailoverBlock
 from labkit.results.store import Run
 
 _MAX_REASONS_SHOWN = 3
@@ -46,7 +46,7 @@ def tabulate_durability_trials(run: Run) -> pd.DataFrame:
         | {"other_lost": trial.other_lost, "wrong": trial.counts.invalid_rows}
         | {name: getattr(trial, name) for name in ("rto_ms", "rate_per_s", "commit_p50_ms", "commit_p99_ms")}
         | {"took_s": np.nan if trial.took_s is None else trial.took_s}
-        for trial in run.blocks_of(TrialBlock)
+        for trial in run.blocks_of(BuiltinFailoverBlock)
     ]
     return pd.DataFrame(rows)
 

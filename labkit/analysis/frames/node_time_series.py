@@ -13,7 +13,7 @@ from labkit.analysis.frames import block_timeline, request_table
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
-from labkit.results.schema import LoadBlock, TrialBlock
+from labkit.results.schema import BuiltinFailoverBlock, LoadBlock
 from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered
 from labkit.results.store import Run
 
@@ -96,7 +96,9 @@ def _build_frame_per_node(
     for node in run.record.nodes:
         in_recovery = pd.Series(sum_metrics_per_bin(node.name, ["in_recovery"])).ffill().bfill()
         role = np.where(in_recovery.isna(), node.role or "down", np.where(in_recovery >= 0.5, "replica", "primary"))
-        for trial in (block for block in run.blocks if isinstance(block, TrialBlock) and block.new == node.name):
+        for trial in (
+            block for block in run.blocks if isinstance(block, BuiltinFailoverBlock) and block.new == node.name
+        ):
             # Mark the node as primary from its promotion on, because older labkit releases did not sample roles.
             role = np.where(times_ns >= trial.promoted_ns, "primary", role)
         # The sampler notices an outage only at its next sample, so use the node's state at the end of each bin.

@@ -201,7 +201,7 @@ def validity(run: Run) -> list[str]:
         # no requests and no errors, so also check the errors of the whole block.
         none_succeeded = not row.requests_per_s and row.requests == row.errors
         if none_succeeded and (row.errors or offered_load.has_too_many_errors(blocks)):
-            problems.append(f"{load_name}: no successful response was measured{describe_first_error(blocks)}")
+            problems.append(f"{load_name}: no successful response was measured{describe_most_common_error(blocks)}")
         elif not row.requests_per_s or not row.requests:
             problems.append(
                 f"{load_name}: requests take longer than the blocks in which they are measured; make the blocks longer"
@@ -219,11 +219,11 @@ def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
             key, percent = (row.workload, row.arm), format_percent_one_decimal(share, signed=False)
             blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == key]
             problem = f"{percent} of the requests were errors, more than {100 * MAX_ERROR_SHARE:g} %"
-            problems[key] = f"{row.workload}, {row.arm}: {problem}{describe_first_error(blocks)}"
+            problems[key] = f"{row.workload}, {row.arm}: {problem}{describe_most_common_error(blocks)}"
     return problems
 
 
-def describe_first_error(blocks: Sequence[LoadBlock]) -> str:
+def describe_most_common_error(blocks: Sequence[LoadBlock]) -> str:
     """Return a suffix for a sentence, `; on pg2: …`, that quotes the most common error; empty if none was recorded."""
     states = sum((Counter(block.sqlstates) for block in blocks), Counter[str]())
     messages = (

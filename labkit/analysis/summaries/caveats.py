@@ -15,7 +15,7 @@ from labkit.analysis.frames.host_cpu import (
 )
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.frames.utilisation_and_validity import describe_first_error
+from labkit.analysis.frames.utilisation_and_validity import describe_most_common_error
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.analysis.summaries.line_wrapping import truncate
@@ -118,7 +118,7 @@ def warn_about_failed_requests(run: Run) -> list[Caveat]:
     if not loads or any(load.errors > MAX_ERROR_SHARE * load.requests for load in loads):
         return []
     failed = f"{sum(load.errors for load in loads):,} of {frames.headline(run)['requests'].sum():,} requests failed"
-    phrase = truncate(f"{failed}{describe_first_error(list_result_blocks(run))}", _MAX_PHRASE_CHARS)
+    phrase = truncate(f"{failed}{describe_most_common_error(list_result_blocks(run))}", _MAX_PHRASE_CHARS)
     return [Caveat(phrase=phrase, tag="errors")]
 
 

@@ -17,7 +17,7 @@ from labkit.analysis.thresholds import estimates
 from labkit.analysis.thresholds.estimates import Estimate
 from labkit.analysis.thresholds.parser import Threshold
 from labkit.analysis.thresholds.targets import ThresholdTarget
-from labkit.results.schema import AuditedBlock, ManagedFailoverBlock
+from labkit.results.schema import FailoverBlockBase, ManagedFailoverBlock
 from labkit.results.store import Run
 
 Blocks = Sequence[MeasuredBlock]
@@ -40,10 +40,10 @@ def group_blocks_by_target(run: Run) -> dict[ThresholdTarget, list[MeasuredBlock
     }
 
 
-def group_trials_by_target(run: Run) -> dict[ThresholdTarget, list[AuditedBlock]]:
+def group_trials_by_target(run: Run) -> dict[ThresholdTarget, list[FailoverBlockBase]]:
     """Group failover trials by HA manager and its preset (if any), replication mode, synchronous_commit and fault."""
 
-    def identify_target(trial: AuditedBlock) -> ThresholdTarget:
+    def identify_target(trial: FailoverBlockBase) -> ThresholdTarget:
         manager = (trial.manager, trial.preset) if isinstance(trial, ManagedFailoverBlock) else ()
         return ThresholdTarget((*manager, trial.mode, trial.level, trial.fault))
 
@@ -189,7 +189,7 @@ def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:
     return [mean * (item / mean) ** factor for item in values]
 
 
-def outage_durations_ms(trials: Sequence[AuditedBlock]) -> list[float]:
+def outage_durations_ms(trials: Sequence[FailoverBlockBase]) -> list[float]:
     """Return each trial's outage in ms: inf if no row was acknowledged after the fault, NaN if none was at any time."""
     fallbacks = (math.nan if trial.last_before_ns is None else math.inf for trial in trials)
     return [
@@ -197,7 +197,7 @@ def outage_durations_ms(trials: Sequence[AuditedBlock]) -> list[float]:
     ]
 
 
-def estimate_trial_metric(threshold: Threshold, trials: Sequence[AuditedBlock]) -> Estimate:
+def estimate_trial_metric(threshold: Threshold, trials: Sequence[FailoverBlockBase]) -> Estimate:
     """Estimate the threshold's metric over failover trials. Trials with an unknown result widen the interval."""
     is_outage = threshold.metric in ("outage", "mean outage")
     values = outage_durations_ms(trials) if is_outage else [_count_lost_rows(trial) for trial in trials]
@@ -220,6 +220,6 @@ def estimate_trial_metric(threshold: Threshold, trials: Sequence[AuditedBlock]) 
     return Estimate(value, 0.0, math.inf, why) if unknown else estimates.estimate_mean(value, known, "trials")
 
 
-def _count_lost_rows(trial: AuditedBlock) -> float:
+def _count_lost_rows(trial: FailoverBlockBase) -> float:
     lost = trial.counts.lost if trial.counts else 0
     return math.nan if not lost and (trial.verdict == "unknown" or trial.counts is None) else lost

@@ -9,7 +9,7 @@ from labkit._internal.names import PRIMARY_ONLY
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.thresholds.parser import TRIAL_METRICS, Threshold, format_threshold_error
-from labkit.results.schema import BLOCK_CLASSES, AuditedBlock, Block, LoadBlock, RouteBlock
+from labkit.results.schema import BLOCK_CLASSES, Block, FailoverBlockBase, LoadBlock, RouteBlock
 
 _MAX_NAMES_SHOWN = 12
 _NO_BASELINE_MESSAGE = "this run has no baseline arm to compare with; for a change between runs use `labkit compare`"
@@ -49,7 +49,7 @@ class ThresholdTarget:
 
 
 def has_failover_trials(experiment: str) -> bool:
-    return issubclass(BLOCK_CLASSES.get(experiment, Block), AuditedBlock)
+    return issubclass(BLOCK_CLASSES.get(experiment, Block), FailoverBlockBase)
 
 
 def repeats_one_load_per_round(experiment: str) -> bool:

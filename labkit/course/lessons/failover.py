@@ -36,7 +36,7 @@ def answer_lost_row_count(run: Run) -> MeasuredAnswer:
     if audit.verdict == "unknown":
         return MeasuredAnswer(None, f"The number of lost rows is unknown, because {audit.reason}.")
     waited, lost_rows = trial.replication.guaranteed_replicas, len(audit.lost)
-    rows_were = format_quantity(audit.acknowledged_count or 0, "acknowledged row was", "acknowledged rows were")
+    rows_were = format_quantity(audit.acknowledged or 0, "acknowledged row was", "acknowledged rows were")
     text = f"{rows_were} looked up on {trial.new}. "
     if lost_rows and (better_replica := findings.find_skipped_better_replica(trial)):
         text += f"{better_replica} had received more WAL, and {format_quantity(lost_rows, 'row')} "

@@ -105,7 +105,7 @@ class NodeProbe:
         """The last primary_conninfo that was seen, and the name of the server that it points to."""
 
     def poll(self, newest: int | None, floor: int, first: int, earlier: Sequence[int]) -> ProbeResult | None:
-        """Query the server's role, WAL position and order keys. Return None if the server does not respond.
+        """Query the server's role, WAL position and the ids of its orders. Return None if the server does not respond.
 
         Args:
             newest: the key of the last acknowledged order. It is looked up first; if it is missing, the read is stale.

@@ -15,7 +15,7 @@ from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.waiting import wait_until
 from labkit.course.playground.cluster_control import SERVER_SETTINGS, ClusterControl
 from labkit.errors import ClusterError
-from labkit.ha import cluster_leases
+from labkit.ha import cluster_for_run
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET
@@ -127,10 +127,10 @@ class PatroniClusterControl(ClusterControl):
 @contextlib.contextmanager
 def create_patroni_cluster(on_startup_step: Callable[[str], object]) -> Iterator[ClusterControl]:
     """Create a temporary Patroni cluster with the shortest allowed lease. Raises ClusterError, ProviderUnavailable."""
-    name, manager = cluster_leases.make_temporary_cluster_name(), PatroniManager()
+    name, manager = cluster_for_run.make_temporary_cluster_name(), PatroniManager()
     manager.check_installed()
     on_startup_step("creating three servers, each with its Patroni, and etcd (20 s)")
-    with cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):
+    with cluster_for_run.reserve_temporary_cluster(EMBEDDED.name, name):
         spec = ManagedClusterSpec(
             name, preset=FASTEST_PRESET, links=True, settings=factory.DEFAULT_SETTINGS | SERVER_SETTINGS
         )

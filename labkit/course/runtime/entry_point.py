@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from labkit._internal.progress import show_step_in_notebook
 
 if TYPE_CHECKING:
-    from labkit.course.runtime.session import LessonSession
+    from labkit.course.runtime.lesson_session import LessonSession
 
 
 def lesson(number: str, namespace: Mapping[str, Any]) -> LessonSession:
@@ -20,8 +20,8 @@ def lesson(number: str, namespace: Mapping[str, Any]) -> LessonSession:
     """
     is_loaded = f"{__package__}.session" in sys.modules
     with contextlib.nullcontext() if is_loaded else show_step_in_notebook("loading the lesson", about_s=3):
+        from labkit.course.runtime.lesson_session import LessonSession
         from labkit.course.runtime.lesson_spec import find_lesson_notebook, load_lesson
-        from labkit.course.runtime.session import LessonSession
 
         load_lesson(notebook := find_lesson_notebook(number))
     return LessonSession(notebook, namespace)

@@ -12,7 +12,7 @@ from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, j
 from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
 from labkit.experiments.server_parameters import AnyFault, SyncMode, find_sync_mode_problems, list_required_capabilities
 from labkit.ha.failover.fault_spec import PrimaryFault
-from labkit.results.schema import TrialBlock
+from labkit.results.schema import BuiltinFailoverBlock
 
 
 @deprecation.accept_legacy_members(cells="combinations")
@@ -59,5 +59,5 @@ EXPERIMENT = Experiment(
     notebook="12_durability_matrix.ipynb",
     duration="five minutes",
     key_parameters=("modes", "levels", "faults", "kills"),
-    blocks=TrialBlock,
+    blocks=BuiltinFailoverBlock,
 )

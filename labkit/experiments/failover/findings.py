@@ -26,7 +26,13 @@ from labkit.results.failover_steps import (
     list_event_classes,
 )
 from labkit.results.layout import View
-from labkit.results.schema import CANNOT_CONNECT, VERDICT_DESCRIPTIONS, CandidateRow, Event, TrialBlock
+from labkit.results.schema import (
+    CANNOT_CONNECT,
+    VERDICT_DESCRIPTIONS,
+    BuiltinFailoverBlock,
+    Event,
+    PromotionCandidateRecord,
+)
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
 
@@ -54,15 +60,15 @@ Its write test ran 10 users for 5 minutes, during which the primary was killed.
 """
 
 
-def read_failover_result(run: Run) -> TrialBlock:
+def read_failover_result(run: Run) -> BuiltinFailoverBlock:
     """Return the result of the run's failover. Raises RunUnreadable if the step `read_back` has not run yet."""
-    trials = run.blocks_of(TrialBlock)
+    trials = run.blocks_of(BuiltinFailoverBlock)
     if not trials:
         raise _build_step_not_reached_error(run, READ_BACK)
     return trials[0]
 
 
-def find_skipped_better_replica(trial: TrialBlock) -> str | None:
+def find_skipped_better_replica(trial: BuiltinFailoverBlock) -> str | None:
     """Return the replica that had more WAL than the promoted one and could have been promoted instead, if any."""
     best = trial.choices.get("labkit")
     lag_bytes = {row.node: row.behind_best_bytes or 0 for row in trial.decision}
@@ -95,7 +101,7 @@ def load_step_times(run: Run) -> pd.DataFrame:
 
 
 def _find_step_event(
-    event_class: type[happened.StepEvent], events: Sequence[Event], trial: TrialBlock | None
+    event_class: type[happened.StepEvent], events: Sequence[Event], trial: BuiltinFailoverBlock | None
 ) -> happened.StepEvent | None:
     """Return the last event of type `event_class`, or None if there is none.
 
@@ -153,7 +159,7 @@ def tabulate_promotion_candidates(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame(rows).set_index("replica").T)
 
 
-def _read_latest_decision_table(run: Run) -> list[CandidateRow]:
+def _read_latest_decision_table(run: Run) -> list[PromotionCandidateRecord]:
     """Return the promotion candidates that the last `decide` call compared, even if it refused to promote any."""
     decisions = [
         event for event in run.events_of(happened.StepEvent) if event.kind in (DECIDE.name, DECIDE.failure_event_kind)
@@ -303,7 +309,7 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
         "requests_per_s": block.rate_per_s,
         "p99_ms": block.commit_p99_ms,
         "rto_ms": block.rto_ms,
-        "acknowledged": audited.acknowledged_count,
+        "acknowledged": audited.acknowledged,
         **{name: audited.counts[name] for name in ("lost", "recovered", "gone")},
         "verdict": audited.verdict,
     }

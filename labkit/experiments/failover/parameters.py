@@ -18,7 +18,7 @@ from labkit.experiments.server_parameters import (
     list_required_capabilities,
 )
 from labkit.ha.failover.policy import Policy
-from labkit.results.schema import TrialBlock
+from labkit.results.schema import BuiltinFailoverBlock
 
 AnyMode = Annotated[SyncReplicationSetting, TextConversion(SyncReplicationSetting.parse)]
 
@@ -83,7 +83,7 @@ EXPERIMENT = Experiment(
     notebook="11_failover.ipynb",
     duration="ten seconds",
     key_parameters=("mode", "level", "fault", "writers"),
-    blocks=TrialBlock,
+    blocks=BuiltinFailoverBlock,
     entry_point="run_failover",
 )
 

@@ -13,7 +13,7 @@ from labkit.experiments.failover import findings
 from labkit.results import client_write_log
 from labkit.results.checkers import audit
 from labkit.results.failover_steps import FENCE, PROMOTE
-from labkit.results.schema import TrialBlock
+from labkit.results.schema import BuiltinFailoverBlock
 from labkit.results.schema import trial_events as happened
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -42,7 +42,7 @@ def summarize_run(run: Run) -> Answer:
     )
     outage_ms = formatting.finite_or_none(trial.rto_ms)
     rows = (
-        KeyFigure(label="confirmed", measure="rows", value=audited.acknowledged_count),
+        KeyFigure(label="confirmed", measure="rows", value=audited.acknowledged),
         KeyFigure(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost)),
         KeyFigure(label="writes stopped", measure="ms", value=outage_ms, remark=phase_times),
     )
@@ -87,12 +87,12 @@ def _build_summary_warnings(run: Run) -> list[Caveat]:
     return warnings
 
 
-def _explain_loss(run: Run, trial: TrialBlock, audited: audit.DataLossAudit) -> FollowUp:
+def _explain_loss(run: Run, trial: BuiltinFailoverBlock, audited: audit.DataLossAudit) -> FollowUp:
     required_acks = trial.replication.guaranteed_replicas
     if audited.verdict == "unknown":
         return FollowUp(question="Why is the loss unknown?", answer=f"Because {audited.reason}.", section=_LOSS_SECTION)
     if not len(audited.lost):
-        acknowledged = format_quantity(audited.acknowledged_count or 0, "acknowledged row")
+        acknowledged = format_quantity(audited.acknowledged or 0, "acknowledged row")
         audit_scope = f"All {acknowledged} were looked up by key on {trial.new}."
         caveat = "" if required_acks else " No commit waited for a replica, so another kill may lose some."
         return FollowUp(question="How sure is this?", answer=audit_scope + caveat, section=_LOSS_SECTION)
@@ -108,7 +108,7 @@ def _explain_loss(run: Run, trial: TrialBlock, audited: audit.DataLossAudit) -> 
     return FollowUp(question="Why were rows lost?", answer=f"{reason}.", section=_LOSS_SECTION)
 
 
-def _suggest_other_mode(trial: TrialBlock, audited: audit.DataLossAudit) -> FollowUp:
+def _suggest_other_mode(trial: BuiltinFailoverBlock, audited: audit.DataLossAudit) -> FollowUp:
     if trial.replication.guaranteed_replicas:
         return FollowUp(
             question="What if commits did not wait?",
@@ -122,7 +122,7 @@ def _suggest_other_mode(trial: TrialBlock, audited: audit.DataLossAudit) -> Foll
     )
 
 
-def _explain_replica_choice(run: Run, trial: TrialBlock) -> FollowUp:
+def _explain_replica_choice(run: Run, trial: BuiltinFailoverBlock) -> FollowUp:
     audits = findings.audit_all_servers(run)
     other = audits.get("other")
     text = f"{trial.new} was promoted."
@@ -140,7 +140,7 @@ def _explain_replica_choice(run: Run, trial: TrialBlock) -> FollowUp:
     return FollowUp(question="Did the choice of replica matter?", answer=text, section="Who took over?")
 
 
-def _build_summary_notes(run: Run, trial: TrialBlock, audited: audit.DataLossAudit) -> list[str]:
+def _build_summary_notes(run: Run, trial: BuiltinFailoverBlock, audited: audit.DataLossAudit) -> list[str]:
     notes = [f"Overridden: {reason}." for reason in trial.overridden]
     if (expected := float(run.parameters.get("expect_outage_ms") or 0)) and trial.rto_ms is not None:
         notes.append(

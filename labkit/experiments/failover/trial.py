@@ -31,7 +31,7 @@ from labkit.metrics.wal_positions import WalPositionRecorder
 from labkit.results import failover_steps
 from labkit.results.checkers import audit
 from labkit.results.failover_steps import StepDefinition
-from labkit.results.schema import TrialBlock
+from labkit.results.schema import BuiltinFailoverBlock
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
 
@@ -55,7 +55,7 @@ class FailoverTrialSettings:
 
 def run_trial(
     trial: FailoverTrialSettings, cluster: Cluster, run: Run, generators: GeneratorPool, sampler: Sampler
-) -> TrialBlock:
+) -> BuiltinFailoverBlock:
     """Run all steps of a trial on a healthy cluster, and return its block. The audited rows are stored in the run.
 
     Raises Refused, ClusterError, LoadError, WaitTimeout.
@@ -80,7 +80,7 @@ class FailoverTrialSteps:
         self.settings, self.cluster, self.run, self.generators = trial, cluster, run, generators
         self._sampler = sampler
         self.old_primary = cluster.primary()
-        self.trial_block: TrialBlock | None = None
+        self.trial_block: BuiltinFailoverBlock | None = None
         self._load: WriteLoad | None = None
         self._failover: FailoverSteps | None = None
         self._readers: surviving_replicas.Sessions = {}
@@ -188,7 +188,7 @@ class FailoverTrialSteps:
         audited_fields = recorder.audit_trial(self.load, self.old_primary, self.new_primary, read_ns)
         times_ns = {happened.FaultInjected.default_kind(): recorder.fault_timing.first_ns} | self.failover.times_ns
         times = {f"{step}_ns": at_ns - self.run.epoch_ns for step, at_ns in times_ns.items()}
-        self.trial_block = TrialBlock(
+        self.trial_block = BuiltinFailoverBlock(
             **audited_fields,
             decision=decision.tabulate_candidates(),
             choices=decision.choices,

@@ -85,7 +85,7 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
 
 
 def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
-    """Describe commit latency without a comparison, for a run that lacks async/local or any synchronous setting.
+    """Describe commit latency alone, if the run has no async/local baseline or no synchronous setting to compare.
 
     Return the summary's first sentence, second sentence and one-line version.
     """

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from labkit._internal.names import Anomaly, ReadPolicy
 from labkit.experiments.read_consistency.policy_stats import list_completed_blocks
-from labkit.results.schema import ConsistencyBlock, ExampleOperation
+from labkit.results.schema import AnomalyExampleOperation, ConsistencyBlock
 from labkit.results.store import Run
 
 
@@ -25,7 +25,7 @@ class AnomalyExample:
     policy: ReadPolicy
     roles: Mapping[str, str]
     """Each node's role at the time, such as "primary"."""
-    operations: tuple[ExampleOperation, ...]
+    operations: tuple[AnomalyExampleOperation, ...]
 
     @property
     def has_overlapping_operations(self) -> bool:
@@ -41,7 +41,7 @@ class AnomalyExample:
                 newest[register] = max(version, newest.get(register, 0))
         return {register: (chr(ord("A") + index), newest[register]) for index, register in enumerate(newest)}
 
-    def get_visibility_by_commit(self, operation: ExampleOperation) -> dict[str, bool]:
+    def get_visibility_by_commit(self, operation: AnomalyExampleOperation) -> dict[str, bool]:
         """Return whether the operation saw each commit to the rows that it accessed: {"A": True, "B": False}."""
         commits = self.commits
         return dict(sorted((commits[r][0], version >= commits[r][1]) for r, version in operation.versions.items()))
@@ -68,7 +68,7 @@ def find_worst_example(run: Run, anomaly: Anomaly, policy: ReadPolicy | None = N
     return AnomalyExample(anomaly, block.policy, _determine_node_roles(block, operations), tuple(operations))
 
 
-def _determine_node_roles(block: ConsistencyBlock, operations: Sequence[ExampleOperation]) -> dict[str, str]:
+def _determine_node_roles(block: ConsistencyBlock, operations: Sequence[AnomalyExampleOperation]) -> dict[str, str]:
     """Return the role of each node in the example: "primary", "old primary", "replica", or "replica, then primary"."""
     promoted_ns = math.inf if block.promoted_ns is None else block.promoted_ns
     after_promotion = any(operation.end_ns >= promoted_ns for operation in operations)

@@ -37,7 +37,7 @@ from labkit.analysis.plots.style import (
 from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample
 from labkit.experiments.read_consistency.guarantees import ANOMALY_LABELS
 from labkit.experiments.read_consistency.policy_stats import find_stall_intervals, select_first_scenario_rows
-from labkit.results.schema import ConsistencyBlock, ExampleOperation
+from labkit.results.schema import AnomalyExampleOperation, ConsistencyBlock
 
 _MARKERS: dict[Anomaly, tuple[str, str]] = {
     "stale-own-write": (VERMILLION, "o"),
@@ -164,7 +164,7 @@ def _draw_operation(
         )
 
 
-def _build_commit_labels(example: AnomalyExample, operation: ExampleOperation) -> list[tuple[str, str]]:
+def _build_commit_labels(example: AnomalyExample, operation: AnomalyExampleOperation) -> list[tuple[str, str]]:
     visibility = example.get_visibility_by_commit(operation)
     if operation.did == "wrote":
         is_reply = example.anomaly == "reply-before-original" and "B" in visibility
@@ -175,7 +175,7 @@ def _build_commit_labels(example: AnomalyExample, operation: ExampleOperation) -
     ]
 
 
-def _describe_operation(example: AnomalyExample, operation: ExampleOperation) -> str:
+def _describe_operation(example: AnomalyExample, operation: AnomalyExampleOperation) -> str:
     visibility = example.get_visibility_by_commit(operation)
     if operation.did == "wrote":
         return f"{operation.who} commits {', '.join(visibility)} on {operation.node}"

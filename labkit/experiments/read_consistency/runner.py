@@ -29,7 +29,7 @@ from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadC
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
 from labkit.ha import up_down
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.sessions.background import run_background_sessions
 from labkit.loadgen.generator.sessions.spec import SessionWorkload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
@@ -99,7 +99,7 @@ def _run_block(
 ) -> ConsistencyBlock:
     """Run the sessions under one read policy during one scenario, and check their operations for anomalies."""
     replication = _set_sync_replication(p, cluster, policy)
-    registers.create_table(cluster, p.registers + p.sessions, DEADLINE_S)
+    register_table.create_table(cluster, p.registers + p.sessions, DEADLINE_S)
     primary, replicas = cluster.primary().name, [node.name for node in cluster.replicas()]
     levels: list[SyncCommitLevel] = ["remote_apply"] if policy == "remote-apply" else list(p.levels)
     route: ReadPolicy = "sticky-replica" if (policy, p.apply_reads) == ("remote-apply", "own-replica") else policy
@@ -179,17 +179,17 @@ def _drop_registers_on_exit(p: ReadConsistency, cluster: Cluster) -> Iterator[No
     if PROVIDER_DECLARATIONS[p.provider].owns_servers:
         with preserve_sync_replication(cluster):
             yield
-            registers.drop_table(cluster)
+            register_table.drop_table(cluster)
         return
-    with table_ownership.reserve_table([cluster.primary()], registers.TABLE):
+    with table_ownership.reserve_table([cluster.primary()], register_table.TABLE):
         try:
             yield
         except BaseException:
             # If the drop fails too, keep the original error.
             with interrupts.defer_sigterm(), contextlib.suppress(ClusterError):
-                registers.drop_table(cluster)
+                register_table.drop_table(cluster)
             raise
-        registers.drop_table(cluster)
+        register_table.drop_table(cluster)
 
 
 @contextlib.contextmanager
@@ -219,7 +219,7 @@ def _check_servers(p: ReadConsistency) -> None:
         # With attached servers, `up` starts nothing and only connects.
         attached = up_down.up(p.cluster, p.replicas, provider=p.provider, seeds=p.seeds_users_table)
         problems = _check_wait_for_lsn_version(p, attached.version)
-        registers.check_table_replaceable(attached)
+        register_table.check_table_replaceable(attached)
         stall_diagnosis.check_enough_sync_replicas(attached.primary())
         with attached.primary().session() as connection:
             replication = sync_replication.read_sync_setting(connection)
@@ -231,7 +231,9 @@ def _check_servers(p: ReadConsistency) -> None:
     if problems:
         raise BadInput(problems)
     if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
-        print_notice(f"labkit writes one table on the attached servers, {registers.TABLE}, and drops it at the end")
+        print_notice(
+            f"labkit writes one table on the attached servers, {register_table.TABLE}, and drops it at the end"
+        )
 
 
 def _check_wait_for_lsn_version(p: ReadConsistency, version: str) -> list[str]:

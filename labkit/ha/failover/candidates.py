@@ -34,7 +34,7 @@ from labkit.ha.failover import rules
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.rules import FailoverSafetyRule, UnreplicatedWal
 from labkit.ha.failover.rules import SurveyedReplica as SurveyedReplica
-from labkit.results.schema import CandidateRow
+from labkit.results.schema import PromotionCandidateRecord
 
 PATRONI_MAX_LAG_BYTES = MIB
 PG_AUTO_FAILOVER_MAX_LAG_BYTES = 16 * MIB
@@ -69,11 +69,11 @@ class PromotionDecision:
     unconfirmed: UnreplicatedWal | None = None
     unproven: str = ""
 
-    def tabulate_candidates(self) -> list[CandidateRow]:
+    def tabulate_candidates(self) -> list[PromotionCandidateRecord]:
         """Return one row per survivor: its LSNs, its lag, and the managers that would choose it."""
         best = max((survivor.highest_lsn for survivor in self.survivors if not survivor.stray), default=0)
         return [
-            CandidateRow(
+            PromotionCandidateRecord(
                 node=s.name,
                 answers=s.answers,
                 received=s.received,

@@ -40,11 +40,11 @@ class FollowingReplicas:
         self.left_behind: dict[str, ClusterError] = {}
 
     @property
-    def able_to_follow(self) -> list[str]:
+    def eligible_replica_names(self) -> list[str]:
         """Return the replicas that can follow the new primary, and so can serve as synchronous standbys."""
         return [name for name in self._names if name not in self.left_behind]
 
-    def describe_left_behind(self) -> dict[str, str]:
+    def describe_excluded_replicas(self) -> dict[str, str]:
         return {name: str(error) for name, error in self.left_behind.items()}
 
     def exclude_replicas_unable_to_follow(self, survivors: Sequence[SurveyedReplica], new: Node) -> None:
@@ -75,13 +75,13 @@ class FollowingReplicas:
         # acknowledge commits that it has not received.
         excluded = {*divergence.read_diverged_nodes(self._cluster), *self._need_rejoin}
         for name in [
-            *self.able_to_follow,
+            *self.eligible_replica_names,
             *(name for name in self._names if name in self.left_behind.keys() - excluded),
         ]:
             with self._exclude_replica_on_error(name, new) as (node, session):
                 node.repoint_without_waiting(new, session, source)
         deadline = time.monotonic() + deadline_s
-        for name in self.able_to_follow:
+        for name in self.eligible_replica_names:
             # Give each replica at least a second, even if an earlier replica has used up the deadline.
             left_s = max(1.0, deadline - time.monotonic())
             with self._exclude_replica_on_error(name, new, left_s) as (node, session):

@@ -174,7 +174,7 @@ class FailoverTrialRecorder:
     ) -> dict[str, Any]:
         """Store the rows read from each node, check which writes survived, and return the trial's results.
 
-        The results are the fields of an `AuditedBlock`. Call `stop_writers` first.
+        The results are the fields of an `FailoverBlockBase`. Call `stop_writers` first.
         """
         result = load.result
         assert result is not None

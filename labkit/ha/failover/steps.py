@@ -251,7 +251,7 @@ class FailoverSteps:
             for name, crash in crashed.items():
                 rejoin = self.cluster.make_remedy("rejoin", "brings it back", node=name)
                 self.left_behind[name] = ClusterError(crash.reason, node=name, remedy=[*crash.remedies, rejoin])
-            details |= {"node": new.name, "left_behind": self._followers.describe_left_behind()}
+            details |= {"node": new.name, "left_behind": self._followers.describe_excluded_replicas()}
         return new
 
     def repair(self) -> dict[str, str | None]:
@@ -288,9 +288,9 @@ class FailoverSteps:
         """
         with self._track_step(failover_steps.REPOINT) as details:
             new = self._require_chosen_replica()
-            expected_followers = len(self._followers.able_to_follow)
+            expected_followers = len(self._followers.eligible_replica_names)
             self._followers.repoint(new, self.policy.deadline_s)
-            followers = self._followers.able_to_follow
+            followers = self._followers.eligible_replica_names
             # Reset the standby settings: they would apply again after a demotion, and in base backups of this node.
             standby_settings = ("primary_conninfo", "primary_slot_name", surviving_replicas.APPLY_DELAY_SETTING)
             sql.alter_system_and_reload(self._get_session(new), dict.fromkeys(standby_settings))
@@ -299,7 +299,7 @@ class FailoverSteps:
                 sync_settings = sync_replication.build_node_settings(quorum, self._order_sync_standby_names())
                 sql.alter_system_and_reload(self._get_session(new), sync_settings)
             self.weakened = rules.describe_weakened_sync(self._require_sync_setting(), quorum)
-            details |= {"followers": followers, "left_behind": self._followers.describe_left_behind()}
+            details |= {"followers": followers, "left_behind": self._followers.describe_excluded_replicas()}
         progress_journal.remove_failover_progress(self.cluster)
         return followers
 
@@ -465,7 +465,7 @@ class FailoverSteps:
         """Return the names for the new primary's synchronous_standby_names, with the available replicas first."""
         return rules.order_sync_standby_names(
             (n.name for n in self.cluster.nodes if n is not self._require_chosen_replica()),
-            self._followers.able_to_follow,
+            self._followers.eligible_replica_names,
         )
 
     def _choose_sync_setting(self, *, hold_writes: bool) -> SyncReplicationSetting:
@@ -475,7 +475,7 @@ class FailoverSteps:
         """
         followers = 0
         if hold_writes:
-            followers = len(self._followers.able_to_follow) + (
+            followers = len(self._followers.eligible_replica_names) + (
                 self.policy.old_returns or self._has_old_primary_rejoined()
             )
         return rules.cap_sync_setting(self._require_sync_setting(), followers)

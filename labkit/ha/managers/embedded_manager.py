@@ -148,7 +148,7 @@ class EmbeddedManager(ABC, Generic[C]):
             dcs_mismatch: stored.stores != spec.stores,
             f"it has {'' if stored.links else 'no '}relays between its nodes": stored.links != spec.links,
             "its servers have different settings": is_fixed_size
-            and manager_record.read_cluster_state(cluster.name).settings != settings,
+            and manager_record.read_embedded_provider_state(cluster.name).settings != settings,
         }
         if reasons := [reason for reason, differs in differences.items() if differs]:
             remedies = [

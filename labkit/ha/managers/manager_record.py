@@ -79,7 +79,7 @@ def delete(name: str) -> None:
     _get_record_path(name).unlink(missing_ok=True)
 
 
-def read_cluster_state(name: str) -> state.ClusterState:
+def read_embedded_provider_state(name: str) -> state.ClusterState:
     """Return the embedded provider's state of an existing cluster. Raises ClusterError if the state file is corrupt."""
     cluster_state = state.read_cluster_state(paths.clusters_folder(), name)
     assert cluster_state is not None

@@ -22,9 +22,9 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import local_ports
 from labkit.errors import ClusterError
-from labkit.ha import cluster_leases
+from labkit.ha import cluster_for_run
 from labkit.ha.temporary.cluster import TemporaryCluster
-from labkit.ha.temporary.snapshot import BackgroundDeletionFolder
+from labkit.ha.temporary.data_directory_snapshots import BackgroundDeletionFolder
 
 DEFAULT_SETTINGS = {
     # Keep PostgreSQL's default, `on`, so that a killed server loses no acknowledged commit.
@@ -54,10 +54,10 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
     Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
     machine cannot run servers.
     """
-    name, all_settings = cluster_leases.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
+    name, all_settings = cluster_for_run.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
     startup_checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
     frozen_time.use_real_time()
-    with _reserve_ports(replicas + 2) as ports, cluster_leases.reserve_temporary_cluster(EMBEDDED.name, name):
+    with _reserve_ports(replicas + 2) as ports, cluster_for_run.reserve_temporary_cluster(EMBEDDED.name, name):
         log.info("making cluster %s", name)
         created = EmbeddedProvider().up(ClusterSpec(name, replicas, ports[1], all_settings))
         passwords.update(state.read_passwords(paths.clusters_folder(), name).values())

@@ -310,7 +310,7 @@ def _unwrap_syslog(items: Iterable[LogItem]) -> Iterator[LogFragment | JsonLogRe
 
 
 def reassemble_messages(fragments: Iterable[LogFragment | JsonLogRecord]) -> Iterator[LogItem]:
-    """Yield the origin and the lines of each message, in the order in which the messages began."""
+    """Join log fragments into whole messages. Yield the origin and lines of each, ordered by first fragment."""
     pending: OrderedDict[int, _PendingMessage] = OrderedDict()
     keys: dict[int, tuple[MessageOrigin, str]] = {}
     latest: dict[tuple[MessageOrigin, str], _PendingMessage] = {}

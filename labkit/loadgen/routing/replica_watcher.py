@@ -43,7 +43,7 @@ def select_eligible_replicas(
 def watch_replicas(
     nodes: Sequence[Node], replicas: Sequence[Node], path: Path, max_lag_bytes: int | None
 ) -> Iterator[None]:
-    """During the with-block, keep an up-to-date list of the replicas that a load may use in the file `path`.
+    """During the with-block, keep the file `path` updated with the replicas that may receive requests.
 
     A replica gets no requests while it has not responded for half a second, or lags by more than `max_lag_bytes`. With
     `max_lag_bytes=None`, lag is ignored.

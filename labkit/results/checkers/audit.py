@@ -25,12 +25,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.results import client_write_log
 from labkit.results.layout import View
-from labkit.results.schema import SQLSTATE_LABKIT_KILLED, ManagedFailoverBlock, TrialBlock, Verdict
+from labkit.results.schema import SQLSTATE_LABKIT_KILLED, BuiltinFailoverBlock, ManagedFailoverBlock, Verdict
 from labkit.results.schema.base import TruthyVerdictString
 from labkit.results.store import Run
 
@@ -41,7 +40,6 @@ Keys = np.ndarray[Any, np.dtype[np.int64]]
 DEFECT_CLASSES = ("lost", "contradicted", "duplicated", "unexpected")
 
 
-@deprecation.accept_legacy_members(acknowledged="acknowledged_count")
 @dataclass(frozen=True)
 class DataLossAudit:
     """An audit's result: the verdict, its reason, and the sorted keys of the rows in each class (kept, lost, …)."""
@@ -68,7 +66,7 @@ class DataLossAudit:
         return {name: len(getattr(self, name)) if self.was_read else None for name in ROW_CLASSES}
 
     @property
-    def acknowledged_count(self) -> int | None:
+    def acknowledged(self) -> int | None:
         """The number of acknowledged rows; None if nothing was read back."""
         return len(self.kept) + len(self.lost) if self.was_read else None
 
@@ -154,8 +152,10 @@ def audit_run(run: Run, block: int | None = None) -> DataLossAudit:
     return audit_writes(writes, present, min((trial.read_ns for trial in trials), default=None))
 
 
-def _select_trials(run: Run, block: int | None) -> list[TrialBlock | ManagedFailoverBlock]:
-    return [b for b in run.blocks if isinstance(b, TrialBlock | ManagedFailoverBlock) and block in (None, b.block)]
+def _select_trials(run: Run, block: int | None) -> list[BuiltinFailoverBlock | ManagedFailoverBlock]:
+    return [
+        b for b in run.blocks if isinstance(b, BuiltinFailoverBlock | ManagedFailoverBlock) and block in (None, b.block)
+    ]
 
 
 def count_transactions_without_outcome(run: Run) -> int:
@@ -178,8 +178,8 @@ def read_present_keys(run: Run, view: View, block: int | None = None) -> Keys | 
 def tabulate_lost_rows(run: Run, audit: DataLossAudit, block: int | None = None) -> pd.DataFrame:
     """Return one row per lost key, with its node and when it was sent (intent_ms) and acknowledged (acknowledged_ms).
 
-    Times count from the start of the run. If the failed primary's own rows were read, the frame also has xid,
-    commit_lsn and commit_utc.
+    Times count from the start of the run. If the old primary was inspected for unreplicated rows, the frame also has
+    xid, commit_lsn and commit_utc.
     """
     import pandas as pd  # imported late: the playground uses this module and does not need pandas
 

@@ -38,10 +38,10 @@ from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.results.checkers import session_guarantees
 from labkit.results.checkers.session_guarantees import Int64Array, SessionOperations, StaleReads
 from labkit.results.schema import (
+    AnomalyExampleOperation,
     AnomalySummary,
     ConsistencyBlock,
     ConsistencyResult,
-    ExampleOperation,
     NodeAvailabilityInterval,
     ReadsAfterWrite,
 )
@@ -58,7 +58,7 @@ Versions = np.ndarray[Any, np.dtype[np.int32]]
 
 
 @dataclass(frozen=True)
-class SnapshotConflicts:
+class LongForkPairs:
     """The pairs of snapshots that contradict each other (long forks), as two parallel arrays of indices.
 
     `by[i]` is the first snapshot that was found to contradict `snapshots[i]`.
@@ -68,7 +68,7 @@ class SnapshotConflicts:
     by: Int64Array
 
 
-def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotConflicts:
+def find_long_fork_pairs(versions: Versions, node: Int64Array) -> LongForkPairs:
     """Find the snapshots that contradict another one: each of the two has a write that the other lacks.
 
     `versions` has a row per snapshot and a column per register. `node` numbers the node on which each snapshot was
@@ -88,7 +88,7 @@ def find_snapshot_conflicts(versions: Versions, node: Int64Array) -> SnapshotCon
         conflicting = np.flatnonzero((newer_from > older_until) & (first_conflict < 0))
         first_conflict[conflicting] = chain[older_until[conflicting]]
     snapshots = np.flatnonzero(first_conflict >= 0)
-    return SnapshotConflicts(snapshots, first_conflict[snapshots])
+    return LongForkPairs(snapshots, first_conflict[snapshots])
 
 
 def split_into_ordered_snapshot_chains(versions: Versions, node: Int64Array) -> Iterator[Int64Array]:
@@ -140,7 +140,7 @@ def check_block_consistency(
     """
     sessions = run.table("sessions", block=number)
     snapshots = run.table("snapshots", block=number) if run.has_table("snapshots", number) else None
-    return check_row_consistency(
+    return find_read_anomalies(
         sessions,
         snapshots,
         measured_span_ns=measured_span_ns,
@@ -150,7 +150,7 @@ def check_block_consistency(
     )
 
 
-def check_row_consistency(
+def find_read_anomalies(
     sessions: pd.DataFrame,
     snapshots: pd.DataFrame | None,
     *,
@@ -295,10 +295,12 @@ def _build_histogram(values: np.ndarray[Any, Any], bounds: np.ndarray[Any, Any])
     return [(float(bounds[bucket]), int(count)) for bucket, count in zip(buckets, counts, strict=True)]
 
 
-def _build_example_operations(rows: set[int], ops: SessionOperations, node: pd.Series[Any]) -> list[ExampleOperation]:
+def _build_example_operations(
+    rows: set[int], ops: SessionOperations, node: pd.Series[Any]
+) -> list[AnomalyExampleOperation]:
     """Return the operations that illustrate an anomaly, oldest first. `rows` are row numbers in `sessions`."""
     return [
-        ExampleOperation(
+        AnomalyExampleOperation(
             who=f"session {ops.session[row]}",
             did="wrote" if ops.is_write[row] else "read",
             node=str(node.iloc[row]),
@@ -318,7 +320,7 @@ def _summarize_long_forks(
         return AnomalySummary(anomaly="long-fork", chances=0, count=0)
     versions = np.stack(snapshots["versions"].to_list()).astype(np.int32, copy=False)
     snapshot_node = snapshots["node"].astype("category")
-    conflicts = find_snapshot_conflicts(versions, np.asarray(snapshot_node.cat.codes, np.int64))
+    conflicts = find_long_fork_pairs(versions, np.asarray(snapshot_node.cat.codes, np.int64))
     summary = AnomalySummary(anomaly="long-fork", chances=len(snapshots), count=len(conflicts.snapshots))
     if not summary.count:
         return summary
@@ -333,7 +335,7 @@ def _summarize_long_forks(
         for row in ops.find_write(register, versions[snapshot][register])
     }
     reads = [
-        ExampleOperation(
+        AnomalyExampleOperation(
             who=f"observer {snapshots['observer'].iloc[snapshot]}",
             did="read",
             node=str(snapshot_node.iloc[snapshot]),

@@ -180,6 +180,6 @@ def find_blocks_with_cpu_interference(usages: Sequence[tuple[Block, HostCpu]]) -
         average = group[0][1] if len(group) == 1 else compute_average_usage(weighted)
         for block, _ in group:
             by_block[block.block] = (
-                average.has_interference_and_is_saturated if block.is_timeout_bound else average.has_interference
+                average.has_interference_and_is_saturated if block.depends_on_timeouts else average.has_interference
             )
     return by_block

@@ -2,7 +2,7 @@
 
 A field's name is its JSON key. An unset field is not written, and an unknown field from a newer labkit is kept.
 
-Import the models from this package, except the events and `Answer`, which come from their own modules.
+Import the models from this package, except the events and those in answer.py, which come from their own modules.
 """
 
 # ruff: noqa: F403

@@ -44,7 +44,7 @@ class Caveat(StoredModel):
     """A warning that a run's conclusion may be unreliable."""
 
     phrase: str  # the warning, without a full stop
-    tag: str  # two or three words for the list of runs, such as `shared CPU`
+    tag: str  # a short label that `labkit runs` shows, such as `shared CPU`
 
 
 class FollowUp(StoredModel):

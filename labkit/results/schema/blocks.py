@@ -87,7 +87,7 @@ class Block(StoredModel):
         return ""
 
     @property
-    def is_timeout_bound(self) -> bool:
+    def depends_on_timeouts(self) -> bool:
         """Whether the result depends on timeouts rather than on CPU speed.
 
         Other programs can affect such a block's result only if the CPU is saturated.
@@ -377,7 +377,7 @@ class SurvivingNodeState(StoredModel):
     stray: bool = False  # whether the node's WAL has diverged from the primary's history
 
 
-class CandidateRow(StoredModel):
+class PromotionCandidateRecord(StoredModel):
     """One node in the table from which a failover picks the node to promote. LSNs are integers, or None if unknown."""
 
     node: str
@@ -393,7 +393,7 @@ class CandidateRow(StoredModel):
 
 
 class AuditRowCounts(StoredModel):
-    """The number of written rows that were kept, lost and so on; labkit.results.checkers.audit defines the classes."""
+    """Row counts for each outcome of the data-loss audit. labkit.results.checkers.audit defines the outcomes."""
 
     kept: int
     lost: int
@@ -410,7 +410,7 @@ class AuditRowCounts(StoredModel):
         return self.contradicted + self.duplicated + self.unexpected
 
 
-class AuditedBlock(Block, ReplicationFields, Outage):
+class FailoverBlockBase(Block, ReplicationFields, Outage):
     """The fields common to all failover trials: the write load, the injected fault, and the data-loss audit.
 
     Times are ns since the run started.
@@ -421,7 +421,7 @@ class AuditedBlock(Block, ReplicationFields, Outage):
     old: str  # the primary at the time of the fault
     new: str | None  # the primary at the end of the trial; None: there was none
     fault_ns: int
-    signalled_ms: float | None = None  # how long it took to send the signal to all of the primary's processes
+    signalled_ms: float | None = None  # how long it took to signal all of the primary's processes, if known
     from_ns: int  # when the writers started
     to_ns: int  # when the writers stopped
     cut_off: int = 0  # transactions without an outcome, because their generator was killed
@@ -441,12 +441,12 @@ class AuditedBlock(Block, ReplicationFields, Outage):
         return self.from_ns, self.fault_ns
 
 
-class TrialBlock(AuditedBlock):
+class BuiltinFailoverBlock(FailoverBlockBase):
     """One trial of failover or durability-matrix, in which the primary is lost."""
 
     new: str  # the promoted node
     counts: AuditRowCounts
-    decision: list[CandidateRow]
+    decision: list[PromotionCandidateRecord]
     choices: dict[str, str | None]  # failover manager -> the node that it would promote; None: it would refuse
     overridden: list[str]  # the safety checks that failed, and were overridden with accept_data_loss
     times: dict[str, int]  # the end time of each step, under the key `<step>_ns`

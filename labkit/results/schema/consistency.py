@@ -13,7 +13,7 @@ from labkit.results.schema.base import ReplicationMode, StoredModel
 from labkit.results.schema.blocks import Block
 
 
-class ExampleOperation(StoredModel):
+class AnomalyExampleOperation(StoredModel):
     """One operation in the example of an anomaly: a session's or observer's read or write, with its node and time."""
 
     who: str  # a session or an observer, such as "session 12"
@@ -36,7 +36,7 @@ class AnomalySummary(StoredModel):
     versions: dict[int, int] = {}  # how many versions a read was behind -> the number of such reads
     ms: dict[float, int] = {}  # age in ms of the version that a read missed -> the number of such reads
     worst_ms: float | None = None  # the greatest age of a missed version; None: nothing was missed
-    witness: list[ExampleOperation] = []  # the operations of one example of the anomaly, oldest first
+    witness: list[AnomalyExampleOperation] = []  # the operations of one example of the anomaly, oldest first
 
 
 class ReadsAfterWrite(StoredModel):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from labkit._internal import names
 from labkit.results.schema.base import StoredModel
-from labkit.results.schema.blocks import AuditedBlock
+from labkit.results.schema.blocks import FailoverBlockBase
 
 
 class PhaseReached(StoredModel):
@@ -79,7 +79,7 @@ class SplitBrain(StoredModel):
     survived: dict[str, int] | None  # node -> its acknowledged rows that the final primary has; None: not read back
 
 
-class ManagedFailoverBlock(AuditedBlock):
+class ManagedFailoverBlock(FailoverBlockBase):
     """One trial on a cluster that a failover manager, such as Patroni, controls.
 
     `rto_ms` is the longest time after the fault in which no node acknowledged a row. This gap lasts from
@@ -100,7 +100,7 @@ class ManagedFailoverBlock(AuditedBlock):
     by_itself: bool | None = None  # whether the old primary rejoined without labkit's help; None: not checked
 
     @property
-    def is_timeout_bound(self) -> bool:
+    def depends_on_timeouts(self) -> bool:
         """Always true: the result depends on the manager's timeouts rather than on CPU speed."""
         return True
 

@@ -56,7 +56,7 @@ class RouteBlock(LoadBlock):
         return self.trouble is None and super().counts_in_results
 
     @property
-    def is_timeout_bound(self) -> bool:
+    def depends_on_timeouts(self) -> bool:
         """True for fault trials, whose results depend on detection timeouts rather than on CPU speed."""
         return self.trouble is not None
 

@@ -15,11 +15,11 @@ from labkit.results.schema.answer import Answer
 from labkit.results.schema.base import ReplicationMode, Status, StoredModel
 from labkit.results.schema.blocks import (
     Block,
+    BuiltinFailoverBlock,
     LoadBlock,
     PromotionAttemptBlock,
     QuorumCommitBlock,
     StreamingReplicationBlock,
-    TrialBlock,
 )
 from labkit.results.schema.consistency import ConsistencyBlock
 from labkit.results.schema.imported import IMPORTED, ImportedBlock
@@ -330,8 +330,8 @@ BLOCK_CLASSES: dict[str, type[Block]] = {
     "service": LoadBlock,
     "routing": RouteBlock,
     "quorum-commit": QuorumCommitBlock,
-    "failover": TrialBlock,
-    "durability-matrix": TrialBlock,
+    "failover": BuiltinFailoverBlock,
+    "durability-matrix": BuiltinFailoverBlock,
     "promotion-crash": PromotionAttemptBlock,
     "managed-failover": ManagedFailoverBlock,
     # end of generated

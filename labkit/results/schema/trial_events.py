@@ -12,7 +12,7 @@ from labkit._internal.lsn import format_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import ASYNC, SyncCommitLevel, SyncReplicationSetting
 from labkit.results.schema.base import VERDICT_DESCRIPTIONS, ReplicationMode, Verdict
-from labkit.results.schema.blocks import CandidateRow, SurvivingNodeState
+from labkit.results.schema.blocks import PromotionCandidateRecord, SurvivingNodeState
 from labkit.results.schema.events import TrialEvent
 
 
@@ -21,7 +21,7 @@ class StepEvent(TrialEvent):
 
     caption: ClassVar[str] = ""  # the default result of `label()`
     mark: ClassVar[str] = ""  # the event's label in the outage chart; empty if the chart omits the event
-    # Some events are not stored in events.jsonl. For those, this names the TrialBlock field with the event's time.
+    # Some events are not stored in events.jsonl. For those, this names the block field with the event's time.
     time_field: ClassVar[str] = ""
 
     def label(self) -> str:
@@ -128,7 +128,7 @@ class CandidateChosen(StepCompleted):
 
     kind: str = "decide"
     chosen: str
-    table: list[CandidateRow] = []
+    table: list[PromotionCandidateRecord] = []
     choices: dict[str, str | None] = {}  # failover manager -> the node that it would promote
     refusals: list[str] = []  # the safety checks that failed, and were overridden with accept_data_loss
     loss: str = ""  # describes the data that only the old primary has; empty if none, or unknown
@@ -196,7 +196,7 @@ class CandidatePromoted(StepCompleted):
 
 
 class SettingsRepaired(StepCompleted):
-    """The new primary's synchronous replication settings were adjusted to the replicas that are left."""
+    """The new primary's synchronous replication settings were adjusted, so that commits do not hang."""
 
     kind: str = "repair"
     settings: dict[str, str | None]  # setting -> its new value; None: the setting was reset
@@ -249,7 +249,7 @@ class StepFailed(StepEvent):
     """A failover step was refused or failed. The event includes the step's results up to that point."""
 
     problem: str
-    table: list[CandidateRow] = []
+    table: list[PromotionCandidateRecord] = []
 
     def describe(self) -> str:
         return f"failed: {self.problem.splitlines()[0]}"

@@ -25,7 +25,7 @@ from labkit.experiments.durability_matrix.findings import summarize_by_mode_leve
 from labkit.experiments.failover import findings as failover
 from labkit.experiments.managed_failover import findings as managed
 from labkit.experiments.quorum_commit import findings as quorum_commit
-from labkit.results.schema.blocks import TrialBlock
+from labkit.results.schema.blocks import BuiltinFailoverBlock
 from labkit.results.store import Run
 
 _LATENCY_TOLERANCE = 1.25
@@ -35,7 +35,7 @@ _PHASE_END_COLUMNS = ["detected_ms", "elected_ms", "promoted_ms", "written_ms"]
 
 
 def _read_outage_bounds_ms(run: Run) -> tuple[float, float]:
-    block = next((block for block in run.blocks if isinstance(block, TrialBlock)), None)
+    block = next((block for block in run.blocks if isinstance(block, BuiltinFailoverBlock)), None)
     if block is None or block.rto_ms is None:
         raise build_missing_data_error(run, "an outage that was measured")
     return block.rto_ms, block.rto_ms

@@ -52,7 +52,7 @@ class ClusterExerciseWorkspace:
 
     @property
     def exercise_to_be_replaced(self) -> str:
-        """The name of the other exercise whose cluster `start` would delete, or "" if there is none."""
+        """The name of the other exercise whose cluster `recreate_cluster` would delete, or "" if there is none."""
         return active.name if (active := ClusterExerciseWorkspace._active) and not self.is_started else ""
 
     def recreate_cluster(self) -> None:

@@ -29,7 +29,7 @@ _MAX_CLOCK_STEP_S = 2.0
 
 
 class IdleTimer:
-    """Measures how long no browser page has shown the playground. Time in which the laptop slept is not counted."""
+    """Measures the time since a browser last had the playground open. A system suspend does not count."""
 
     def __init__(self) -> None:
         self.was_opened = False

@@ -33,7 +33,7 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
         return spec
 
     def build_managed_cluster(self, cluster: Cluster, stored: ManagerRecord) -> BuiltinCluster:
-        folder = manager_record.read_cluster_state(cluster.name).servers
+        folder = manager_record.read_embedded_provider_state(cluster.name).servers
         return BuiltinCluster(cluster, folder, control.find_relays(folder) if stored.links else None)
 
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:
@@ -46,7 +46,7 @@ class BuiltinManager(EmbeddedManager[BuiltinCluster]):
         """Start the cluster's TCP relays, its servers and the failover watcher, unless they are already running."""
         record_changed = stored != manager_record.read(cluster.name)
         manager_record.write(cluster.name, stored)  # the watcher reads its timings from this record
-        cluster_state, embedded = manager_record.read_cluster_state(cluster.name), EmbeddedProvider()
+        cluster_state, embedded = manager_record.read_embedded_provider_state(cluster.name), EmbeddedProvider()
         embedded.reassign_taken_ports(cluster_state, ClusterSpec(cluster.name))
         ports = {node.name: node.port for node in cluster_state.nodes}
         if ports_changed := any(ports[node.name] != node.port for node in cluster.nodes):

@@ -61,7 +61,7 @@ class PatroniDeployment:
     """All processes of one Patroni cluster, running or not. `cluster` comes from the embedded provider."""
 
     def __init__(self, cluster: Cluster, stored: ManagerRecord) -> None:
-        self.record, self.folder = stored, manager_record.read_cluster_state(cluster.name).servers
+        self.record, self.folder = stored, manager_record.read_embedded_provider_state(cluster.name).servers
         self._passwords = state.read_passwords(paths.clusters_folder(), cluster.name)
         self._relays = control.find_relays(self.folder) if stored.links else None
         rest = {node.name: stored.ports[f"{node.name}.rest"] for node in cluster.nodes}

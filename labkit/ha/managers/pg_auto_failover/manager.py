@@ -79,7 +79,7 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         }
 
     def build_managed_cluster(self, cluster: Cluster, stored: ManagerRecord) -> PgAutoFailoverCluster:
-        cluster_state = manager_record.read_cluster_state(cluster.name)
+        cluster_state = manager_record.read_embedded_provider_state(cluster.name)
         user = server_account.choose_server_account()
         relays = control.find_relays(cluster_state.servers) if stored.links else None
         program = shutil.which(PROGRAM) or PROGRAM
@@ -96,7 +96,10 @@ class PgAutoFailoverManager(EmbeddedManager[PgAutoFailoverCluster]):
         Raises BadInput if pg_auto_failover does not support that setting, and ClusterError or WaitTimeout if it cannot
         be applied.
         """
-        cluster_state, user = manager_record.read_cluster_state(cluster.name), server_account.choose_server_account()
+        cluster_state, user = (
+            manager_record.read_embedded_provider_state(cluster.name),
+            server_account.choose_server_account(),
+        )
         primary = cluster.primary()
         replicas = [node for node in cluster.nodes if node is not primary]
         with primary.session() as connection:

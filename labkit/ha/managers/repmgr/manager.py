@@ -69,7 +69,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         )
 
     def build_managed_cluster(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
-        cluster_state = manager_record.read_cluster_state(cluster.name)
+        cluster_state = manager_record.read_embedded_provider_state(cluster.name)
         user = server_account.choose_server_account()
         controls = {}
         relays = control.find_relays(cluster_state.servers) if stored.links else None
@@ -94,7 +94,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
 
     def roll_back_adoption(self, cluster: Cluster, stored: ManagerRecord) -> None:  # noqa: ARG002
         """Remove repmgr's processes, database and slots, and restore labkit's own replication settings."""
-        background_agents.kill_all_agents(manager_record.read_cluster_state(cluster.name).servers)
+        background_agents.kill_all_agents(manager_record.read_embedded_provider_state(cluster.name).servers)
         unmanaged = EmbeddedProvider().find(cluster.name)
         assert unmanaged is not None
         stopped = [
@@ -121,7 +121,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
     def _start_relays(self, cluster: Cluster, stored: ManagerRecord) -> RepmgrCluster:
         """Start the cluster's TCP relays, if it has any, and return the cluster as a RepmgrCluster."""
         if stored.links:
-            cluster_state = manager_record.read_cluster_state(cluster.name)
+            cluster_state = manager_record.read_embedded_provider_state(cluster.name)
             control.start_relays(cluster_state.servers, {node.name: node.port for node in cluster_state.nodes})
         return self.build_managed_cluster(cluster, stored)
 

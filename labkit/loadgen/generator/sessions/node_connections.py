@@ -14,7 +14,7 @@ from labkit._internal.lsn import format_lsn
 from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
-from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.sessions.spec import SessionLoadSpec
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 from labkit.loadgen.service.pool import CONNECT_ERRORS
@@ -113,7 +113,7 @@ class NodeConnections:
         if self._nodes.replay_lsns[replica] >= lsn:
             return True
         try:
-            (replay_lsn,) = await self.fetch_row(replica, registers.SELECT_REPLAY_LSN)
+            (replay_lsn,) = await self.fetch_row(replica, register_table.SELECT_REPLAY_LSN)
         except (NotConnected, *CONNECT_ERRORS):
             return False
         self.record_replay_lsn(replica, replay_lsn or 0)
@@ -173,7 +173,7 @@ class NodeConnections:
                 prepared = await self._connections[node].prepare(statement, timeout=timeout_s)
                 self._prepared[node][statement] = prepared
             row: Sequence[Any] | None = await prepared.fetchrow(*arguments, timeout=timeout_s)
-        if self._warned and statement is registers.WRITE:
+        if self._warned and statement is register_table.WRITE:
             raise LocalOnlyCommit
         return row or ()
 

@@ -22,7 +22,7 @@ from labkit.clusters.wal import find_last_record_end
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.records import FAIL, OK, UNKNOWN, RowBuffer
-from labkit.loadgen.generator.sessions import registers
+from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.sessions.node_connections import (
     NodeConnections,
     NodeTracker,
@@ -183,7 +183,7 @@ class Session:
         if outcome == OK:
             node, _, outcome = await self._query_with_retry(
                 self._pick_primary,
-                lambda node: self.connections.fetch_row(node, registers.WRITE, key, version),
+                lambda node: self.connections.fetch_row(node, register_table.WRITE, key, version),
                 no_response=UNKNOWN,
             )
         end_ns, epoch_ns = time.monotonic_ns(), self._state.epoch_ns
@@ -196,7 +196,7 @@ class Session:
             self._routing_state.record_write(0)
             return
         _, lsn_row, _ = await self._query_with_retry(
-            self._pick_primary, lambda node: self.connections.fetch_row(node, registers.SELECT_WAL_INSERT_LSN)
+            self._pick_primary, lambda node: self.connections.fetch_row(node, register_table.SELECT_WAL_INSERT_LSN)
         )
         self._routing_state.record_write(find_last_record_end(lsn_row[0]) if lsn_row else routing.UNKNOWN_LSN)
 
@@ -209,7 +209,9 @@ class Session:
         if await self._think_and_check_end():
             return None
         start_ns = time.monotonic_ns()
-        statement = registers.READ_WITH_LSN if self._uses_lsn_tokens and not self._script_runner else registers.READ
+        statement = (
+            register_table.READ_WITH_LSN if self._uses_lsn_tokens and not self._script_runner else register_table.READ
+        )
         node, row, outcome = await self._query_with_retry(
             lambda: self._route_read(self._routing_state), lambda node: self.connections.fetch_row(node, statement, key)
         )
@@ -245,7 +247,7 @@ class Session:
             await runner.run(node, "reads")
             if not self._uses_lsn_tokens:
                 return (), OK
-            return await self.connections.fetch_row(node, registers.SELECT_CURRENT_LSN), OK
+            return await self.connections.fetch_row(node, register_table.SELECT_CURRENT_LSN), OK
         except (NotConnected, ScriptFailed, *CONNECT_ERRORS) as error:
             self._state.record_error(error, self._nodes.names[node])
             return (), FAIL
@@ -315,7 +317,7 @@ class RegisterSnapshotObserver:
             await self._state.sleep_unless_stopped(self._think_s)
             start_ns = time.monotonic_ns()
             try:
-                (versions,) = await self.connections.fetch_row(self.node, registers.READ_SHARED, self._registers)
+                (versions,) = await self.connections.fetch_row(self.node, register_table.READ_SHARED, self._registers)
             except (NotConnected, *CONNECT_ERRORS):
                 await wait_for_condition(
                     lambda: not self._nodes.is_unreachable(self.node) or self._state.has_load_ended, 0.05

@@ -89,7 +89,9 @@ _ALREADY_EXISTS: Final = ("42P06", "42P07", "42710", "42723")
 
 
 def run_setup(script: Script, primary: Node, *, owned: bool, embedded: bool = False) -> None:
-    """Run a setup file on the primary, grant the application user access on labkit's own servers, and run ANALYZE.
+    """Run a setup file on the primary, and ANALYZE the tables that it creates.
+
+    On labkit's own servers, also grant the application user access to the tables, and VACUUM the whole database.
 
     Without ANALYZE here, autovacuum would run it in the middle of the load. `owned` is true for labkit's own servers,
     and `embedded` if they run this machine's PostgreSQL binaries. Raises BadInput, ClusterError.
