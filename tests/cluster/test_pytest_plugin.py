@@ -95,8 +95,9 @@ with labkit.cluster(replicas=0) as cluster:
     if not os.fork():  # it outlives its parent, until the test closes their input
         os.read(0, 1)
         os._exit(0)
-    print((cluster.nodes[0].control.state.data_directory / "postmaster.pid").read_text().splitlines()[6].split()[1],
-    flush=True) input()
+    pid_file = cluster.nodes[0].control.state.data_directory / "postmaster.pid"
+    print(pid_file.read_text().splitlines()[6].split()[1], flush=True)
+    input()
 """
 
 
