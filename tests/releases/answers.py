@@ -81,7 +81,7 @@ def invoke(line: str) -> tuple[int, Any]:
     if line.startswith("labkit failover"):
         labkit.up(CLUSTER, 1).node("pg1").control.kill()
     with (
-        mock.patch.object(catalogue, "report", lambda run, _: run.page),
+        mock.patch.object(catalogue, "report", lambda run, _: run.report_path),
         mock.patch.object(report_commands, "_import_renderer"),
     ):
         done = CliRunner().invoke(cli.main, shlex.split(line)[1:], prog_name="labkit")
