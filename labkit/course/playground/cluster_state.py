@@ -140,7 +140,7 @@ class ClusterState:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether one primary is taking orders and both replicas are caught up."""
+        """Whether writes are being committed, no node is rejoining, and both replicas are caught up."""
         caught_up = [server for server in self.streaming_replicas if server.lacks <= _MAX_ORDERS_IN_FLIGHT]
         return not self.rejoining and len(caught_up) == len(self.servers) - 1 and self.writers.per_s > 0
 

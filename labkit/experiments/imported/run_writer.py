@@ -140,8 +140,9 @@ def _compute_metrics_per_slice(rows: pd.DataFrame, edges: IntervalEdgesNs) -> np
 def store_run(
     sides: Mapping[str, RecordingsByRound], tool: str, warmup_s: float = 0.0, left_out: Counter[str] | None = None
 ) -> Run:
-    """Store the recordings as a complete run. The first variant in `sides` is the baseline for the others.
+    """Store the recordings as a complete run.
 
+    `sides` maps the name of each compared configuration to its recordings; the first configuration is the baseline.
     `left_out` counts the log rows that were skipped, by reason. Raises BadInput, in which case no run is left behind.
     """
     original_count = _count_requests(sides)

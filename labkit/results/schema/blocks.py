@@ -454,7 +454,8 @@ class BuiltinFailoverBlock(FailoverBlockBase):
     lost_late: int | None = None  # lost rows that were acknowledged after labkit began to kill the primary
     other_lost: int | None = None  # how many rows would have been lost by promoting the other replica
     ghosts: int | None = None  # the number of unreplicated rows on the old primary, if it was inspected
-    rejoined: str | None = None  # how the old primary became a replica: "pg_rewind", "pg_basebackup" or "a copy"
+    # How the old primary became a replica: "pg_rewind", "pg_basebackup", or "a copy" if pg_basebackup is not installed.
+    rejoined: str | None = None
 
     @property
     def comparison_group_key(self) -> str:

@@ -51,7 +51,10 @@ def _compute_pool_wait_bounds(run: Run) -> tuple[float, float]:
 
 
 def _find_cpu_budget_with_speedup(run: Run) -> set[str]:
-    """Return the CPU budget under which the largest cluster was significantly faster than the primary alone."""
+    """Return the CPU budget under which the largest cluster was significantly faster than the primary alone.
+
+    The result is a set of one word: "shared", "limited", "both" or "neither".
+    """
     speedups = cpu_budget.compute_speedups(run)
     largest = speedups[speedups["nodes"] == speedups["nodes"].max()]
     shared = largest["node_cpus"].isna()

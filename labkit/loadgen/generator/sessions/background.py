@@ -35,7 +35,7 @@ def run_background_sessions(
     """Run simulated user sessions with this read policy during the with-block. Raises ClusterError, LoadError."""
     primary = cluster.primary()
     nodes = [primary, *(node for node in cluster.replicas() if node is not primary)]
-    folder = run.path / f".{layout.block_prefix(block)}"  # for the route, stop and ready files of the load
+    folder = run.path / f".{layout.block_prefix(block)}"  # holds the files that control the load process
     folder.mkdir()
     spec = SessionLoadSpec(
         nodes=tuple(Target(node.name, node.own_conninfo("app"), workload.sessions) for node in nodes),
