@@ -39,7 +39,7 @@ from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
 
 MIN_SAMPLES_FOR_INTERVAL = intervals.MIN_ROUNDS  # the minimum number of rounds or runs for a confidence interval
-ARMS = (PRIMARY_ONLY, REPLICAS)  # the default baseline and candidate
+ARMS = (PRIMARY_ONLY, REPLICAS)  # the baseline and candidate of the report whose results `frames.reference` holds
 METRICS = ("requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms", "errors")
 COMPARISON_COLUMNS = [
     "baseline",
