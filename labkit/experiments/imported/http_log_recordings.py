@@ -16,15 +16,19 @@ import pandas as pd
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.imported import log_parsing, parsed_log
 from labkit.experiments.imported.log_parsing import LogColumns
-from labkit.experiments.imported.parsed_log import DEFAULT_WORKLOAD, SECOND_NS, ParsedLog, RequestRecording
+from labkit.experiments.imported.parsed_log import (
+    DEFAULT_WORKLOAD,
+    MIN_PAUSE_GAPS,
+    SECOND_NS,
+    ParsedLog,
+    RequestRecording,
+)
 from labkit.results.schema import SQLSTATE_UNEXPLAINED
 
 Int64Array = npt.NDArray[np.int64]
 _CERTAIN_TEST_GAP_NS = 600 * SECOND_NS
 _LIKELY_TEST_GAP_NS = 30 * SECOND_NS
 _MIN_PAUSE_NS = 2 * SECOND_NS
-_MIN_PAUSE_GAPS = 50
-"""A gap between requests is a pause if it is this many times the mean gap. Random arrivals never leave such a gap."""
 _MIN_PAUSE_SHARE = 0.1
 _MAX_TESTS = 500
 
@@ -104,7 +108,7 @@ def _split_at_pauses(unsplit: RequestRecording, appends: bool) -> list[RequestRe
     steps = np.diff(starts)
     if not (usual_gaps := steps[idle_ns < _MIN_PAUSE_NS + unsplit.tick_ns]).size:
         return [unsplit]
-    is_pause = idle_ns >= max(_MIN_PAUSE_NS + unsplit.tick_ns, _MIN_PAUSE_GAPS * usual_gaps.mean())
+    is_pause = idle_ns >= max(_MIN_PAUSE_NS + unsplit.tick_ns, MIN_PAUSE_GAPS * usual_gaps.mean())
     is_certain, is_likely = (
         is_pause & (idle_ns >= min_ns + unsplit.tick_ns) for min_ns in (_CERTAIN_TEST_GAP_NS, _LIKELY_TEST_GAP_NS)
     )

@@ -16,6 +16,8 @@ from labkit.errors import BadInput
 SECOND_NS = 1_000_000_000
 UNKNOWN_NS = -1
 MAX_REQUESTS = 10_000_000
+MIN_PAUSE_GAPS = 50
+"""A gap between requests is a pause if it is this many times the mean gap. Random arrivals never leave such a gap."""
 DEFAULT_WORKLOAD = "all"
 """The workload name for requests that are not grouped by workload."""
 DEFAULT_VARIANT_NAME = "measured"

@@ -27,6 +27,7 @@ from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.errors import BadInput
 from labkit.experiments.imported.parsed_log import (
     DEFAULT_VARIANT_NAME,
+    MIN_PAUSE_GAPS,
     SECOND_NS,
     UNKNOWN_NS,
     RequestRecording,
@@ -42,8 +43,6 @@ _ROW_GROUP_SIZE = 250_000
 _MAX_DURATION_S = 400 * 86_400
 _MIN_PAUSE_SHARE = 0.1
 """A pause causes a warning only if it exceeds this fraction of the recording's duration."""
-_MIN_PAUSE_GAPS = 50
-"""A gap between requests is a pause if it is this many times the mean gap. Random arrivals never leave such a gap."""
 
 RecordingsByRound = Mapping[int, RequestRecording]
 """One variant's recordings by round number. Round n of one variant is compared with round n of another."""
@@ -258,7 +257,7 @@ def _warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:
     """Return a warning if no request ended for a long time. The pause may be an outage, or a gap between two tests."""
     gaps = np.diff(np.sort(recording.rows["end_ns"].to_numpy()))
     threshold_ns = max(
-        _MIN_PAUSE_SHARE * gaps.sum(), _MIN_PAUSE_GAPS * gaps.sum() / max(len(gaps), 1), SECOND_NS, recording.tick_ns
+        _MIN_PAUSE_SHARE * gaps.sum(), MIN_PAUSE_GAPS * gaps.sum() / max(len(gaps), 1), SECOND_NS, recording.tick_ns
     )
     if not len(gaps) or gaps.max() <= threshold_ns or "requests/s" in recording.unreliable_metrics:
         return []
