@@ -76,8 +76,8 @@ def test_parameters_that_leave_no_supported_trial_are_refused_with_the_reason() 
 
 
 def test_external_manager_needs_attached_servers_excludes_other_managers_and_is_watched_longer() -> None:
-    assert build(manager="external", provider="attach").effective_fault_duration_s > build().effective_fault_duration_s
-    assert build(manager="external", provider="attach", watch_s=7).effective_fault_duration_s == 7
+    assert build(manager="external", provider="attach").effective_watch_s > build().effective_watch_s
+    assert build(manager="external", provider="attach", watch_s=7).effective_watch_s == 7
     combined, provider = refused(manager="external,repmgr")
     assert re.search("^manager: external .*alone", combined)
     assert re.search("^manager: external .*provider attach", provider)

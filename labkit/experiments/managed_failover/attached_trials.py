@@ -78,7 +78,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
         GeneratorPool() as generators,
         Progress("trials", p.trials, "trials")
         if p.fault_command
-        else Progress("watching", p.trials * p.effective_fault_duration_s, "s") as bar,
+        else Progress("watching", p.trials * p.effective_watch_s, "s") as bar,
     ):
         declaration = MANAGER_DECLARATIONS[EXTERNAL_MANAGER]
         run.update(
@@ -102,17 +102,17 @@ def run_attached_trials(p: ManagedFailover) -> Run:
 
 
 def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
-    """Prompt the user to cause the fault, keep writing for a fixed time, and record the trial."""
+    """Prompt the user to cause the fault by hand, keep writing for `effective_watch_s`, and record the trial."""
     p, old = observer.p, observer.old
     observer.keep_writing(p.before_s)
     observer.record_fault(old, SignalTiming(time.monotonic_ns()))
     print_notice(
         f"now: cause the fault that you want to test. {old.name} ({old.host}:{old.port}) is primary; labkit "
-        f"writes to {SCRATCH_TABLE} and watches for {p.effective_fault_duration_s:g} s"
+        f"writes to {SCRATCH_TABLE} and watches for {p.effective_watch_s:g} s"
     )
     observer.keep_writing(
-        p.effective_fault_duration_s,
-        lambda waited_s: bar.update(observer.block * p.effective_fault_duration_s + waited_s),
+        p.effective_watch_s,
+        lambda waited_s: bar.update(observer.block * p.effective_watch_s + waited_s),
     )
     print_notice("done: stopping the writers and reading the rows back")
     observer.run.record_blocks(_stop_and_audit(observer, cluster))

@@ -75,7 +75,7 @@ class TrialCombination:
     drawn="sample_delay_and_seed",
     cells="combinations",
     left_out="skipped_cases",
-    watched_s="effective_fault_duration_s",
+    watched_s="effective_watch_s",
 )
 class ManagedFailover(ServerParameters):
     """Test cluster managers under write load and faults, for outages, lost rows and split brain.
@@ -186,14 +186,15 @@ class ManagedFailover(ServerParameters):
         if self.fault_command:
             trials = format_quantity(self.trials, "trial")
             return f"Next: {trials} with your commands, each as long as your cluster needs."
-        watch_s = self.effective_fault_duration_s
-        return f"Next: write to your servers, prompt you to cause the fault, and watch for {watch_s:g} s."
+        return (
+            f"Next: write to your servers, prompt you to cause the fault, and watch for {self.effective_watch_s:g} s."
+        )
 
     def _list_available_presets(self) -> list[str]:
         return list(dict.fromkeys(preset for name in self.manager for preset in MANAGER_DECLARATIONS[name].presets))
 
     @property
-    def effective_fault_duration_s(self) -> float:
+    def effective_watch_s(self) -> float:
         """The duration of a fault in seconds: the parameter `watch_s`, or a default if `watch_s` is 0.
 
         It applies to faults that leave PostgreSQL running and specify no duration of their own. With

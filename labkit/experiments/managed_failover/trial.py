@@ -187,7 +187,7 @@ class ManagedFailoverTrial(TrialObserver):
         """Keep writing for a fixed time if the primary survives the fault, and otherwise until writes resume."""
         fault = self.cell.fault
         if fault.kind.leaves_postgres_running:
-            self.keep_writing(fault.amount if fault.kind.unit == "s" else self.p.effective_fault_duration_s)
+            self.keep_writing(fault.amount if fault.kind.unit == "s" else self.p.effective_watch_s)
         elif self._wait_for_writes(self.p.outage_s):
             self.keep_writing(self.p.after_s)
 
