@@ -100,7 +100,7 @@ def _guess_encoding(lines: list[bytes]) -> str:
     words = dict.fromkeys(word for line in lines for word in re.findall(rb"[@-\xff]+", line) if not word.isascii())
     sample = b" ".join(list(words)[:_SAMPLE_WORDS])
     # In Latin-script text, non-ASCII bytes are isolated accented letters. In other scripts, such as Cyrillic, they make
-    # up whole words. To tell the two apart, count the non-ASCII bytes in runs of three or more.
+    # up whole words. To distinguish the two, count the non-ASCII bytes in runs of three or more.
     bytes_in_words = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
     non_ascii_bytes = len(re.findall(rb"[\x80-\xff]", sample))
     candidates: tuple[str, ...] = _OTHER_SCRIPTS if 2 * bytes_in_words > non_ascii_bytes else _LATIN

@@ -100,7 +100,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         return ClusterError("stopped", remedy=self.make_remedy("up", "starts it"))
 
     def make_remedy(self, verb: RemedyVerb, effect: str = "", **arguments: RemedyArgument) -> Remedy:
-        """Return a Remedy that tells the user to run the labkit command `verb`, such as "up", on this cluster."""
+        """Return a Remedy that suggests the labkit command `verb`, such as "up", on this cluster."""
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
     def check_may_be_changed(self, verb: str) -> None:
@@ -375,7 +375,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         }
 
     def check_not_partitioned(self, node: Node, consequence: str) -> None:
-        """Raise ClusterError if `node` is partitioned. `consequence` tells the user what the partition prevents."""
+        """Raise ClusterError if `node` is partitioned. `consequence` describes what the partition prevents."""
         if node.name in self.partitioned():
             remedy = make_text_remedy(f"`cluster.heal({node.name!r})` ends the partition")
             raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)

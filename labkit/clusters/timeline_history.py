@@ -57,7 +57,7 @@ class TimelineHistory:
         return timeline == 1 or timeline in self.forks
 
     def conflicts_with(self, other: TimelineHistory) -> bool | None:
-        """Return whether the servers use one ID for different timelines; None if the WAL needed to tell is gone."""
+        """Return whether the servers use one ID for different timelines; None if the WAL that would show it is gone."""
         pairs = [(fork, other.forks[number]) for number, fork in sorted(self.forks.items()) if number in other.forks]
         if any((ours.parent, ours.lsn) != (theirs.parent, theirs.lsn) for ours, theirs in pairs):
             return True

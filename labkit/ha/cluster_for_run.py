@@ -1,4 +1,4 @@
-"""Cluster leases: reserve a cluster for a run, start it, and stop it afterwards.
+"""Reserves a cluster for a run, starts it, and stops it afterwards.
 
 A run is one execution of an experiment. A crashed run may leave its cluster broken, so the next run recreates the
 cluster unless it may hold the user's data. Each cluster can have three marker files, with these names and meanings:

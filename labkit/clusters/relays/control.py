@@ -5,7 +5,7 @@
     relays.partition("pg1")  # also from another process, after control.find_relays(folder)
 
 Each server and HA agent has its working directory in a subfolder of `folder` that is named after its node. The relay
-process (relay.py) uses that directory to tell which node opened a connection. The relay itself runs in the background
+process (relay.py) uses that directory to find which node opened a connection. The relay itself runs in the background
 in `folder`, and stops with the cluster.
 """
 

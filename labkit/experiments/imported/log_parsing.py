@@ -262,7 +262,7 @@ def read_csv_columns(
     positions = [header.index(name) for name in names]
     pick, padding = operator.itemgetter(*positions), [""] * len(header)
     # A row with fewer than `width` fields counts as truncated. A JMeter row needs only its required columns, because
-    # editors drop trailing empty fields. A k6 row needs its optional tag columns too. `row_filter` tells the two apart,
+    # editors drop trailing empty fields. A k6 row needs its optional tag columns too. `row_filter` marks a k6 log,
     # because only the k6 reader passes one.
     width = max(positions if row_filter else positions[: len(required)]) + 1
     reader = csv.reader(itertools.chain(head[skipped:], text), delimiter=separator, skipinitialspace=True)

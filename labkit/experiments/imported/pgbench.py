@@ -109,7 +109,7 @@ def _build_recording(file: Path, lines: Int64Array, by: str) -> RequestRecording
     failure = (-latency_us).clip(min=0)
     succeeded, skipped = failure == 0, failure == 1
     # Detect a rate limit (-R) from the optional columns. If there is only one, it is either the schedule lag (-R) or
-    # the retry count (--max-tries). Tell them apart by size: retry counts are mostly 0, while the lag is many
+    # the retry count (--max-tries). Distinguish them by size: retry counts are mostly 0, while the lag is many
     # microseconds.
     paced = len(extra) == 2 or bool(
         extra and (skipped.any() or (succeeded.any() and np.median(extra[0][succeeded]) >= _MIN_LAG_US))

@@ -154,7 +154,7 @@ class OldPrimary:
     def gather_evidence(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
     ) -> None:
-        """Collect the facts that `choose_successor` needs to tell whether a promotion would lose commits.
+        """Collect the facts that `choose_successor` needs to decide whether a promotion would lose commits.
 
         Sets `sync_setting` to the strictest synchronous replication setting that may have been in force.
 

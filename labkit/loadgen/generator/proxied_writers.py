@@ -1,7 +1,7 @@
 """Writers behind a pooler, a proxy or a virtual IP, where each transaction may reach a different server.
 
 These writers use no prepared statements and no session settings. Each INSERT returns pg_postmaster_start_time(). This
-function needs no privilege. It also tells servers apart when they all report the same address and port, as they do if a
+function needs no privilege. It also distinguishes servers that all report the same address and port, as they do if a
 pooler runs on each server's machine.
 """
 
