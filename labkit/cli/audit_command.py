@@ -49,6 +49,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
       2  there is nothing to check; the verdicts in run.json are shown instead
     """
     run = open_run(run_name)
+    run.warn_if_sample()
     if run.blocks and isinstance(run.blocks[0], ConsistencyBlock):
         context.exit(_audit_read_consistency(run, block, as_json))
     trials = [b for b in run.blocks if isinstance(b, BuiltinFailoverBlock | ManagedFailoverBlock)]

@@ -107,6 +107,8 @@ def compare_command(
     failover runs.
     """
     a, b = compare.open_baseline_and_candidate(runs_a, runs_b, expectations.open_run)
+    for run in (*a, *b):
+        run.warn_if_sample()
     if a and b:
         expectations.validate(b, a)
     experiments = {run.experiment for run in (*a, *b)}
@@ -191,4 +193,6 @@ def export_command(run_name: str, name: str, output: Path | None) -> None:
     """
     from labkit.analysis import export as interchange
 
-    click.echo(interchange.export_run(_require_measurements(open_run(run_name)), name, output))
+    run = open_run(run_name)
+    run.warn_if_sample()
+    click.echo(interchange.export_run(_require_measurements(run), name, output))

@@ -153,7 +153,7 @@ def display_run(run: Run, bundle: Mapping[str, Any]) -> None:
 
 
 def _format_status_line(run: Run) -> str:
-    return f"run {run.id}{f' ({run.label})' * bool(run.label)}: {run.state}"
+    return f"{run.caption}: {run.state}"
 
 
 def find_changed_parameters(run: Run) -> dict[str, Scalar]:

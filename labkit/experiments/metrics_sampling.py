@@ -6,11 +6,14 @@ import contextlib
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 
+from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.embedded.network import read_delays_ms
 from labkit.errors import ClusterError
 from labkit.metrics.probe import Probe
 from labkit.metrics.sampler import Sampler
 from labkit.results.checkers.host_cpu import GENERATOR, find_blocks_with_cpu_interference
+from labkit.results.checkers.server_settings import NETWORK_DELAY, format_network_delay
 from labkit.results.schema import ReplicationStatRow
 from labkit.results.store import Run
 
@@ -27,15 +30,36 @@ def sample_all_metrics(
     run.update(replication=_read_replication_status(cluster))
     extra = beside or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
-    with _sample_and_record_host_cpu(
-        run, Sampler(cluster.nodes, run, interval_s, pids=pids, probes=extra.probes)
-    ) as sampler:
+    sampler = Sampler(cluster.nodes, run, interval_s, pids=pids, probes=extra.probes)
+    with _record_setting_changes(run, cluster, sampler), _sample_and_record_host_cpu(run, sampler):
         yield sampler
     run.update(
         replication_after=_read_replication_status(cluster),
         not_measured=sampler.not_measured,
         sampler=sampler.summarize_overhead(),
     )
+
+
+@contextlib.contextmanager
+def _record_setting_changes(run: Run, cluster: Cluster, sampler: Sampler) -> Iterator[None]:
+    """On exit, record the settings that changed: those that `sampler` saw, and the network delays."""
+
+    def check_network_delays(*_: object) -> None:
+        for node in cluster.nodes:
+            sampler.setting_log.add_readings(node.name, None, read_network_delay_setting(cluster, node.name))
+
+    try:
+        with operation_events.listen_for_operations(cluster.nodes, check_network_delays):
+            yield
+        check_network_delays()  # another process may have changed a delay
+    finally:
+        if changes := sampler.setting_log.changes:
+            run.update(setting_changes=[*run.record.setting_changes, *changes])
+
+
+def read_network_delay_setting(cluster: Cluster, node: str) -> dict[str, str]:
+    """Return a node's delay from `Cluster.delay` in the form of a setting."""
+    return {NETWORK_DELAY: format_network_delay(read_delays_ms(cluster.network).get(node, 0))}
 
 
 def sample_host_cpu(

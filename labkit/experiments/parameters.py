@@ -285,10 +285,10 @@ def _find_ignored_value_problems(p: Parameters, names: Set[str]) -> list[str]:
     }
     if run_parameter is None or not explicit:
         return []
-    from labkit.results.store import open_run  # imports pyarrow, which takes a tenth of a second
+    from labkit.results.store import open_run_quietly  # imports pyarrow, which takes a tenth of a second
 
     try:
-        run = open_run(values[run_parameter], getattr(p, "experiment", None))
+        run = open_run_quietly(values[run_parameter], getattr(p, "experiment", None))
     except RunError:  # the experiment will raise the same error when it opens the run
         return []
     recorded = {name: run.parameters.get(name, fields[name].default) for name in explicit}

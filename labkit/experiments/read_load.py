@@ -7,8 +7,8 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit._internal import deprecation
-from labkit._internal.progress import Progress, print_notice, show_step_in_notebook
+from labkit._internal import deprecation, names
+from labkit._internal.progress import Progress, log, print_notice, show_step_in_notebook
 from labkit.clusters import config_snapshot
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
@@ -23,9 +23,11 @@ from labkit.loadgen.generator.live_view import create_live_view
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import create_workload
+from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.sampler import Sampler
+from labkit.results.checkers import server_settings
 from labkit.results.checkers.arm_comparisons import list_comparisons
 from labkit.results.store import Run
 
@@ -113,8 +115,9 @@ def start_measurement(
 ) -> Iterator[PreparedReadLoad]:
     """Record the servers' settings, yield the prepared load while sampling metrics, and mark the run "measured"."""
     running = [cluster.node(server.name) for server in run.record.nodes if server.role]
-    run.update(configured=config_snapshot.read_configurations(running))
     scripts = next((load for load in loads.values() if isinstance(load, ScriptWorkload)), None)
+    writes = scripts.writes if scripts else any(isinstance(load, InsertWorkload) for load in loads.values())
+    run.update(configured=config_snapshot.read_configurations(running), load_writes=writes)
     pids = list(generators.pids)
     with sample_all_metrics(run, cluster, p.sample_interval_s, pids, beside) as sampler:
         if not pids:  # the generators were still starting
@@ -128,6 +131,10 @@ def start_measurement(
                 live.close()
     run.update(comparisons=list_comparisons(run.experiment, run.blocks))
     run.set_status("measured")
+    # A program that only plots its load tests shows no summary, and so would never show this warning.
+    if run.experiment == names.LOAD_TEST and server_settings.measures_commits_without_fsync(run):
+        remedy = 'For durable commits, create the cluster with settings={"fsync": "on"}'
+        log.warning("%s: %s. %s.", run.id, server_settings.NO_FSYNC_WARNING, remedy)
 
 
 deprecation.support_legacy_names(__name__)

@@ -13,6 +13,7 @@ import pandas as pd
 from labkit._internal import paths
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
+from labkit.analysis.formatting import SentenceList, describe_validity_problems
 from labkit.analysis.frames import block_timeline, request_table
 from labkit.analysis.frames.request_stats import tabulate_sweep_steps
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
@@ -22,7 +23,7 @@ from labkit.results.checkers import completeness
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock, ManagedFailoverBlock
 from labkit.results.schema.answer import Answer
 from labkit.results.schema.base import TruthyVerdictString
-from labkit.results.store import Run
+from labkit.results.store import SAMPLE_PHRASE, Run
 
 _HEADLINE_COLUMNS = ["workload", "arm", "requests_per_s", "p99_ms"]
 
@@ -64,13 +65,25 @@ def describe_lost_rows(run: Run) -> list[str]:
     return [f"{format_quantity(sum(lost), 'acknowledged row is', 'acknowledged rows are')} lost {where}"]
 
 
+def list_warnings(run: Run) -> SentenceList:
+    """Return the run's validity problems and warnings as sentences."""
+    answer = build_answer(run)
+    warnings = [f"{warning.phrase}." for warning in answer.doubts]
+    return SentenceList([*describe_validity_problems(answer.problems), *warnings])
+
+
 def format_as_text(run: Run) -> str:
-    """Return the text for `print(run)`: the run's name, its conclusion, and the reason if it did not pass."""
+    """Return the text for `print(run)`: its name, conclusion, main warnings and settings, and why it did not pass."""
     try:
-        heading = build_answer(run).heading
+        answer = build_answer(run)
+        lines = [answer.heading, *(f"! {warning}." for warning in answer.leading_warnings), answer.settings_line]
     except LabkitError:  # the reason is appended by `explain_failure` below
-        heading = "The run has no summary."
-    return f"{run.label or run.id}: {heading}" + (f"\nNot passed: {why}" if (why := explain_failure(run)) else "")
+        lines = ["The run has no summary."]
+    if run.is_sample:
+        lines.append(f"This is {SAMPLE_PHRASE}.")
+    if why := explain_failure(run):
+        lines.append(f"Not passed: {why}")
+    return f"{run.label or run.id}: " + "\n".join(filter(None, lines))
 
 
 def write_report(run: Run, path: str | Path | None) -> Path:

@@ -26,26 +26,24 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.experiments.capacity_checks import check_resource_limits
+from labkit.experiments.metrics_sampling import read_network_delay_setting
 from labkit.experiments.run_lookup import open_recorded_run as open_recorded_run
 from labkit.experiments.server_parameters import ClusterParameters, ServerParameters
 from labkit.ha import cluster_for_run, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results import layout
+from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
 from labkit.results.schema import PostgresqlInstallation, ServerRoleAndSettings
 from labkit.results.store import Run, RunStore, open_run
 
 T = TypeVar("T")
 C = TypeVar("C", bound=Cluster)
 _RECORDED_SETTINGS = (
-    "shared_buffers",
+    *DECISIVE_SETTINGS,
     "max_connections",
     "wal_level",
     "wal_keep_size",
-    "synchronous_commit",
-    "synchronous_standby_names",
-    "fsync",
     "wal_sync_method",
-    "full_page_writes",
     "hot_standby_feedback",
     "jit",
 )
@@ -254,7 +252,10 @@ def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
         ),
         nodes=[
             ServerRoleAndSettings(
-                name=name, role=role, settings=cluster.node(name).settings(_RECORDED_SETTINGS) if role else {}
+                name=name,
+                role=role,
+                settings=(cluster.node(name).settings(_RECORDED_SETTINGS) if role else {})
+                | read_network_delay_setting(cluster, name),
             )
             for name, role in cluster.roles().items()
         ],

@@ -28,8 +28,7 @@ def sides_of(namespace: Mapping[str, Any], a: str, b: str) -> tuple[list[Run], l
         for pair in _iter_same_experiment_pairs() if names == ["previous", "latest"] else ():
             with contextlib.suppress(BadInput, RunError):
                 (older,), (newer,) = run_groups = compare.sides(*pair)
-                is_sample = newer.path.is_relative_to(paths.sample_runs_folder())
-                origin = "samples that come with labkit" if is_sample else "yours"
+                origin = "samples that come with labkit" if newer.is_sample else "yours"
                 print(f"The newest runs that can be compared are {origin}: A is {older.id}, B is {newer.id}.")
                 return run_groups
         raise

@@ -41,6 +41,7 @@ from labkit.metrics.server_probe import (
     ServerStatisticsProbe,
     explain_unmeasurable_metrics,
 )
+from labkit.metrics.setting_changes import SettingChangeLog
 from labkit.results.checkers.host_cpu import COUNTERS, CpuCounters
 from labkit.results.schema import Event, SamplerOverhead
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFailed
@@ -140,6 +141,7 @@ class Sampler:
         self._block: tuple[float, float] | None = None
         self.not_measured: dict[str, dict[str, str]] = {}
         """For each node, the metrics that are missing from this run's samples, each with the reason."""
+        self.setting_log = SettingChangeLog(run)
         self._host = host = HostProbe()
         groups = dict(pids or {})
         self._every_tick: list[Probe] = [host, CpuSpeedProbe()]
@@ -157,7 +159,8 @@ class Sampler:
         self._disk_probes: list[Probe] = []
         for node in nodes:
             if not cpu_only:
-                self._every_tick.append(ServerStatisticsProbe(node, [other for other in nodes if other is not node]))
+                others = [other for other in nodes if other is not node]
+                self._every_tick.append(ServerStatisticsProbe(node, others))
             if isinstance(node.control, SupportsUsageMetrics):
                 self._every_tick.append(ResourceUsageProbe(node.name, node.control, fresh=not cpu_only))
                 self._disk_probes += [] if cpu_only else [DiskUsageProbe(node.name, node.control)]

@@ -49,6 +49,7 @@ from labkit.results.schema import (
 if TYPE_CHECKING:
     import pandas as pd
 
+SAMPLE_PHRASE = "a sample run that comes with labkit"
 _RESERVE_BYTES = 128 * 1024
 B = TypeVar("B", bound=Block)
 E = TypeVar("E", bound=Event)
@@ -82,6 +83,7 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
         self.path, self.record, self.tables = path, record, RunTables(path, record)
         self._file, self._log = RunRecordWriter(path / layout.RECORD, record), EventLog(path / layout.EVENTS, record)
+        self._is_announced = False
         self._lock = threading.RLock()  # several threads may execute blocks of the same run
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -91,6 +93,23 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
     def id(self) -> str:
         """The run's id: `<experiment>/<utc time>-<short id>`."""
         return f"{self.path.parent.name}/{self.path.name}"
+
+    @property
+    def is_sample(self) -> bool:
+        """Whether this is one of the sample runs that come with labkit, rather than a run of the user's."""
+        return self.path.resolve().is_relative_to(paths.sample_runs_folder().resolve())
+
+    @property
+    def caption(self) -> str:
+        """The line that names the run below its results, such as `run failover/…`. It marks a sample run."""
+        label = f" ({self.label})" if self.label else ""
+        return f"run {self.id}{label}{f', {SAMPLE_PHRASE}' if self.is_sample else ''}"
+
+    def warn_if_sample(self) -> None:
+        """Log a warning, once, if this is a sample run. By default it goes to stderr."""
+        if self.is_sample and not self._is_announced:
+            self._is_announced = True
+            log.warning("%s is %s, not one of your runs", self.id, SAMPLE_PHRASE)
 
     @property
     def label(self) -> str:
@@ -417,9 +436,18 @@ def read_run(path: Path) -> Run:
 def open_run(name: str | Path = "latest", experiment: str | None = None) -> Run:
     """Open a recorded run by label, id, unique part of an id, directory, `latest` or `<experiment>/latest`.
 
-    Searches the user's runs first, then the samples that ship with labkit. With `experiment`, `latest` is that
-    experiment's newest run, and the error for an unknown name lists its runs. Raises RunNotFound, RunUnreadable.
+    Searches the user's runs first, then the samples that ship with labkit, and logs a warning if `latest` is a sample.
+    With `experiment`, `latest` is that experiment's newest run, and the error for an unknown name lists its runs.
+    Raises RunNotFound, RunUnreadable.
     """
+    run = open_run_quietly(name, experiment)
+    if Path(name).name == layout.LATEST:
+        run.warn_if_sample()
+    return run
+
+
+def open_run_quietly(name: str | Path, experiment: str | None = None) -> Run:
+    """Open a run like `open_run`, but log no warning."""
     user_runs, samples = RunStore(paths.runs_folder()), RunStore(paths.sample_runs_folder())
     for store in (user_runs, samples):
         if (path := store.find(name, experiment)) is not None:

@@ -180,7 +180,8 @@ def _render_command(front: ReportFrontMatter) -> Markup:
 
 def _build_notes_section(answer: Answer | None) -> Section:
     """Build the section for the warnings and notes that do not fit on the first screen."""
-    notes = [*(f"{warning.phrase}." for warning in answer.doubts[1:]), *answer.notes] if answer else []
+    further_warnings = answer.doubts[len(answer.leading_warnings) :] if answer else ()
+    notes = [*(f"{warning.phrase}." for warning in further_warnings), *(answer.notes if answer else ())]
     return Section(_NOTES, [tag("ul", [tag("li", html.render_inline_code(note)) for note in notes])] if notes else [])
 
 

@@ -24,7 +24,7 @@ from labkit.analysis.thresholds.results import ThresholdReport
 from labkit.errors import RunUnreadable
 from labkit.results.schema import Summary
 from labkit.results.schema.answer import Answer
-from labkit.results.store import Run
+from labkit.results.store import SAMPLE_PHRASE, Run
 
 _MAIN_METRICS = ("throughput", "latency")
 
@@ -112,12 +112,19 @@ def _format_short_run_ids(runs: Sequence[Run]) -> str:
     return f"“{label}” ({ids})" if (label := get_shared_label(runs)) else ids
 
 
+def _describe_samples(runs: Sequence[Run]) -> list[str]:
+    if not (samples := [run for run in runs if run.is_sample]):
+        return []
+    return [SAMPLE_PHRASE if len(runs) == 1 else f"samples that come with labkit: {_format_short_run_ids(samples)}"]
+
+
 def _collect_header_facts(runs: Sequence[Run]) -> list[str]:
-    """Return the experiment, date, PostgreSQL version and core count of the runs, where recorded."""
+    """Return the runs' experiment, date, PostgreSQL version and core count, and whether they are samples."""
     records = [run.record for run in runs]
     days = [dt.datetime.fromisoformat(record.epoch.utc) for record in records]
     facts = (
         [run.experiment for run in runs],
+        _describe_samples(runs),
         [f"{day.day} {day:%b %Y}" for day in days],
         [f"PostgreSQL {record.postgresql.version.partition(' ')[0]}" for record in records if record.postgresql],
         [format_quantity(record.host.cores, "core") for record in records if record.host],

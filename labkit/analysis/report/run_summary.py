@@ -9,7 +9,7 @@ import pandas as pd
 from labkit.analysis.charts import Chart
 from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, unaccounted
 from labkit.analysis.summaries import caveats, paired_changes, plain_text
-from labkit.results.checkers import completeness
+from labkit.results.checkers import completeness, server_settings
 from labkit.results.schema import IMPORTED, Summary
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
@@ -69,7 +69,7 @@ def had_cpu_interference(run: Run) -> bool | None:
 
 
 def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answer:
-    """Return the run's summary (`answer`) with node outages, validity problems and CPU warnings added."""
+    """Return the run's summary (`answer`) with node outages, validity problems, warnings and settings added."""
     if down := node_outages.describe_down_nodes(run):
         # Put the outage into the summary's heading. Give details only for injected faults, because unplanned outages
         # are listed in full among the validity problems.
@@ -81,10 +81,13 @@ def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answ
         "short": paired_changes.truncate_short_summary(answer.short),
         "problems": collect_validity_problems(run, findings),
         "doubts": [
+            *caveats.warn_about_disabled_fsync(run),
             *caveats.add_cpu_warnings(run, answer.doubts),
+            *(caveats.warn_about_unflushed_commits(run) if run.record.load_writes else ()),
             *caveats.warn_about_unknown_cpu_use(run),
             *(caveats.warn_about_noisy_machine(run) * has_timings),
         ],
+        "settings": server_settings.describe_decisive_settings(run),
         "notes": [*answer.notes, *search_hit_ratio.describe_hit_ratio(run)],
     }
     return Answer.model_validate(answer.model_dump() | updates)
@@ -95,6 +98,7 @@ def build_summary(run: Run, findings: FindingsModule, answer: Answer) -> Summary
     return Summary(
         id=run.id,
         path=str(run.path),
+        sample=run.is_sample,
         status=run.status,
         valid=not answer.problems,
         problems=list(answer.problems),

@@ -34,7 +34,7 @@ from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import RunGroup
 from labkit.analysis.summaries import paired_changes
-from labkit.results.checkers import completeness
+from labkit.results.checkers import completeness, server_settings
 from labkit.results.store import Run
 
 FIGURES = {
@@ -354,7 +354,7 @@ def replication(run: Run) -> pd.DataFrame:
 
 
 def conditions(run: Run) -> pd.DataFrame:
-    """Tabulate the machine, software versions and parameters of a run, one per row."""
+    """Tabulate the machine, software versions, server settings and parameters of a run, one per row."""
     return TextTable({"value": pd.Series(_collect_run_conditions(run))})
 
 
@@ -397,6 +397,8 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "sampling cost": record.sampler and f"{format_measurement(100 * record.sampler.cost_fraction)} % of a core",
     }
     facts |= {name: value for name, value in run.parameters.items() if name != "run_id"}
+    # A parameter may have the name of a setting, and keeps its row.
+    facts |= {name: value for name, value in server_settings.describe_settings(run).items() if name not in facts}
     return {name: UNKNOWN if value is None else str(value) for name, value in facts.items()}
 
 

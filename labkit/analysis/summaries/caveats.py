@@ -19,8 +19,9 @@ from labkit.analysis.frames.utilisation_and_validity import describe_most_common
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.analysis.summaries.line_wrapping import truncate
+from labkit.results.checkers import server_settings
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
-from labkit.results.schema.answer import Caveat
+from labkit.results.schema.answer import NO_FSYNC_TAG, Caveat
 from labkit.results.store import Run
 
 _MAX_PHRASE_CHARS = 140  # length limit for a warning that quotes a server's error message
@@ -126,6 +127,13 @@ def warn_about_busy_generator(run: Run) -> list[Caveat]:
     """Warn if the load generator's CPU was nearly saturated. This does not prove that it was the bottleneck."""
     phrase = "The load generator's core was near 100 % and may be the bottleneck: raise `processes` to check"
     return [Caveat(phrase=phrase, tag="busy generator")] if block_stats.list_loads_with_busy_generator(run) else []
+
+
+def warn_about_disabled_fsync(*runs: Run) -> list[Caveat]:
+    """Warn if one of the runs measured commits with fsync = off."""
+    if any(map(server_settings.measures_commits_without_fsync, runs)):
+        return [Caveat(phrase=server_settings.NO_FSYNC_WARNING, tag=NO_FSYNC_TAG)]
+    return []
 
 
 def warn_about_unflushed_commits(run: Run) -> list[Caveat]:

@@ -30,10 +30,21 @@ def render_summary_html(
         tag(f"{heading}.question", answer.question),
         [tag("p.invalid", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)],
         tag(f"p.says.{size}", _render_conclusion(answer)),
-        tag("p.doubt", render_inline_code(f"{answer.main_warning}.")) if answer.main_warning else "",
+        render_warnings(answer),
         picture.html() if picture else "",
+        render_settings(answer),
         tag("div.cards", cards) if cards else "",
     )
+
+
+def render_warnings(answer: Answer) -> list[Markup]:
+    """Render the warnings that appear beside a summary's conclusion."""
+    return [tag("p.doubt", render_inline_code(f"{warning}.")) for warning in answer.leading_warnings]
+
+
+def render_settings(answer: Answer) -> Markup:
+    """Render the server settings of a summary as one paragraph; empty if it has none."""
+    return tag("p", tag("small", answer.settings_line)) if answer.settings else Markup()
 
 
 def _render_conclusion(answer: Answer) -> list[str]:
@@ -48,11 +59,12 @@ def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") 
 
 
 def build_summary_output(answer: Answer) -> CellOutput:
-    """Return a notebook cell output with the summary's conclusion and main warning, to be shown above its chart."""
+    """Return a notebook cell output with the summary's conclusion, main warnings and settings."""
     return build_html_output(
         *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
         tag("span", _render_conclusion(answer), style="font-size:1.25em"),
-        render_inline_code(f"{answer.main_warning}.") if answer.main_warning else "",
+        *(render_inline_code(f"{warning}.") for warning in answer.leading_warnings),
+        tag("small", answer.settings_line) if answer.settings else "",
     )
 
 

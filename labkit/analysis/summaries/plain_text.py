@@ -33,27 +33,28 @@ def list_summary_sentences(answer: Answer) -> SentenceList:
 
 
 def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, bold: Style = str) -> str:
-    """Render a summary's question, conclusion, table, main warning and first follow-up in at most `most` lines.
+    """Render a summary's question, conclusion, table, settings, warning and first follow-up in at most `most` lines.
 
-    To fit, drop the follow-up question first, then the blank lines, then the last rows. The conclusion, the first
-    validity problems and the warning are always kept.
+    To fit, drop the follow-up question first, then the blank lines, the settings and the last rows. The conclusion,
+    the first validity problems and the warning are always kept.
     """
     question = f"{answer.question}  ({answer.setup})"
     head = [question if answer.setup and len(question) <= width else truncate(answer.question, width)]
     head += _format_validity_problems(answer.problems, width)
     head += map(bold, _wrap_heading(answer, width))
-    warning = wrap_lines(f"! {answer.main_warning}.", width, "  ") if answer.main_warning else []
+    warning = [line for phrase in answer.leading_warnings for line in wrap_lines(f"! {phrase}.", width, "  ")]
+    settings = _wrap_settings(answer, width)
     rows = render_table(answer.rows, answer.sides, width)
     follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
     notes = formatting.explain_throughput_drift(answer.rows)
-    rows_and_note = rows + [line for note in notes for line in wrap_lines(note, width)]
+    rows_and_note = rows + [line for note in notes for line in wrap_lines(note, width)] + settings
     layouts = (
         [head, rows_and_note, warning + follow_up],
         [head, rows_and_note, warning],
         [head + rows_and_note, warning],
         [head + rows_and_note + warning],
     )
-    for parts in (*layouts, [head + rows + warning]):
+    for parts in (*layouts, [head + rows + settings + warning], [head + rows + warning]):
         if (rendered := _join_paragraphs(parts)).count("\n") < most:
             return rendered
     header_lines = len(rows) - len(answer.rows)
@@ -75,7 +76,11 @@ def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style
     notes = [*formatting.explain_throughput_drift(answer.rows), *answer.notes]
     note_lines = [line for note in notes for line in wrap_lines(f"- {note}", width, "  ")]
     table = render_table(answer.rows, answer.sides, width, keep_full_cells=True)
-    return _join_paragraphs([head, table, warnings, follow_ups, note_lines])
+    return _join_paragraphs([head, table, _wrap_settings(answer, width), warnings, follow_ups, note_lines])
+
+
+def _wrap_settings(answer: Answer, width: int) -> list[str]:
+    return wrap_lines(answer.settings_line, width, "  ") if answer.settings else []
 
 
 def _format_validity_problems(problems: Sequence[str], width: int) -> list[str]:

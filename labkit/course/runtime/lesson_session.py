@@ -19,7 +19,13 @@ from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.formatting import describe_validity_problems
 from labkit.analysis.report.run_summary import had_cpu_interference
 from labkit.analysis.report.template import CellExecutor, NotebookCell, read_template_cells
-from labkit.analysis.summaries.html import add_no_break_spaces, build_summary_output, render_inline_code
+from labkit.analysis.summaries.html import (
+    add_no_break_spaces,
+    build_summary_output,
+    render_inline_code,
+    render_settings,
+    render_warnings,
+)
 from labkit.course import outline
 from labkit.course.runtime import guesses
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, load_lesson
@@ -175,7 +181,7 @@ class LessonSession:
         except ProviderUnavailable as error:
             if not self.live or (sample := self._sample_run) is None:
                 raise
-            progress.print_notice(f"{error}\n\nSo this lesson continues with a recorded run, {sample.id}.")
+            progress.print_notice(f"{error}\n\nSo this lesson continues with a sample run, {sample.id}.")
             run = sample
         if self.live:
             with progress.show_step_in_notebook("reading the recorded run", about_s=2):
@@ -369,7 +375,7 @@ class RunDisplay:
         """Return the text and images that a notebook shows."""
         outputs = [
             *(self.chart.to_cell_outputs() if self.chart else ()),
-            build_html_output(tag("em", f"run {self.run.id}")),
+            build_html_output(tag("em", self.run.caption)),
         ]
         if self.sample is None:
             first, rest = build_summary_output(self.run.answer), outputs
@@ -387,9 +393,10 @@ class RunDisplay:
             "div.lk.lk-answer",
             [tag("p.invalid", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)],
             tag("p.says", tag("strong", add_no_break_spaces(answer.says)), " ", add_no_break_spaces(answer.adds)),
-            tag("p.doubt", render_inline_code(f"{answer.main_warning}.")) if answer.main_warning else "",
+            render_warnings(answer),
             self.chart.html() if self.chart else "",
-            tag("small", f"run {self.run.id}"),
+            render_settings(answer),
+            tag("small", self.run.caption),
         )
         return {**self.mime_bundle, "text/html": with_style_sheet(html)}
 

@@ -10,6 +10,8 @@ from labkit.results.schema.base import StoredModel
 BetterDirection = Literal["more", "less"]
 MAX_SHORT_LENGTH = 80
 """The maximum length of a run's conclusion in the list of runs."""
+NO_FSYNC_TAG = "fsync off"
+"""The tag of the warning that commits were measured without fsync."""
 
 
 class KeyFigure(StoredModel):
@@ -69,6 +71,7 @@ class Answer(StoredModel):
         doubts: warnings, the most serious first.
         problems: why the run is not valid. A valid run has none.
         next: follow-up questions with their answers.
+        settings: the server settings that decide the result, such as fsync, with their values during the run.
     """
 
     question: str
@@ -82,12 +85,13 @@ class Answer(StoredModel):
     next: tuple[FollowUp, ...] = ()
     notes: tuple[str, ...] = ()  # further details that the tables do not show, as sentences
     problems: tuple[str, ...] = ()
+    settings: dict[str, str] = {}
 
     def __str__(self) -> str:
-        warnings = [f"Not valid: {problem}." for problem in self.problems] + [f"! {self.main_warning}."] * bool(
-            self.main_warning
-        )
-        return "\n".join([f"{self.question}  ({self.setup})" if self.setup else self.question, self.heading, *warnings])
+        lines = [f"{self.question}  ({self.setup})" if self.setup else self.question, self.heading]
+        lines += [f"Not valid: {problem}." for problem in self.problems]
+        lines += [f"! {warning}." for warning in self.leading_warnings]
+        return "\n".join(filter(None, [*lines, self.settings_line]))
 
     @property
     def heading(self) -> str:
@@ -98,6 +102,18 @@ class Answer(StoredModel):
     def main_warning(self) -> str:
         """The most serious warning; empty if there is none."""
         return self.doubts[0].phrase if self.doubts else ""
+
+    @property
+    def leading_warnings(self) -> list[str]:
+        """The warnings shown beside the conclusion: the most serious one, and the next if that one is about fsync."""
+        count = 2 if self.doubts and self.doubts[0].tag == NO_FSYNC_TAG else 1
+        return [warning.phrase for warning in self.doubts[:count]]
+
+    @property
+    def settings_line(self) -> str:
+        """The settings as one line of text; empty if the run recorded none."""
+        listed = "; ".join(f"{name} = {value}" for name, value in self.settings.items())
+        return f"Settings: {listed}" if listed else ""
 
     @property
     def short_warning(self) -> str:

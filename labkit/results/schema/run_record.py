@@ -74,7 +74,16 @@ class ServerRoleAndSettings(StoredModel):
 
     name: str
     role: str | None  # primary or replica; None if it was not known
-    settings: dict[str, str]  # the relevant settings, as PostgreSQL shows them
+    settings: dict[str, str]  # the relevant settings, as PostgreSQL shows them, and `network delay`
+
+
+class SettingChange(StoredModel):
+    """A server setting that took a new value during the load, or took effect because the node's role changed."""
+
+    at_ns: int  # when the new value was first seen, since the run started
+    node: str
+    name: str
+    value: str
 
 
 class NonDefaultSetting(StoredModel):
@@ -241,6 +250,8 @@ class RunRecord(StoredModel, Generic[B]):
     cluster: str | None = None
     postgresql: PostgresqlInstallation | None = None
     nodes: list[ServerRoleAndSettings] = []
+    setting_changes: list[SettingChange] = []
+    load_writes: bool | None = None  # whether the workload of the load blocks writes; None: not recorded
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
     dataset: SeedingStats | None = None
     comparisons: list[ArmComparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
@@ -288,6 +299,8 @@ class UpdatableRunFields(TypedDict, total=False):
     cluster: str
     postgresql: PostgresqlInstallation
     nodes: Sequence[ServerRoleAndSettings]
+    setting_changes: Sequence[SettingChange]
+    load_writes: bool
     configured: Mapping[str, ServerConfiguration]
     dataset: SeedingStats
     comparisons: Sequence[ArmComparison]
@@ -308,6 +321,7 @@ class Summary(StoredModel):
 
     id: str
     path: str
+    sample: bool = False  # whether the run is a sample that comes with labkit
     status: Status
     valid: bool
     problems: list[str]  # why the run is not valid

@@ -13,6 +13,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit.clusters import sql
+from labkit.clusters.capabilities import SupportsNetworkFaults
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
@@ -94,6 +95,12 @@ class OnDemandRelays:
                 server.reload()
                 upstreams[node] = upstream
         return upstreams
+
+
+def read_delays_ms(network: SupportsNetworkFaults | None) -> Mapping[str, float]:
+    """Return the current delay of each delayed node. Only a network of relays can have delays."""
+    relays = network._find_running_relays() if isinstance(network, OnDemandRelays) else network
+    return control.read_rules(relays.folder).delay_ms if isinstance(relays, control.Relays) else {}
 
 
 def _is_streaming(node: Node) -> bool:

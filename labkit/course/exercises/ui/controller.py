@@ -213,8 +213,7 @@ def _describe_workspace(workspace: ClusterExerciseWorkspace | RunExerciseWorkspa
         other = f" It deletes the servers of {replaced}." if replaced else ""
         return f"The Start button creates three servers for this task, in about 5 s.{other}"
     if workspace.run is not None:
-        is_sample = workspace.run.path.is_relative_to(paths.sample_runs_folder())
-        return f"From {'the recorded sample' if is_sample else 'your run'} {workspace.run.id}."
+        return f"From {'the recorded sample' if workspace.run.is_sample else 'your run'} {workspace.run.id}."
     if not workspace.has_searched:
         return ""
     if workspace.unsuitable_reason:
