@@ -57,7 +57,7 @@ def print_summary(answer: Answer, footer: Mapping[str, str], verdicts: Threshold
     """
     footer_lines = _format_footer(footer)
     room = MAX_SUMMARY_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in footer_lines)
-    summary = plain_text.render_summary(answer, most=room - 1, bold=_make_bold)
+    summary = plain_text.render_summary(answer, most=room - 1, bold=_make_bold, spare=1)
     if verdicts is not None:
         summary += f"\n\n{verdicts}\n"
     elif summary.count("\n") + 1 < room:

@@ -29,7 +29,8 @@ def open_run(name: Run | str | Path = "latest", experiment: str | None = None) -
     `latest` is the newest run that is readable and has measured something; a warning is logged if a newer one is
     skipped. If no run qualifies, it is the newest run. With `experiment`, only that experiment's runs count.
 
-    Searches your runs first, then the samples that ship with labkit. Raises RunNotFound, RunUnreadable.
+    Searches your runs first, then the samples that ship with labkit. If `latest` is a sample, a warning is logged.
+    Raises RunNotFound, RunUnreadable.
     """
     if isinstance(name, Run):
         return name

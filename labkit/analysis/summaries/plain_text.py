@@ -32,11 +32,13 @@ def list_summary_sentences(answer: Answer) -> SentenceList:
     )
 
 
-def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, bold: Style = str) -> str:
+def render_summary(
+    answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, bold: Style = str, spare: int = 0
+) -> str:
     """Render a summary's question, conclusion, table, settings, warning and first follow-up in at most `most` lines.
 
-    To fit, drop the follow-up question first, then the blank lines, the settings and the last rows. The conclusion,
-    the first validity problems and the warning are always kept.
+    To fit, drop the follow-up question first, then the blank lines. Then cut the settings to one line, use `spare`
+    more lines, and drop the last rows. The conclusion, the first validity problems and the warning are always kept.
     """
     question = f"{answer.question}  ({answer.setup})"
     head = [question if answer.setup and len(question) <= width else truncate(answer.question, width)]
@@ -54,16 +56,20 @@ def render_summary(answer: Answer, width: int = TERMINAL_WIDTH, most: int = 15, 
         [head + rows_and_note, warning],
         [head + rows_and_note + warning],
     )
-    for parts in (*layouts, [head + rows + settings + warning], [head + rows + warning]):
+    for parts in (*layouts, [head + rows + settings + warning]):
         if (rendered := _join_paragraphs(parts)).count("\n") < most:
             return rendered
+    ending = [truncate(answer.settings_line, width), *warning] if answer.settings else warning
+    most += spare
+    if len(head) + len(rows) + len(ending) <= most:
+        return "\n".join([*head, *rows, *ending])
     header_lines = len(rows) - len(answer.rows)
-    kept = max(0, most - len(head) - len(warning) - header_lines - 1)
+    kept = max(0, most - len(head) - len(ending) - header_lines - 1)
     rows = render_table(answer.rows[:kept], answer.sides, width)
     left_out = (
-        [f"… and {format_quantity(len(answer.rows) - kept, 'more row')}"] if most > len(head) + len(warning) else []
+        [f"… and {format_quantity(len(answer.rows) - kept, 'more row')}"] if most > len(head) + len(ending) else []
     )
-    return "\n".join([*head, *rows, *(left_out if answer.rows else ()), *warning])
+    return "\n".join([*head, *rows, *(left_out if answer.rows else ()), *ending])
 
 
 def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style = str) -> str:

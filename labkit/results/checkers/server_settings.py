@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from labkit._internal import names
 from labkit.results.schema import ConsistencyBlock, ReplicationFields, StreamingReplicationBlock
@@ -57,6 +57,20 @@ def describe_decisive_settings(run: Run) -> dict[str, str]:
     described, unset = describe_settings(run), [_join_values([value], "") for value in _INACTIVE_VALUES]
     wanted = (*DECISIVE_SETTINGS, NETWORK_DELAY)
     return {name: described[name] for name in wanted if name in described and described[name] not in unset}
+
+
+def describe_compared_settings(groups: Iterable[tuple[str, Sequence[Run]]]) -> dict[str, str]:
+    """Return the decisive settings of named groups of runs. A setting that differs reads `A: off, B: on`."""
+    by_group = {group: [describe_decisive_settings(run) for run in runs] for group, runs in groups}
+    described = {}
+    for name in dict.fromkeys(name for runs in by_group.values() for settings in runs for name in settings):
+        texts = {
+            group: " / ".join(dict.fromkeys(settings.get(name, "none") for settings in runs))
+            for group, runs in by_group.items()
+        }
+        shared, *others = set(texts.values())
+        described[name] = ", ".join(f"{group}: {text}" for group, text in texts.items()) if others else shared
+    return described
 
 
 def measures_commits(run: Run) -> bool:
