@@ -51,6 +51,9 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
     The cluster has its own name and ports. It is deleted at the end, even if this process is killed. `settings` are
     PostgreSQL settings for every node.
 
+    The defaults suit tests, and differ from those of `labkit.up()`: fsync = off, synchronous_commit = on and
+    shared_buffers = 32MB. To measure commits, pass `settings={"fsync": "on"}`; otherwise the run has a warning.
+
     Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
     machine cannot run servers.
     """
