@@ -8,9 +8,13 @@ import socket
 import struct
 import sys
 from collections.abc import Collection, Iterator
+from functools import partial
 from pathlib import Path
 
 import psutil
+
+from labkit.clusters.system import procfs
+from labkit.clusters.system.owner_access import retry_as_owner
 
 Address = tuple[str, int]
 ConnectionEnds = tuple[Address, Address]
@@ -46,15 +50,19 @@ def _find_via_proc(folder: Path, connections: Collection[ConnectionEnds]) -> dic
         if len(clients) == len(sockets):
             break
         with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
-            name = _extract_subfolder_name(folder, os.readlink(f"/proc/{pid}/cwd"))  # noqa: PTH115
-            if name is None:
-                continue
-            for fd in os.listdir(f"/proc/{pid}/fd"):  # noqa: PTH208
-                with contextlib.suppress(OSError):
-                    link = os.readlink(f"/proc/{pid}/fd/{fd}")  # noqa: PTH115
-                    if link in sockets:
-                        clients[sockets[link]] = name
+            if (name := _extract_subfolder_name(folder, procfs.read_cwd(pid))) is not None:
+                links = retry_as_owner(pid, partial(_read_descriptor_links, pid))
+                clients |= {sockets[link]: name for link in links if link in sockets}
     return clients
+
+
+def _read_descriptor_links(pid: int) -> list[str]:
+    """Return the targets of the links in /proc/PID/fd, such as `socket:[1234]`. Raises OSError."""
+    links = []
+    for fd in os.listdir(f"/proc/{pid}/fd"):  # noqa: PTH208
+        with contextlib.suppress(FileNotFoundError):  # the descriptor has just been closed
+            links.append(os.readlink(f"/proc/{pid}/fd/{fd}"))  # noqa: PTH115
+    return links
 
 
 def query_sock_diag(local: Address, remote: Address = ("0.0.0.0", 0)) -> tuple[int | None, int]:

@@ -28,6 +28,7 @@ import psutil
 
 from labkit._internal import files
 from labkit.clusters.system import processes, procfs, shared_memory
+from labkit.clusters.system.owner_access import retry_as_owner
 from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ClusterError
 
@@ -177,7 +178,8 @@ def _find_orphans(agents: Sequence[BackgroundAgent]) -> list[psutil.Process]:
     records, orphans = {str(agent.launch_record_file) for agent in agents}, []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
-            if process.environ().get(_OWNER_VARIABLE) in records and process.name() != _SERVER_PROGRAM:
+            environment = retry_as_owner(process.pid, process.environ)
+            if environment.get(_OWNER_VARIABLE) in records and process.name() != _SERVER_PROGRAM:
                 orphans.append(process)
     return orphans
 

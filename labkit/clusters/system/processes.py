@@ -23,6 +23,7 @@ import psutil
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
 from labkit.clusters.system.external_commands import FIXED_LOCALE
+from labkit.clusters.system.owner_access import retry_as_owner
 from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import WaitTimeout
 
@@ -105,7 +106,7 @@ def was_started_without_require_auth(data: Path) -> bool:
     """Return whether a running server was started without PGREQUIREAUTH; False if that cannot be determined."""
     with contextlib.suppress(psutil.Error, OSError):
         process = find_postmaster(data)
-        return process is not None and "PGREQUIREAUTH" not in process.environ()
+        return process is not None and "PGREQUIREAUTH" not in retry_as_owner(process.pid, process.environ)
     return False
 
 
@@ -177,7 +178,7 @@ def find_processes_in_folder(folder: Path) -> list[psutil.Process]:
             process = psutil.Process(pid)
             if not _is_labkit_program(process) or process.status() == psutil.STATUS_ZOMBIE:
                 continue
-            if Path(process.cwd().removesuffix(" (deleted)")).is_relative_to(folder):
+            if Path(retry_as_owner(pid, process.cwd).removesuffix(" (deleted)")).is_relative_to(folder):
                 matches.append(process)
     return matches
 
@@ -238,11 +239,16 @@ def wait_for_exit(processes: Sequence[psutil.Process], deadline_s: float, what: 
 
 def _has_exited(process: psutil.Process) -> bool:
     reap_children()
-    with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+    try:
         if not process.is_running():
             return True
         if process.status() != psutil.STATUS_ZOMBIE:
             return False
+    except psutil.NoSuchProcess:
+        return True
+    except psutil.AccessDenied:
+        return False
+    with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
         # Linux reports a zombie once the main thread has exited, but other threads hold its ports until they exit too.
         return process.num_threads() <= 1
     return True

@@ -7,18 +7,26 @@ import sys
 
 import psutil
 
+from labkit.clusters.system.owner_access import retry_as_owner
+
 HAS_PROCFS = sys.platform == "linux"
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def read_proc_file(path: str) -> bytes:
-    """Read a small /proc file with a single read(2), which gives a consistent snapshot. Raises OSError.
-
-    At most 64 KiB are read, which is enough for the longest file that labkit needs: a busy server's list of children.
-    """
+    """Read a small /proc file with a single read(2), which gives a consistent snapshot. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         return os.read(descriptor, 65536)
+    finally:
+        os.close(descriptor)
+
+
+def read_proc_list(path: str) -> bytes:
+    """Read a /proc file that is a list, of which one read(2) returns at most a page. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return b"".join(iter(lambda: os.read(descriptor, 65536), b""))
     finally:
         os.close(descriptor)
 
@@ -37,7 +45,7 @@ def count_runnable_tasks() -> int:
 
 def read_cwd(pid: int) -> str:
     """Return a process's working directory, followed by ` (deleted)` if it has been removed. Raises OSError."""
-    return os.readlink(f"/proc/{pid}/cwd")  # noqa: PTH115  (building a Path is slower than the call)
+    return retry_as_owner(pid, lambda: os.readlink(f"/proc/{pid}/cwd"))  # noqa: PTH115  (building a Path is slower)
 
 
 def sum_own_cpu_ticks(fields: list[bytes]) -> int:
@@ -80,6 +88,6 @@ def list_children_of_all_threads(pid: int) -> list[int]:
 
 def _read_thread_children(pid: int, thread: int) -> list[int]:
     try:
-        return [int(child) for child in read_proc_file(f"/proc/{pid}/task/{thread}/children").split()]
+        return [int(child) for child in read_proc_list(f"/proc/{pid}/task/{thread}/children").split()]
     except FileNotFoundError:  # the kernel does not provide this file, or the thread has ended
         return [child.pid for child in psutil.Process(pid).children()] if thread == pid else []

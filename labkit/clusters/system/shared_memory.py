@@ -15,12 +15,14 @@ import re
 import struct
 import subprocess
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from labkit.clusters.system import external_commands, procfs
+from labkit.clusters.system import external_commands, owner_access, procfs
 
+_PROC_SEGMENTS = Path("/proc/sysvipc/shm")
 _SHMEM_KEY_LINE = 6  # zero-based line of postmaster.pid with the key and id (LOCK_FILE_LINE_SHMEM_KEY)
 _IPC_RMID, _IPC_STAT, _IPC_PRIVATE = 0, 2, 0
 _SHM_RDONLY = 0o10000
@@ -51,13 +53,18 @@ def release_server_segments(data: Path) -> None:
         _remove_segment(segment.id)
 
 
+def count_attached_processes(data: Path) -> int:
+    """Return how many processes are attached to the segment that postmaster.pid names; 0 if that is unknown."""
+    segment = _find_recorded_segment(data)
+    return segment.attached if segment else 0
+
+
 def is_segment_in_use(data: Path) -> bool:
     """Return whether any process is still attached to the shared memory segment that postmaster.pid names.
 
     PostgreSQL makes the same check before it starts. Return True on a system whose segments cannot be inspected.
     """
-    segment = _find_recorded_segment(data)
-    return bool(segment and segment.attached) or sys.platform not in _SHMID_DS
+    return count_attached_processes(data) > 0 or sys.platform not in _SHMID_DS
 
 
 @contextlib.contextmanager
@@ -77,7 +84,7 @@ def remove_ipc_private_segments(pids: Collection[int]) -> None:
     """Remove the IPC_PRIVATE shared memory that the killed processes `pids` created. Pgpool-II leaves 130 MB of it."""
     for segment in _list_segments():
         if segment.key == _IPC_PRIVATE and segment.creator in pids and not segment.attached:
-            _LIBC.shmctl(segment.id, _IPC_RMID, None)
+            _call_as_segment_owner(segment.id, partial(_LIBC.shmctl, segment.id, _IPC_RMID, None))
 
 
 def _find_recorded_segment(data: Path) -> _SysVSegment | None:
@@ -96,16 +103,28 @@ def _find_recorded_segment(data: Path) -> _SysVSegment | None:
 def _stat_segment(segment_id: int) -> _SysVSegment | None:
     """Return the result of shmctl(IPC_STAT); None if the segment does not exist or may not be read."""
     layout, result = _SHMID_DS.get(sys.platform), ctypes.create_string_buffer(256)
-    if layout is None or not 0 <= segment_id < 2**31 or _LIBC.shmctl(segment_id, _IPC_STAT, result):
+    stat = partial(_LIBC.shmctl, segment_id, _IPC_STAT, result)
+    if layout is None or not 0 <= segment_id < 2**31 or (stat() and _call_as_segment_owner(segment_id, stat)):
         return None
     return _SysVSegment(segment_id, *struct.unpack_from(layout, result))
+
+
+def _call_as_segment_owner(segment_id: int, function: Callable[[], int]) -> int:
+    """Call `function` as the segment's owner if labkit is root, which may lack CAP_IPC_OWNER and CAP_SYS_ADMIN."""
+    rows: list[list[str]] = []
+    if owner_access.can_change_user():
+        with contextlib.suppress(OSError):
+            rows = [line.split() for line in _PROC_SEGMENTS.read_text("utf-8").splitlines()[1:]]
+    # The columns are: key, shmid, perms, size, cpid, lpid, nattch, uid, gid, and more.
+    owner = next((row[7:9] for row in rows if int(row[1]) == segment_id), None)
+    return owner_access.call_as_user(int(owner[0]), int(owner[1]), function) if owner else function()
 
 
 def _list_segments() -> list[_SysVSegment]:
     """List the segments that this user may read. Without /proc, ipcs(1) provides their ids."""
     try:
         listing = (
-            Path("/proc/sysvipc/shm").read_text("utf-8")
+            _PROC_SEGMENTS.read_text("utf-8")
             if procfs.HAS_PROCFS
             else external_commands.run_and_capture("ipcs", "-m").stdout
         )
@@ -117,10 +136,13 @@ def _list_segments() -> list[_SysVSegment]:
 
 
 def _remove_segment(segment_id: int) -> None:
-    for handle in _list_dynamic_segment_handles(segment_id):
-        with contextlib.suppress(OSError):
-            _posixshmem.shm_unlink(f"/PostgreSQL.{handle}")
-    _LIBC.shmctl(segment_id, _IPC_RMID, None)
+    def remove() -> int:
+        for handle in _list_dynamic_segment_handles(segment_id):
+            with contextlib.suppress(OSError):
+                _posixshmem.shm_unlink(f"/PostgreSQL.{handle}")
+        return int(_LIBC.shmctl(segment_id, _IPC_RMID, None))
+
+    _call_as_segment_owner(segment_id, remove)
 
 
 def _list_dynamic_segment_handles(segment_id: int) -> list[int]:
@@ -162,5 +184,8 @@ def release_pg_autoctl_semaphore(folder: Path, pid: int) -> None:
         with contextlib.suppress(OSError, ValueError, IndexError):
             lines = pid_file.read_text(encoding="utf-8").splitlines()
             if int(lines[0]) == pid:
-                _LIBC.semctl(int(lines[4]), 0, _IPC_RMID)
+                owner = pid_file.stat()
+                owner_access.call_as_user(
+                    owner.st_uid, owner.st_gid, partial(_LIBC.semctl, int(lines[4]), 0, _IPC_RMID)
+                )
                 pid_file.unlink()
