@@ -203,10 +203,10 @@ def test_written_bytes_grows_by_200_mb_after_writing_200_mb(each_cluster: Cluste
                 control, lambda usage, since=now_ns: (usage.read_at_ns or since) >= since
             ).written_bytes
         assert before is not None
-        # 200,000 lines of 1,000 bytes, written through: what the kernel flushes counts for no container.
+        # Write through: what the kernel flushes counts for no container.
         connection.execute(
-            "COPY (SELECT repeat('x', 999) FROM generate_series(1, 200000))"
-            f" TO PROGRAM 'dd bs=1M iflag=fullblock oflag=dsync of={row[0]} 2>/dev/null'"
+            "COPY (SELECT WHERE false)"
+            f" TO PROGRAM 'dd if=/dev/zero bs=1000000 count=200 oflag=dsync of={row[0]} 2>/dev/null'"
         )
         after = _wait_for_usage(control, lambda usage: usage.written_bytes - before > 195 * 10**6)
         connection.execute(f"COPY (SELECT) TO PROGRAM 'rm {row[0]}'")

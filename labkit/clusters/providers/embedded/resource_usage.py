@@ -2,6 +2,10 @@
 
 On Linux, /proc is read directly: with a hundred backends, psutil would cost several times as much. Counters do not drop
 when a backend exits, because the kernel adds a reaped child's CPU time and I/O to its postmaster's.
+
+Written bytes are `wchar` of /proc/PID/io: the bytes passed to write(2), as in pg_stat_io. PostgreSQL uses send(2) for
+its sockets, which `wchar` does not count. `write_bytes` would count a whole folio of the page cache, up to megabytes,
+each time a commit changes 8 kB of it.
 """
 
 from __future__ import annotations
@@ -12,11 +16,13 @@ import re
 import resource
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
 from labkit.clusters.capabilities import ResourceUsage
 from labkit.clusters.system import procfs
+from labkit.clusters.system.owner_access import retry_as_owner
 
 UNMEASURED_METRIC_REASONS = {
     "cached_bytes": "the page cache belongs to the host; the kernel accounts it to a node only inside a cgroup",
@@ -37,8 +43,17 @@ _MAX_READ_ATTEMPTS = 5
 _SHARED_SEGMENT_PATTERN = re.compile(rb"^(\S+) rw-s .* /dev/zero \(deleted\)$", re.MULTILINE)
 """A postmaster's main shared memory segment, as it appears in /proc/PID/maps."""
 _PSS_SHMEM = re.compile(rb"^Pss_Shmem: +(\d+) kB$", re.MULTILINE)
+_RSS_SHMEM = re.compile(rb"^RssShmem:\s+(\d+) kB$", re.MULTILINE)
+_LOGGER_TITLE = re.compile(rb"postgres: (.*: )?logger[ \0]*")
 _SCAN_PAUSE_FACTOR = 100
 """Summing all backends' shared memory (Pss_Shmem) is slow. Wait this many times its duration before repeating it."""
+
+
+class _ProcessCounters(NamedTuple):
+    cpu_s: float
+    private_pages: int
+    read_bytes: int = 0
+    written_bytes: int = 0
 
 
 class UsageMeter:
@@ -48,6 +63,7 @@ class UsageMeter:
         self.process = process
         self._last_cpu_s: dict[int, float] = {}
         self._exited_children_cpu_s = self._cpu_s = 0.0
+        self._read_bytes = self._written_bytes = 0
         self._shared_bytes, self._next_scan_s = 0, 0.0
 
     def read(self) -> ResourceUsage:
@@ -60,36 +76,44 @@ class UsageMeter:
 
     def _read_from_proc(self) -> ResourceUsage:
         pid = self.process.pid
+        with contextlib.suppress(OSError):  # I/O counters may be missing or forbidden while the server is alive
+            return retry_as_owner(pid, lambda: self._sum_counters(with_io=True))
         try:
-            postmaster = _read_counters(pid, with_children=True)
-            for _ in range(_MAX_READ_ATTEMPTS):
-                children = [
-                    counters for child in procfs.list_children(pid) if (counters := _read_counters_or_none(child))
-                ]
-                before, postmaster = postmaster, _read_counters(pid, with_children=True)
-                if postmaster == before:
-                    break  # no child was reaped during the reading, so each one is counted exactly once
-        except OSError as error:
+            return self._sum_counters(with_io=False)
+        except (FileNotFoundError, ProcessLookupError) as error:
             raise psutil.NoSuchProcess(pid) from error
-        cpu_s, private, read, written = zip(postmaster, *children, strict=True)
-        # Keep the maximum: an exited child's CPU time is rounded down to whole ticks, so the sum can dip briefly.
-        self._cpu_s = max(self._cpu_s, sum(cpu_s))
+
+    def _sum_counters(self, *, with_io: bool) -> ResourceUsage:
+        """Add up the counters of the postmaster and its children. Raises OSError."""
+        pid = self.process.pid
+        postmaster = _read_postmaster_counters(pid, with_io=with_io)
+        for _ in range(_MAX_READ_ATTEMPTS):
+            children = _read_child_counters(pid, with_io=with_io)
+            before, postmaster = postmaster, _read_postmaster_counters(pid, with_io=with_io)
+            if postmaster == before:
+                break  # no child was reaped during the reading, so each one is counted exactly once
+        cpu_s, private_pages, read_bytes, written_bytes = map(sum, zip(postmaster, *children, strict=True))
+        # Keep the maximums, because the sums can dip: an exited child's CPU time is rounded down to whole ticks, and
+        # only root may read its I/O counters until it is reaped.
+        self._cpu_s = max(self._cpu_s, cpu_s)
+        self._read_bytes = max(self._read_bytes, read_bytes)
+        self._written_bytes = max(self._written_bytes, written_bytes)
         return ResourceUsage(
             cpu_s=self._cpu_s,
-            memory_bytes=sum(private) * _PAGE_BYTES + self._measure_shared_memory(pid),
-            read_bytes=sum(read),
-            written_bytes=sum(written),
+            memory_bytes=private_pages * _PAGE_BYTES + self._measure_shared_memory(pid),
+            read_bytes=self._read_bytes if with_io else None,
+            written_bytes=self._written_bytes if with_io else None,
         )
 
     def _measure_shared_memory(self, pid: int) -> int:
         """Return how many bytes of the server's shared memory are resident in RAM.
 
-        Root can read this number directly from /proc/PID/map_files. For other users, this method adds up each process's
-        proportional share (Pss_Shmem), and returns the largest sum so far. The sum is updated only rarely, because it
-        takes half a millisecond per process.
+        With CAP_SYS_ADMIN, this number is read directly from /proc/PID/map_files. Otherwise this method adds up each
+        process's proportional share (Pss_Shmem), and returns the largest sum so far. The sum is updated only rarely,
+        because it takes half a millisecond per process.
         """
         try:
-            segments = _SHARED_SEGMENT_PATTERN.findall(procfs.read_proc_file(f"/proc/{pid}/maps"))
+            segments = _SHARED_SEGMENT_PATTERN.findall(procfs.read_proc_list(f"/proc/{pid}/maps"))
             return sum(
                 Path(f"/proc/{pid}/map_files/{address_range.decode()}").stat().st_blocks * 512
                 for address_range in segments
@@ -97,7 +121,10 @@ class UsageMeter:
         except OSError:
             began_s = time.monotonic()
         if began_s >= self._next_scan_s:
-            mapped = sum(map(_read_pss_shmem_bytes, [pid, *procfs.list_children(pid)]))
+            pids = [pid, *procfs.list_children(pid)]
+            mapped = sum(_read_size_field(member, "smaps_rollup", _PSS_SHMEM) for member in pids)
+            # If smaps_rollup cannot be read, the process that has touched the most shared memory gives a lower bound.
+            mapped = mapped or max(_read_size_field(member, "status", _RSS_SHMEM) for member in pids)
             self._shared_bytes = max(self._shared_bytes, mapped)
             now_s = time.monotonic()
             self._next_scan_s = now_s + _SCAN_PAUSE_FACTOR * (now_s - began_s)
@@ -117,34 +144,66 @@ class UsageMeter:
         return ResourceUsage(cpu_s=self._exited_children_cpu_s + sum(cpu_s_by_pid.values()))
 
 
-def _read_pss_shmem_bytes(pid: int) -> int:
-    """Return a process's proportional share of shared memory (Pss_Shmem); 0 if it has exited."""
+def explain_unmeasured_metrics(pid: int | None) -> dict[str, str]:
+    """Return the fields of ResourceUsage that cannot be measured for a postmaster, each with the reason.
+
+    Without `pid`, only the limits of the operating system are known.
+    """
+    readable_pid = pid or os.getpid()
     try:
-        match = _PSS_SHMEM.search(procfs.read_proc_file(f"/proc/{pid}/smaps_rollup"))
+        if procfs.HAS_PROCFS:
+            retry_as_owner(readable_pid, lambda: _read_io_bytes(readable_pid))
+    except PermissionError:
+        reason = "labkit may not read /proc/PID/io of the server; in a container, add the capability SYS_PTRACE"
+    except OSError:
+        reason = "this kernel does not count the I/O of a process: it has no /proc/PID/io (CONFIG_TASK_IO_ACCOUNTING)"
+    else:
+        return UNMEASURED_METRIC_REASONS
+    return UNMEASURED_METRIC_REASONS | {"read_bytes": reason, "written_bytes": reason}
+
+
+def _read_size_field(pid: int, file: str, field: re.Pattern[bytes]) -> int:
+    """Return a field of a process's /proc file in bytes; 0 if it cannot be read."""
+    try:
+        match = field.search(procfs.read_proc_file(f"/proc/{pid}/{file}"))
     except OSError:
         return 0
     return int(match[1]) * 1024 if match else 0
 
 
-def _read_counters(pid: int, *, with_children: bool = False) -> tuple[float, int, int, int]:
-    """Return one process's CPU seconds, private pages, bytes read and bytes written (proc(5))."""
-    if with_children:
-        _, fields = procfs.read_stat(pid)
-        cpu_s = (procfs.sum_own_cpu_ticks(fields) + procfs.sum_children_cpu_ticks(fields)) / procfs.TICKS_PER_S
-    else:
-        cpu_s = procfs.read_exact_cpu_s(pid)
-    memory = procfs.read_proc_file(f"/proc/{pid}/statm").split()
+def _read_postmaster_counters(pid: int, *, with_io: bool) -> _ProcessCounters:
+    """Return the postmaster's counters, which include those of the children that it has reaped. Raises OSError."""
+    _, fields = procfs.read_stat(pid)
+    cpu_s = (procfs.sum_own_cpu_ticks(fields) + procfs.sum_children_cpu_ticks(fields)) / procfs.TICKS_PER_S
+    if not (private_pages := _read_private_pages(pid)):
+        raise ProcessLookupError(pid)  # an exiting process has released its memory
+    return _ProcessCounters(cpu_s, private_pages, *(_read_io_bytes(pid) if with_io else ()))
+
+
+def _read_child_counters(postmaster_pid: int, *, with_io: bool) -> list[_ProcessCounters]:
+    """Return the counters of the postmaster's children. Raises OSError if the postmaster has exited."""
+    children = []
+    for index, pid in enumerate(procfs.list_children(postmaster_pid)):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # reaped, so counted in the postmaster
+            counters = _ProcessCounters(procfs.read_exact_cpu_s(pid), _read_private_pages(pid))
+            # The logging collector is the first child. Its output was already counted, when it was written to its pipe.
+            if with_io and not (index == 0 and _LOGGER_TITLE.fullmatch(procfs.read_proc_file(f"/proc/{pid}/cmdline"))):
+                with contextlib.suppress(PermissionError):
+                    counters = _ProcessCounters(*counters[:2], *_read_io_bytes(pid))
+            children.append(counters)
+    return children
+
+
+def _read_private_pages(pid: int) -> int:
+    _, resident, shared, *_ = procfs.read_proc_file(f"/proc/{pid}/statm").split()
+    return int(resident) - int(shared)
+
+
+def _read_io_bytes(pid: int) -> tuple[int, int]:
+    """Return the bytes that a process has fetched from storage, and those that it has written. Raises OSError."""
     # /proc/PID/io has name-value pairs: rchar, wchar, syscr, syscw, read_bytes, write_bytes, cancelled_write_bytes.
     io = procfs.read_proc_file(f"/proc/{pid}/io").split()
-    return cpu_s, int(memory[1]) - int(memory[2]), int(io[9]), int(io[11])
-
-
-def _read_counters_or_none(pid: int) -> tuple[float, int, int, int] | None:
-    """Return `_read_counters(pid)`; None if the process has exited. Its usage is then counted in the postmaster's."""
-    try:
-        return _read_counters(pid)
-    except OSError:
-        return None
+    return int(io[9]), int(io[3])
 
 
 def measure_disk_usage(data: Path) -> dict[str, int]:
