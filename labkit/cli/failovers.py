@@ -114,7 +114,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
     if decision.loss:
         click.echo(f"lost: {decision.loss}; only {decision.loss.node or old_primary.name} has them, until it rejoins")
     if decision.unproven:
-        click.echo(f"the lost commits may have been acknowledged: {decision.unproven}")
+        click.echo(decision.describe_unproven_quorum())
     if unacknowledged := decision.unconfirmed:
         click.echo(
             f"only {unacknowledged.node} has {unacknowledged}: none was acknowledged, "

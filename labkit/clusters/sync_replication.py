@@ -11,14 +11,14 @@ from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.sync_replication_setting import REMOTE_LEVELS, SyncReplicationSetting
-from labkit.clusters import sql
+from labkit.clusters import server_log, sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
 
 _SHORT_STATEMENT_S = 1.0
 SYNC_STANDBY_LOG_LINE = re.compile(
-    r'standby "([^"]+)" is now a (?:synchronous standby with priority \d+|candidate for quorum.*)'
+    r'standby "(.*)" is now a (?:synchronous standby with priority \d+|candidate for quorum.*)'
 )
 
 
@@ -33,8 +33,8 @@ def apply_sync_setting(
 
     Each node lists the others in synchronous_standby_names; on a replica the setting has no effect until promotion.
     Three things are verified on the primary: the setting, pg_stat_replication.sync_state of every reachable replica,
-    and a log line for each replica that became synchronous. The function also waits until earlier commits have reached
-    k replicas, where `wanted` is FIRST k or ANY k.
+    and, if labkit can read the log, a line for each replica that became synchronous. The function also waits until
+    earlier commits have reached k replicas, where `wanted` is FIRST k or ANY k.
 
     `cut` names the replicas that are partitioned from the primary. They are configured too, but come last in
     synchronous_standby_names, and are neither counted nor waited for.
@@ -84,6 +84,8 @@ def apply_sync_setting(
             configure_node(node, wanted)
         synchronous = [name for name, state in expected.items() if state in _SYNCHRONOUS_STATES]
         newly_synchronous = {name for name in synchronous if states_before.get(name) not in _SYNCHRONOUS_STATES}
+        if not newly_synchronous or not _is_log_readable(primary, connection):
+            return expected
         # Wait for the log line "is now a synchronous standby". The primary writes it at the replica's next status
         # report, within wal_receiver_status_interval. An older line counts too, because the primary writes no new one
         # if the replica was already synchronous at its previous report.
@@ -95,6 +97,12 @@ def apply_sync_setting(
             interval_s=0.05,
         )
     return expected
+
+
+def _is_log_readable(node: Node, connection: sql.Connection) -> bool:
+    """Return whether the node's log file exists, and its settings send LOG messages there in a form labkit reads."""
+    settings = sql.read_settings_fast(connection, server_log.LOGGING_SETTINGS)
+    return not server_log.describe_unreadable_logging(settings) and bool(node.control.log_tail())
 
 
 def _warn_if_statements_keep_old_level(primary: Node, connection: sql.Connection) -> None:

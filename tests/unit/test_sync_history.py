@@ -2,7 +2,8 @@
 
 import pytest
 
-from labkit.ha.failover.offline_state import parse_sync_history, parse_timestamp
+from labkit.clusters.server_log import describe_unreadable_logging, parse_timestamp
+from labkit.ha.failover.offline_state import parse_sync_history
 
 START = "starting PostgreSQL 18.1"
 SYNC = 'standby "pg2" is now a candidate for quorum synchronous standby'
@@ -39,6 +40,11 @@ RESET = 'parameter "synchronous_standby_names" removed from configuration file, 
         ([START, SYNC, RESET, names("ANY 1 (pg2)")], 35, False),
         ([START, SYNC, names("ANY 1 (pg2)")], 15, True),
         ([START, SYNC, names("")], 55, False),
+        ([START, SYNC, names("").replace("synchronous_standby", "Synchronous_STANDBY")], 55, False),
+        ([START, SYNC, 'parameter "SYNCHRONOUS_COMMIT" changed to "No"'], 55, False),
+        ([START, SYNC, names("\n\t")], 55, False),
+        ([START, SYNC, SYNC.replace("pg2", "")], 55, False),
+        ([f"00000: {START}", f"00000: {SYNC}"], 5, True),
         ([START, names("ANY 2 (pg2, pg3)"), SYNC, names("ANY 1 (pg2, pg3)")], 15, True),
         ([START, SYNC, SYNC.replace("pg2", "archiver")], 55, False),
         ([START, SYNC, f"statement: SELECT 'LOG:  {names('')}'"], 55, True),
@@ -46,6 +52,21 @@ RESET = 'parameter "synchronous_standby_names" removed from configuration file, 
 )
 def test_commit_is_proven_synchronous_only_after_the_setting_was_last_raised(messages, commit_second, proven):
     assert is_proven(messages, commit_second) == proven
+
+
+@pytest.mark.parametrize(
+    ("name", "readable", "unreadable"),
+    [
+        ("logging_collector", "off", "on"),
+        ("log_destination", "syslog, STDERR", "syslog"),
+        ("log_min_messages", "error", "panic"),
+        ("lc_messages", "en_US.UTF-8", "cs_CZ.UTF-8"),
+        ("log_timezone", "Etc/UTC", "UTC+3"),
+    ],
+)
+def test_logging_settings_that_hide_messages_are_named(name, readable, unreadable):
+    assert not describe_unreadable_logging({name: readable})
+    assert name in describe_unreadable_logging({name: unreadable})
 
 
 def test_raising_the_number_of_replicas_does_not_cover_earlier_commits():

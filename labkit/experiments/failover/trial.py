@@ -139,7 +139,7 @@ class FailoverTrialSteps:
                 reason = detector.wait_for_failure(_DEADLINE_S)
                 self._recorder.record_step(happened.FailureDetected, node=self.old_primary.name, reason=reason)
                 last_known_state = {"primary_lsn": detector.primary_lsn, "replication": detector.replication}
-                last_known_state["timeline"] = detector.timeline
+                last_known_state |= {"timeline": detector.timeline, "logging": detector.logging}
                 last_known_state["sessions"] = detector.take_replica_connections()
         self._failover = FailoverSteps(
             self.cluster, self.old_primary, self.settings.policy, log=self._recorder.record_event, **last_known_state

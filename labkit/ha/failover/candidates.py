@@ -55,7 +55,8 @@ class PromotionDecision:
         unconfirmed: commits that only the primary has, and that were still waiting for a synchronous replica. No client
             saw them acknowledged, unless its session had lowered synchronous_commit or its wait was cancelled.
         unproven: why clients may have seen the commits in `loss` acknowledged, although the primary was configured for
-            synchronous replication. Empty if that is ruled out, or if replication was asynchronous.
+            synchronous replication. Empty if that is ruled out, or if replication was asynchronous. If `loss` is None
+            nevertheless, the primary's WAL is unreadable, and it is unknown whether any commit is lost.
     """
 
     chosen: SurveyedReplica | None
@@ -68,6 +69,12 @@ class PromotionDecision:
     loss: UnreplicatedWal | None = None
     unconfirmed: UnreplicatedWal | None = None
     unproven: str = ""
+
+    def describe_unproven_quorum(self) -> str:
+        """Return the warning that goes with `unproven`."""
+        if self.loss is None:
+            return f"acknowledged commits may have been lost: the primary's WAL cannot be read, and {self.unproven}"
+        return f"the lost commits may have been acknowledged: {self.unproven}"
 
     def tabulate_candidates(self) -> list[PromotionCandidateRecord]:
         """Return one row per survivor: its LSNs, its lag, and the managers that would choose it."""
@@ -103,6 +110,8 @@ class FailedPrimaryEvidence:
         split_brain_nodes: the nodes that still hold commits made on a second primary during a split brain.
         why_unproven: a function that takes the unreplicated commits from `measure_loss`. It returns why clients may
             have seen them acknowledged despite synchronous replication, or "" if that is ruled out.
+        why_unverified: why the log cannot confirm that commits waited for replicas, if the WAL is unreadable. This does
+            not prevent the promotion, but the loss is then unknown.
     """
 
     sync_settings: Sequence[SyncReplicationSetting] = ()
@@ -111,6 +120,7 @@ class FailedPrimaryEvidence:
     measure_loss: Callable[[SurveyedReplica], UnreplicatedWal | None] | None = None
     split_brain_nodes: Sequence[str] = ()
     why_unproven: Callable[[UnreplicatedWal | None], str] | None = None
+    why_unverified: str = ""
 
 
 def choose_candidate(
@@ -139,7 +149,7 @@ def choose_candidate(
     lag_bytes = max(0, primary_lsn - chosen.highest_lsn) if primary_lsn is not None else 0
     timeline_problems = rules.find_timeline_refusals(chosen, survivors, primary.timeline)
     loss = primary.measure_loss(chosen) if primary.measure_loss else UnreplicatedWal(lag_bytes) if lag_bytes else None
-    unconfirmed, unproven = None, ""
+    unconfirmed, unproven, unverified = None, "", ""
     # Even with synchronous replication, only the replica with the most WAL is certain to have every acknowledged
     # commit. `chosen` may be another replica, for example if the caller has named it in `to`.
     has_most_wal = not rules.list_replicas_ahead_of(chosen, survivors)
@@ -148,6 +158,7 @@ def choose_candidate(
         unproven = primary.why_unproven(loss) if primary.why_unproven else ""
         if not unproven:
             loss, unconfirmed = None, loss if loss and loss.commits else None
+            unverified = primary.why_unverified
     refusals = timeline_problems or rules.find_data_loss_refusals(
         chosen, survivors, sync_settings, primary_lsn if primary.is_wal_end_known else None, loss
     )
@@ -189,7 +200,7 @@ def choose_candidate(
         primary_lsn,
         loss,
         unconfirmed,
-        unproven,
+        unproven or unverified,
     )
 
 

@@ -63,10 +63,15 @@ def fail_over(
                 )
             new = steps.run(handle_promotion)
     assert steps.decision is not None
-    loss, unproven = steps.decision.loss, bool(steps.decision.refusals)
-    cluster.lost_commits = loss.commits if loss else None if unproven else 0
+    decision = steps.decision
+    cluster.lost_commits = (
+        decision.loss.commits if decision.loss else None if decision.refusals or decision.unproven else 0
+    )
     if cluster.lost_commits != 0:
-        log.warning("the failover to %s has lost %s", new.name, format_commit_count(cluster.lost_commits))
+        verb = "has lost" if decision.loss else "may have lost"
+        log.warning("the failover to %s %s %s", new.name, verb, format_commit_count(cluster.lost_commits))
+    if decision.unproven:
+        log.warning("%s", decision.describe_unproven_quorum())
     for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
         log.warning("%s", warning)
     logical_slots.warn_about_lost_slots(logical_slots.read_logical_slot_names(steps.old), steps.old, new)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import time
 from collections.abc import Sequence
 from typing import Self
@@ -13,13 +14,16 @@ from labkit._internal.lsn import parse_lsn
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.node import Node
+from labkit.clusters.server_log import LOGGING_SETTINGS
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover.liveness import is_responding
+from labkit.ha.failover.log_completeness import ReportedLogging
 
-_STATUS_QUERY = b"""
-SELECT concat_ws(' ', pg_current_wal_flush_lsn(), current_setting('synchronous_commit'),
-                 current_setting('synchronous_standby_names'))
-"""
+_STATUS_QUERY = f"""
+SELECT json_build_array(pg_current_wal_flush_lsn(), extract(epoch FROM pg_conf_load_time()),
+                        current_setting('synchronous_standby_names'), current_setting('synchronous_commit'),
+                        {", ".join(f"current_setting('{name}')" for name in LOGGING_SETTINGS)})
+""".encode()
 _SLOW_LOGIN_S = 2.0
 """The connection timeout for a server that is known to be alive: on a busy machine, a login can be slow."""
 _STREAMING_QUERY = b"SELECT string_agg(application_name, ' ') FROM pg_stat_replication WHERE state = 'streaming'"
@@ -28,8 +32,8 @@ _STREAMING_QUERY = b"SELECT string_agg(application_name, ' ') FROM pg_stat_repli
 class FailureDetector:
     """A context manager that polls a primary's LSN over one open connection, to detect its failure.
 
-    It polls every `interval_s`, and a query times out after `patience_s`. `primary_lsn` and `replication` (the
-    synchronous replication setting) come from the last response. `timeline` is the primary's timeline.
+    It polls every `interval_s`, and a query times out after `patience_s`. `primary_lsn`, `replication` (the
+    synchronous replication setting) and `logging` come from the last response. `timeline` is the primary's timeline.
 
     The primary counts as failed only if the query fails and a new connection also gets no response within `patience_s`.
     A server that rejects the login because it is starting or has too many clients counts as alive.
@@ -46,20 +50,23 @@ class FailureDetector:
         self._others = {other.name: other.connect() for other in others}
         self.replication = sync_replication.read_sync_setting(self._connection)
         self.timeline = sql.read_newest_timeline(self._connection)
-        self._last_settings = ""
+        self._last_settings = ("", "")
+        self.logging: ReportedLogging | None = None
         self.primary_lsn: int | None = None
         self.probe()
 
     def probe(self) -> str:
         """Query the primary once. Return "" if it responded, otherwise the error message."""
         try:
-            lsn, settings = sql.query_with_timeout(self._connection, _STATUS_QUERY, self.patience_s).split(" ", 1)
+            status = sql.query_with_timeout(self._connection, _STATUS_QUERY, self.patience_s)
         except (psycopg.Error, ClusterError) as error:
             return str(error).strip().splitlines()[0]
+        lsn, loaded_at, names, level, *logging = json.loads(status)
         self.primary_lsn = parse_lsn(lsn)
-        if settings != self._last_settings:
-            level, _, names = settings.partition(" ")
-            self.replication, self._last_settings = SyncReplicationSetting.from_standby_names(names, level), settings
+        self.logging = ReportedLogging(dict(zip(LOGGING_SETTINGS, logging, strict=True)), loaded_at)
+        if (names, level) != self._last_settings:
+            self.replication = SyncReplicationSetting.from_standby_names(names, level)
+            self._last_settings = names, level
         return ""
 
     def query_streaming_replicas(self) -> set[str] | None:

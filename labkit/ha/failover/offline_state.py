@@ -3,29 +3,31 @@
 A primary's log also shows when synchronous replication was in force: the postmaster logs each change of a setting, and
 a WAL sender logs when its standby becomes synchronous. The last value of `synchronous_standby_names` does not prove
 that every commit waited for a replica. An operator may have cleared the setting for a while, and any standby with a
-matching name can acknowledge commits, including one outside the cluster.
+matching name can acknowledge commits, including one outside the cluster. The log proves something only
+if it is complete, which log_completeness.py checks.
 """
 
 from __future__ import annotations
 
 import contextlib
-import datetime as dt
 import math
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.sync_replication_setting import REMOTE_LEVELS, SyncReplicationSetting
-from labkit.clusters import wal
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
+from labkit.clusters import server_log, wal
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
+from labkit.clusters.server_log import STARTUP_MESSAGE, parse_timestamp
 from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
 from labkit.clusters.timeline_history import TimelineHistory, read_history_from_files
 from labkit.clusters.wal import PAGE_BYTES, is_segment_file_name, page_header_size
 from labkit.errors import BadInput, ClusterError
+from labkit.ha.failover import log_completeness
 from labkit.ha.failover.rules import SurveyedReplica, UnreplicatedWal
 
 _REDO = re.compile(r"^Latest checkpoint's REDO location:\s+([0-9A-F]+/[0-9A-F]+)$", re.MULTILINE)
@@ -38,14 +40,15 @@ _RECORD = re.compile(r"len \(rec/tot\):\s*\d+/\s*(\d+), tx:\s*\d+, lsn: ([0-9A-F
 # primary's WAL, because a primary fills the rest of the last page with zeros.
 _DAMAGED = re.compile(r"data checksum|prev-link|resource manager ID|contrecord (?:length|flag)|too long")
 _COMMITS = ("COMMIT", "COMMIT_PREPARED", "PREPARE")
-_STARTUP_FAILED = re.compile(r"LOG:  startup process \(PID \d+\) exited with exit code 1")
-_LOG_LINES = 2000
+_STARTUP_FAILED = re.compile(r"startup process \(PID \d+\) exited with exit code 1")
+_PROMOTE_MESSAGE = "received promote request"
 PROMOTE_FILE = "promote"
 """The signal file with which pg_ctl and pg_promote() ask a server to promote."""
 
-STARTUP_MESSAGE = "starting PostgreSQL"
-_TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC")
-_CHANGED = re.compile(r'parameter "(synchronous_standby_names|synchronous_commit)" (?:changed to "(.*)"$|removed)')
+# The log has a setting's name as it is spelled in the file. A value with a line break continues on the next line.
+_CHANGED = re.compile(
+    r'parameter "(synchronous_standby_names|synchronous_commit)" (?:changed to "(?:(.*)"$)?|(removed))', re.IGNORECASE
+)
 _STANDBY_NAMES = "synchronous_standby_names"
 _DEFAULTS = {_STANDBY_NAMES: "", "synchronous_commit": "on"}
 
@@ -111,12 +114,12 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
     # The keys are synchronous_standby_names and synchronous_commit. Each value is the number of standbys that a commit
     # waits for, judging by the last change of that setting in the log.
     standbys_by_setting: dict[str, int] = {}
-    for prefix, message in _parse_log_entries(log):
+    for prefix, message in server_log.parse_log_entries(log):
         if message.startswith(STARTUP_MESSAGE):
             was_weaker = (
                 history.external_standbys or min(standbys_by_setting.values(), default=math.inf) < replicas_needed
             )
-            weaker_until = parse_timestamp(prefix) if was_weaker else history.weaker_until
+            weaker_until = (parse_timestamp(prefix) or math.inf) if was_weaker else history.weaker_until
             history = SyncReplicationHistory(parse_timestamp(prefix) or math.inf, False, weaker_until)
             has_start = True
             standbys_by_setting = {}
@@ -124,13 +127,14 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
             history.has_sync_standby = True
             history.external_standbys |= {announced[1].lower()} - set(nodes)  # standby names are case-insensitive
         elif changed := _CHANGED.match(message):
-            name, value = changed[1], _DEFAULTS[changed[1]] if changed[2] is None else changed[2]
+            name = changed[1].lower()
+            value = _DEFAULTS[name] if changed[3] else changed[2] or ""
             # The log does not show a setting's value at startup. But if a standby has become synchronous,
             # synchronous_standby_names must have required at least one.
             at_start = name == _STANDBY_NAMES and history.has_sync_standby
             if standbys_by_setting.get(name, at_start) < replicas_needed:
                 history.in_force_since, history.has_sync_standby = parse_timestamp(prefix) or math.inf, False
-                history.weaker_until = parse_timestamp(prefix) or history.weaker_until
+                history.weaker_until = history.in_force_since
             standbys_by_setting[name] = _count_required_standbys(name, value, replicas_needed)
     # The configuration files may require more standbys than the last value in the log, if the server never reloaded
     # them. Commits then waited for too few replicas until the primary failed.
@@ -143,21 +147,6 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
     return history
 
 
-def _parse_log_entries(log: str) -> Iterator[tuple[str, str]]:
-    """Yield the prefix and message of each LOG line, skipping the indented continuation lines of statements."""
-    for line in log.splitlines():
-        prefix, _, message = line.partition(":  ")
-        if prefix.endswith("LOG") and not prefix.startswith("\t"):
-            # With log_error_verbosity = verbose, the message begins with the SQLSTATE.
-            yield prefix, message.removeprefix("00000: ")
-
-
-def parse_timestamp(text: str) -> float | None:
-    """Return the first UTC timestamp in a line of the server log or of pg_waldump, in epoch seconds, or None."""
-    match = _TIME.search(text)
-    return dt.datetime.fromisoformat(match[1]).replace(tzinfo=dt.UTC).timestamp() if match else None
-
-
 def _count_required_standbys(name: str, value: str, replicas_needed: int) -> int:
     """Return how many standbys a commit waits for if the setting `name` has this `value`.
 
@@ -165,7 +154,7 @@ def _count_required_standbys(name: str, value: str, replicas_needed: int) -> int
     `off` or `local`, and otherwise `replicas_needed`.
     """
     if name != _STANDBY_NAMES:
-        return replicas_needed if value.lower() in (*REMOTE_LEVELS, "true", "yes", "1") else 0
+        return replicas_needed if log_completeness.waits_for_replicas(value) else 0
     try:
         return SyncReplicationSetting.from_standby_names(value).guaranteed_replicas
     except BadInput:
@@ -327,7 +316,7 @@ def has_standby_signal(node: Node) -> bool | None:
 
 
 def has_promote_request(node: Node) -> bool:
-    """Return whether a replica has a pending promote request, or is in the middle of a promotion."""
+    """Return whether an unresponsive replica has a pending promote request, or may be in the middle of a promotion."""
     control = node.control
     if isinstance(control, SupportsOfflineFileAccess):
         with contextlib.suppress(ClusterError):
@@ -337,14 +326,16 @@ def has_promote_request(node: Node) -> bool:
 
 
 def has_begun_promotion(node: Node) -> bool:
-    """Return whether the server has received a promote request since it started.
+    """Return whether an unresponsive server may have received a promote request since it started.
 
     Only the log shows this: the promote file is deleted at once, and standby.signal only after all WAL is replayed.
+    The result is therefore True if the log is incomplete.
     """
     with contextlib.suppress(ClusterError):
-        since_start = node.control.log_tail(_LOG_LINES).rpartition("LOG:  starting PostgreSQL")[2]
-        return "LOG:  received promote request" in since_start
-    return False
+        log = log_completeness.read_log_since_start(node)
+        is_logged = any(message == _PROMOTE_MESSAGE for _, message in server_log.list_entries_since_start(log))
+        return is_logged or bool(log_completeness.explain_incomplete_log(node, log))
+    return True
 
 
 def has_crashed_during_promotion(node: Node) -> bool:
@@ -355,8 +346,11 @@ def has_crashed_during_promotion(node: Node) -> bool:
     """
     if node.control.running():
         return False
-    _, request, since = node.control.log_tail(_LOG_LINES).rpartition("LOG:  received promote request")
-    return bool(request and _STARTUP_FAILED.search(since)) and "ready to accept connections" not in since
+    log = log_completeness.read_log_since_start(node)
+    messages = "\n".join(message for _, message in server_log.list_entries_since_start(log))
+    _, request, since = messages.rpartition(_PROMOTE_MESSAGE)
+    has_crashed = bool(request and _STARTUP_FAILED.search(since)) and "ready to accept connections" not in since
+    return has_crashed and not log_completeness.explain_incomplete_log(node, log)
 
 
 def run_waldump(control: SupportsOfflineFileAccess, timeline: int, start: int, end: int, *options: str) -> str:

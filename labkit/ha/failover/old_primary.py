@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 from labkit._internal import sync_replication_setting
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import pending_sync_config, sql, sync_replication, timeline_history
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.errors import ClusterError
-from labkit.ha.failover import candidates, divergence, offline_state, progress_journal, rules
+from labkit.ha.failover import candidates, divergence, log_completeness, offline_state, progress_journal, rules
 from labkit.ha.failover.candidates import FailedPrimaryEvidence, PromotionDecision, SurveyedReplica
 from labkit.ha.failover.liveness import is_responding
+from labkit.ha.failover.log_completeness import ReportedLogging
 from labkit.ha.failover.offline_state import SyncReplicationHistory
 from labkit.ha.failover.rules import FailoverSafetyRule
 
-_LOG_LINES = (2000, 100_000)
-"""How many final log lines to search for the startup message, per attempt. Few at first, to keep the outage short."""
+_PG_CONTROL_BYTES = 512
 # pg_last_xact_replay_timestamp() is NULL after a restart, so also use the time of the last replayed checkpoint, which
 # pg_control keeps.
 _REPLAYED_UNTIL = """
@@ -113,17 +115,23 @@ def is_only_primary(cluster: Cluster, old: Node) -> bool:
 class OldPrimary:
     """The facts that a failover has collected about the failed primary.
 
-    `lsn`, `sync_setting` and `timeline` are the values that the primary last reported, if a FailureDetector was
-    monitoring it. Reading the primary's files lengthens the outage, so they are read only if it was not monitored, or
-    if the replicas alone cannot prove that nothing is lost.
+    `lsn`, `sync_setting`, `timeline` and `logging` are the values that the primary last reported, if a FailureDetector
+    was monitoring it. Reading the primary's files lengthens the outage, so they are read only if it was not monitored,
+    or if the replicas alone cannot prove that nothing is lost.
     """
 
     def __init__(
-        self, node: Node, lsn: int | None, sync_setting: SyncReplicationSetting | None, timeline: int | None
+        self,
+        node: Node,
+        lsn: int | None,
+        sync_setting: SyncReplicationSetting | None,
+        timeline: int | None,
+        logging: ReportedLogging | None = None,
     ) -> None:
         self.node, self.lsn, self.sync_setting, self._timeline = node, lsn, sync_setting, timeline
         self.was_monitored = sync_setting is not None
-        self._last_log_line = ""
+        self._logging = logging
+        self._last_activity = ("", b"")
         self._evidence = FailedPrimaryEvidence()
         self.diverged: set[str] = set()
 
@@ -169,7 +177,7 @@ class OldPrimary:
         - A rejoin is unfinished. It makes the setting stricter before the rejoined node has caught up, so earlier
           commits may be on no replica.
         """
-        self._last_log_line = self.node.control.log_tail(1)
+        self._last_activity = _read_signs_of_activity(self.node)
         unresponsive = [cluster.node(s.name) for s in survivors if not s.answers]
         rejoin_states = [progress_journal.read_rejoin_state(cluster, s.name) for s in survivors]
         was_sync_lowered = any(rejoin.replication is not None for rejoin in rejoin_states)
@@ -194,8 +202,8 @@ class OldPrimary:
         weakest = rules.pick_weakest_sync_setting(settings)
         replayed_until = _query_last_replayed_commit_time(survivors, sessions) if weakest.guaranteed_replicas else None
         if self.was_monitored and rules.is_quorum_proven(survivors, weakest):
-            history = _read_sync_replication_history(cluster, self.node, settings)
-            if not history.explain_unproven_quorum(replayed_until, replayed_until):
+            history, explain_gap = self._read_sync_history(cluster, self.node, settings, sessions)
+            if not history.explain_unproven_quorum(replayed_until, replayed_until) and not explain_gap():
                 self._evidence = FailedPrimaryEvidence(settings, self._timeline, is_wal_end_known=False)
                 return
         # The setting in the configuration files may be newer than the one that the primary last reported.
@@ -215,16 +223,39 @@ class OldPrimary:
         # `recount_loss_after_promotion` counts them as lost.
         if promoted and split_brain_nodes == [self.node.name]:
             split_brain_nodes = []
-        history = _read_sync_replication_history(cluster, latest_node, settings)
-        why_unproven = partial(_explain_unproven_quorum, history, replayed_until, end is not None)
+        history, explain_gap = self._read_sync_history(cluster, latest_node, settings, sessions)
+        why_unproven = partial(_explain_unproven_quorum, history, explain_gap, replayed_until, end is not None)
+        why_unverified = ""
+        if end is None and weakest.guaranteed_replicas:
+            why_unverified = explain_gap() or history.explain_unproven_quorum(replayed_until, replayed_until)
         self._evidence = FailedPrimaryEvidence(
-            settings, self._timeline, end is not None, measure_loss, split_brain_nodes, why_unproven
+            settings, self._timeline, end is not None, measure_loss, split_brain_nodes, why_unproven, why_unverified
         )
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
 
+    def _read_sync_history(
+        self,
+        cluster: Cluster,
+        primary: Node,
+        settings: Sequence[SyncReplicationSetting],
+        sessions: Mapping[str, sql.Connection],
+    ) -> tuple[SyncReplicationHistory, Callable[[], str]]:
+        """Read from a primary's log during which periods its commits waited for enough replicas.
+
+        "Enough" means as many as the weakest of `settings` requires. Also return a function that explains why the log
+        may not cover every commit, or returns "". It is slow, so call it only if the result depends on the log.
+        """
+        needed = rules.pick_weakest_sync_setting(settings).guaranteed_replicas
+        if not needed:
+            return SyncReplicationHistory(), lambda: ""
+        log, reported = log_completeness.read_log_since_start(primary), self._logging if primary is self.node else None
+        override = next(filter(None, map(log_completeness.explain_role_overrides, sessions.values())), "")
+        history = offline_state.parse_sync_history(log, [node.name for node in cluster.nodes], needed)
+        return history, cache(lambda: override or log_completeness.explain_incomplete_log(primary, log, reported))
+
     def has_restarted(self) -> bool:
-        """Return whether the old primary may have run again since `gather_evidence`: its log has a new last line."""
-        return self.node.control.log_tail(1) != self._last_log_line
+        """Return whether the old primary may have run again since `gather_evidence`."""
+        return _read_signs_of_activity(self.node) != self._last_activity
 
     def newest_timeline(self, survivors: Sequence[SurveyedReplica]) -> int:
         """Return the highest timeline of any node, including the old primary."""
@@ -272,21 +303,13 @@ class OldPrimary:
         return replace(decision, loss=loss, unconfirmed=None, unproven=unproven)
 
 
-def _read_sync_replication_history(
-    cluster: Cluster, primary: Node, settings: Sequence[SyncReplicationSetting]
-) -> SyncReplicationHistory:
-    """Read from a primary's log during which periods its commits waited for enough replicas.
-
-    "Enough" means as many as the weakest of `settings` requires.
-    """
-    needed = rules.pick_weakest_sync_setting(settings).guaranteed_replicas
-    if not needed:
-        return SyncReplicationHistory()
-    for lines in _LOG_LINES:
-        log = primary.control.log_tail(lines)
-        if offline_state.STARTUP_MESSAGE in log:
-            break
-    return offline_state.parse_sync_history(log, [node.name for node in cluster.nodes], needed)
+def _read_signs_of_activity(node: Node) -> tuple[str, bytes]:
+    """Return the node's last log line, and pg_control, which changes at every start even if nothing is logged."""
+    pg_control = b""
+    if isinstance(node.control, SupportsOfflineFileAccess):
+        with contextlib.suppress(ClusterError):
+            pg_control = node.control.read_file("global/pg_control", 0, _PG_CONTROL_BYTES)
+    return node.control.log_tail(1), pg_control
 
 
 def _query_last_replayed_commit_time(
@@ -307,14 +330,24 @@ def _query_last_replayed_commit_time(
 
 
 def _explain_unproven_quorum(
-    log: SyncReplicationHistory, replayed_until: float | None, wal_was_read: bool, loss: rules.UnreplicatedWal | None
+    log: SyncReplicationHistory,
+    explain_gap: Callable[[], str],
+    replayed_until: float | None,
+    wal_was_read: bool,
+    loss: rules.UnreplicatedWal | None,
 ) -> str:
     """Explain why the commits in `loss` may have been acknowledged despite synchronous replication; "" if none was."""
     # Normally the primary's log must prove that commits waited for replicas. But if the primary's WAL is unreadable,
     # its log was probably lost with the same disk, and demanding proof would block the failover. Without the WAL, no
-    # commit is known to be missing, so return a reason only if the log suggests that commits did not wait.
+    # commit is known to be missing, so return a reason only if the log suggests that commits did not wait. A mere
+    # lack of proof is reported through `FailedPrimaryEvidence.why_unverified`.
     if not wal_was_read:
         return log.find_evidence_of_acknowledged_loss(replayed_until)
     if loss is None or loss.commits == 0:
         return ""
-    return log.explain_unproven_quorum(loss.oldest_commit_at or replayed_until, replayed_until)
+    missing_since = loss.oldest_commit_at or replayed_until
+    return (
+        log.find_evidence_of_acknowledged_loss(missing_since)
+        or explain_gap()
+        or log.explain_unproven_quorum(missing_since, replayed_until)
+    )

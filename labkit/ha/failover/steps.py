@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NoReturn, TypeVar
 
@@ -39,6 +39,7 @@ from labkit.ha.failover import (
 from labkit.ha.failover.candidates import PromotionDecision, SurveyedReplica
 from labkit.ha.failover.followers import FollowingReplicas
 from labkit.ha.failover.liveness import enforce_timeout
+from labkit.ha.failover.log_completeness import ReportedLogging
 from labkit.ha.failover.old_primary import OldPrimary
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.progress_journal import FailoverProgress
@@ -78,9 +79,9 @@ class FailoverSteps:
     """One failover: each method is a step, and `run` executes them all in order. Call `close` afterwards.
 
     `old` is the primary that failed. It defaults to the old primary of an interrupted failover, or else to the only
-    unresponsive node. `primary_lsn`, `replication` and `timeline` are its last known LSN, synchronous replication
-    setting and timeline. `sessions` are open connections to the other nodes, which this object will close. A
-    FailureDetector that has monitored the primary provides these four arguments.
+    unresponsive node. `primary_lsn`, `replication`, `timeline` and `logging` are its last known LSN, synchronous
+    replication setting, timeline and logging settings. `sessions` are open connections to the other nodes, which this
+    object will close. A FailureDetector that has monitored the primary provides these five arguments.
 
     Raises ClusterError if another failover of this cluster is in progress, or if the failed node cannot be identified.
     """
@@ -96,6 +97,7 @@ class FailoverSteps:
         timeline: int | None = None,
         sessions: Mapping[str, sql.Connection] | None = None,
         log: Log | None = None,
+        logging: ReportedLogging | None = None,
     ) -> None:
         old = cluster.node(old) if isinstance(old, str) else old
         cluster.check_may_be_changed("failed over")
@@ -126,7 +128,7 @@ class FailoverSteps:
         except ClusterError:
             self.close()
             raise
-        self._old_primary = OldPrimary(self.old, primary_lsn, replication, timeline)
+        self._old_primary = OldPrimary(self.old, primary_lsn, replication, timeline, logging)
         self._is_resumed = saved_progress is not None and saved_progress.old == self.old.name
         self._progress = (
             saved_progress
@@ -426,7 +428,11 @@ class FailoverSteps:
 
     def _run_preflight_checks(self, new: Node) -> tuple[list[str], list[Remedy]]:
         surveyed = next(s for s in self._survivors if s.name == new.name)
-        others = [self.cluster.node(name) for name in self._sessions if name not in (new.name, self.old.name)]
+        others = {
+            self.cluster.node(name): session
+            for name, session in self._sessions.items()
+            if name not in (new.name, self.old.name)
+        }
         return _find_promotion_problems(new, self._get_session(new), surveyed, self.old, others)
 
     def _try_promote_replica(self, new: Node) -> ClusterError | None:
@@ -518,11 +524,11 @@ class FailoverSteps:
 
 
 def _find_promotion_problems(
-    new: Node, session: sql.Connection, surveyed: SurveyedReplica, old: Node, others: Iterable[Node]
+    new: Node, session: sql.Connection, surveyed: SurveyedReplica, old: Node, others: Mapping[Node, sql.Connection]
 ) -> tuple[list[str], list[Remedy]]:
     """Return the problems that would leave the cluster with no primary or with two, and their remedies.
 
-    `surveyed` is the survey result for `new`. `others` are the other replicas that respond.
+    `surveyed` is the survey result for `new`. `others` holds the connections to the other replicas that respond.
     """
     problems, remedies = [f"{new.name}: {problem}" for problem in promotion.find_preflight_problems(session)], []
     if too_low := replay_blockers.find_settings_too_low_for_pending_wal(
@@ -530,8 +536,8 @@ def _find_promotion_problems(
     ):
         problems.append(f"{new.name}: {replay_blockers.describe_replay_pause(too_low, yet=False)}")
         remedies.append(replay_blockers.make_resume_remedy(too_low, "lets it be promoted", new.name))
-    for node in others:
-        if offline_state.has_begun_promotion(node):
+    for node, other_session in others.items():
+        if surviving_replicas.is_being_promoted(node, other_session):
             problems.append(f"{node.name} is being promoted, and would be a second primary")
             remedies.append(make_text_remedy(f"wait until {node.name} is the primary, or restart it"))
     return problems, remedies

@@ -40,13 +40,29 @@ def wait_for_pending_promotion(node: Node, sessions: Sessions) -> None:
     standby.signal. The survey and the preflight checks would take it for a damaged replica.
     """
     connect_to_responsive_nodes([node], sessions)
-    if node.name in sessions and offline_state.has_begun_promotion(node):
+    if node.name in sessions and is_being_promoted(node, sessions[node.name]):
         with contextlib.suppress(WaitTimeout):  # replay may be blocked; the promote step will report that
             try:
                 wait_until(lambda: sql.read_role(sessions[node.name]) == "primary", _PROMOTION_WAIT_S, "the promotion")
             except psycopg.OperationalError:
                 # The server crashed while promoting. Wait for the postmaster to exit, or the caller misses the crash.
                 wait_until(lambda: not node.control.running(), _PROMOTION_WAIT_S, "the server to exit")
+
+
+def is_being_promoted(node: Node, session: sql.Connection) -> bool:
+    """Return whether a replica has acted on a promote request. The promotion may already have finished.
+
+    No view shows this, but pg_wal_replay_resume() fails from then on. The call has no effect unless replay is paused,
+    and a promotion ends a pause.
+    """
+    try:
+        with enforce_timeout(STATEMENT_TIMEOUT_S, {node.name: session}):
+            session.execute("SELECT pg_wal_replay_resume() WHERE NOT pg_is_wal_replay_paused()")
+    except ClusterError as error:
+        if isinstance(error.__cause__, psycopg.errors.ObjectNotInPrerequisiteState):
+            return True
+        return node.control.running() and offline_state.has_begun_promotion(node)  # it has hung or died meanwhile
+    return False
 
 
 def stop_wal_receivers(

@@ -69,7 +69,7 @@ class FailoverLogEntry:
 
 
 _TIMESTAMPED_LINE = re.compile(r"\[?(\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(?:[.,]\d+)?)[]Z]? (.*)")
-_SERVER_LOG_LINE = re.compile(r"UTC \[\d+\] .*?LOG:  (.*)")
+_SERVER_LOG_LINE = re.compile(r"UTC \[\d+\] .*?LOG:  (?:00000: )?(.*)")  # the SQLSTATE of a verbose log
 _HEALTH_CHECK_INTERVAL_S = 0.5
 """The time between health checks, each of which opens new connections to every node.
 

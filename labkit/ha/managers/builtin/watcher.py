@@ -81,6 +81,7 @@ class FailoverWatcher:
                     primary_lsn=detector.primary_lsn,
                     replication=detector.replication,
                     timeline=detector.timeline,
+                    logging=detector.logging,
                     sessions=sessions,
                     log=self._log_step,
                 )

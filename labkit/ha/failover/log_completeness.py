@@ -1,0 +1,143 @@
+"""Checks that a server's log is complete. Only in a complete log does a missing line mean that nothing happened.
+
+If the log has the server's startup message, logging worked then. A reload can break it, and leaves no trace of that,
+because PostgreSQL applies a setting before it logs the change. Such a gap is found in one of three ways:
+
+- Logging was restored later: that change is in the log.
+- Logging was still off at the end: the server's last settings show it.
+- The configuration changed after the last reload in the log. This also reveals a log file that was replaced, or that
+  could not be written.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from labkit._internal.sync_replication_setting import REMOTE_LEVELS
+from labkit.clusters import server_log, sql
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
+from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.server import EmbeddedServer
+from labkit.clusters.server_log import LOGGING_SETTINGS, STARTUP_MESSAGE
+from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
+from labkit.errors import ClusterError
+
+_LOG_LINES = (2000, 100_000)
+"""How many final log lines to search for the startup message, per attempt. Few at first, to keep the outage short."""
+_RELOAD_MESSAGE = "received SIGHUP"
+_POSTMASTER_MESSAGES = (STARTUP_MESSAGE, _RELOAD_MESSAGE, "database system is ready to accept")
+_LOGGING_CHANGED = re.compile(
+    rf'parameter "({"|".join(LOGGING_SETTINGS)}|log_line_prefix)" (?:changed to|removed from)', re.IGNORECASE
+)
+_LOG_RESOLUTION_S = 0.002
+_BACKEND_RELOAD_DELAY_S = 0.25
+"""How much later than the postmaster a polled session may reload. An idle backend reloads at its next query."""
+# postmaster.opts is rewritten at every start, so it also reveals a start that was logged elsewhere.
+_DATA_DIRECTORY_FILES = ("postgresql.auto.conf", "postmaster.opts")
+_ROLE_SETTINGS = """
+SELECT lower(split_part(setting, '=', 1)), lower(split_part(setting, '=', 2)),
+       coalesce(rolreplication OR rolsuper, true)
+FROM pg_db_role_setting LEFT JOIN pg_authid ON oid = setrole, unnest(setconfig) AS setting
+"""
+
+
+@dataclass(frozen=True)
+class ReportedLogging:
+    """A running server's values of LOGGING_SETTINGS, and its pg_conf_load_time() as a Unix time."""
+
+    settings: Mapping[str, str]
+    loaded_at: float
+
+
+def read_log_since_start(node: Node) -> str:
+    """Return enough of the end of the node's log to include its last startup message, if that can be found."""
+    for lines in _LOG_LINES:
+        log = node.control.log_tail(lines)
+        if STARTUP_MESSAGE in log:
+            break
+    return log
+
+
+def explain_incomplete_log(node: Node, log: str, reported: ReportedLogging | None = None) -> str:
+    """Explain why `log` may lack messages since the node's last start, or return "" if it is complete.
+
+    `reported` is the server's state just before it failed. It saves reading the configuration files, which is slow.
+    """
+    problem = _find_gap(node, log, reported)
+    return f"the log of {node.name} may be incomplete: {problem}" if problem else ""
+
+
+def _find_gap(node: Node, log: str, reported: ReportedLogging | None) -> str:
+    entries = server_log.list_entries_since_start(log)
+    if not entries or not entries[0][1].startswith(STARTUP_MESSAGE):
+        return "it does not reach back to the server's start"
+    # Search the raw text, because a changed log_line_prefix can make the lines unparsable.
+    if changed := _LOGGING_CHANGED.search(log, log.find(entries[0][0])):
+        return f"{changed[1].lower()} was changed while the server ran"
+    last_prefix = next(prefix for prefix, message in reversed(entries) if message.startswith(_POSTMASTER_MESSAGES))
+    if (logged_until := server_log.parse_timestamp(last_prefix)) is None:
+        return "its lines have no time in UTC (log_line_prefix, log_timezone)"
+    if reported and (unreadable := server_log.describe_unreadable_logging(reported.settings)):
+        return f"the server had {unreadable}"
+    if reported and reported.loaded_at <= logged_until + _BACKEND_RELOAD_DELAY_S:
+        return ""
+    try:
+        settings, changed_at = _read_logging_configuration(node)
+    except ClusterError:
+        return "" if _has_logged_since_last_reload(entries) else "the server's logging settings cannot be read"
+    if unreadable := server_log.describe_unreadable_logging(settings):
+        return f"the server had {unreadable}"
+    if changed_at > logged_until + _LOG_RESOLUTION_S:
+        return "the configuration files changed after the last reload that it shows"
+    return ""
+
+
+def _has_logged_since_last_reload(entries: list[tuple[str, str]]) -> bool:
+    """Return whether logging still worked after the last logged reload, so that a later one would be logged too.
+
+    Only a WAL sender's message counts. Other processes may run for a long time before they reload their settings.
+    """
+    for _, message in reversed(entries):
+        if message.startswith(_RELOAD_MESSAGE):
+            return False
+        if SYNC_STANDBY_LOG_LINE.match(message):
+            break
+    return True
+
+
+def _read_logging_configuration(node: Node) -> tuple[dict[str, str], float]:
+    """Return LOGGING_SETTINGS from the configuration files, and the files' last change. Raises ClusterError."""
+    control = node.control
+    if not isinstance(control, SupportsOfflineFileAccess):
+        raise ClusterError("its files cannot be read", node=node.name)
+    settings = {name: control.read_setting(name) for name in LOGGING_SETTINGS}
+    if not isinstance(control, EmbeddedServer):
+        paths = [f"{control.data_directory_path}/{name}" for name in (*_DATA_DIRECTORY_FILES, "postgresql.conf")]
+        return settings, max(map(float, control.run_program("stat", "--format=%.3Y", *paths).split()))
+    files = [control.data_directory / name for name in _DATA_DIRECTORY_FILES]
+    files += [control.state.folder / name for name in ("postgresql.conf", "experiment.conf")]
+    try:
+        return settings, max(file.stat().st_mtime for file in files)
+    except OSError as error:
+        raise ClusterError(f"{error.filename}: {error.strerror}", node=node.name) from error
+
+
+def explain_role_overrides(session: sql.Connection) -> str:
+    """Describe a setting in pg_db_role_setting that the server's log does not account for; "" if there is none.
+
+    A lower synchronous_commit lets commits skip the wait for a replica. A logging setting of a role that may replicate
+    can hide the message that its standby has become synchronous.
+    """
+    for name, value, may_replicate in session.execute(_ROLE_SETTINGS):
+        if (name == "synchronous_commit" and not waits_for_replicas(value)) or (
+            name in LOGGING_SETTINGS and may_replicate
+        ):
+            return f"a role or database has its own {name} = '{value}'"
+    return ""
+
+
+def waits_for_replicas(synchronous_commit: str) -> bool:
+    """Return whether commits wait for synchronous standbys under this value, in any of its spellings."""
+    return synchronous_commit.lower() in (*REMOTE_LEVELS, "true", "yes", "1")
