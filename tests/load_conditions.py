@@ -77,7 +77,7 @@ def _observed(spec: LoadSpec, on_record: Callable[[Sequence[Any], Path], None]) 
             on_record(fields[2:], stop)
 
         patch.setattr(records.RequestRecorder, "pack_into", staticmethod(observing))
-        patch.setattr(engine, "_READ_GRACE_NS", DEADLINE_S * 10**9)  # requests in flight at the stop get their timeout
+        patch.setattr(engine, "_STOP_GRACE_NS", DEADLINE_S * 10**9)  # requests in flight at the stop get their timeout
         yield replace(spec, warmup_s=0, duration_s=4 * DEADLINE_S, stop_file=stop)
 
 

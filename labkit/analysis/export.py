@@ -73,7 +73,7 @@ def write_hlog(run: Run, file: TextIO) -> None:
         tag = f"{block.facts.workload}.{block.facts.arm}".replace(",", "-").replace(" ", "-")
         begins_s = block.facts.warm_until_ns / 1e9
         for number, rows in block.iter_time_bins(HLOG_INTERVAL_S, asked=True):
-            latency_ns = rows.get_successful_latencies_ms("latency").astype(np.float64) * 1e6
+            latency_ns = rows.get_latencies_ms("latency").astype(np.float64) * 1e6
             if not len(latency_ns):
                 continue
             start_s, end_s = number * HLOG_INTERVAL_S, min((number + 1) * HLOG_INTERVAL_S, block.measured_s)

@@ -68,10 +68,10 @@ class AnalysisMixin:
         vus, offered_per_s: float, the virtual users or the request rate of a read load; else NaN.
         in_table: bool, whether `table()` counts the request.
 
-        A report's latencies come from the rows `in_table` whose outcome is `ok`. For writers, a request is a
-        transaction. In a failover the phase is `before the fault` or `after the fault`. For a run without individual
-        requests the frame is empty, and a warning says what the run has instead. Raises RunUnreadable if a file is
-        damaged.
+        A report's latencies come from the rows `in_table` whose outcome is `ok`, and from the requests that hung
+        when a load ended, whose latency_ms is their waiting time so far. For writers, a request is a transaction. In a
+        failover the phase is `before the fault` or `after the fault`. For a run without individual requests the frame
+        is empty, and a warning says what the run has instead. Raises RunUnreadable if a file is damaged.
         """
         return analysis_hook.load_analysis_api().tabulate_requests(self)
 
@@ -98,7 +98,7 @@ class AnalysisMixin:
         role: str, `primary`, `replica`, or `down` if the node did not respond.
         cpu_percent (of one core), memory_bytes, cached_bytes, read_bytes_per_s, written_bytes_per_s,
         received_bytes_per_s, sent_bytes_per_s, connections, active_connections: float.
-        lag_bytes, lag_s: float, the replay lag of a replica; lag_s is NaN while the replica sends no feedback.
+        lag_bytes, lag_s: float, the replay lag of a replica, also while it is partitioned or down.
         load1, runnable, host_cpu_percent (of all cores): float, measured on the host.
 
         A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,

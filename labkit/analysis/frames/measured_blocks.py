@@ -23,7 +23,7 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.errors import RunUnreadable
 from labkit.results.parquet import RowGroupLocation, RunTables
-from labkit.results.schema import SQLSTATE_DROPPED, SQLSTATE_UNEXPLAINED, GeneratorSummary, LoadBlock
+from labkit.results.schema import DEADLINE_EXCEEDED, SQLSTATE_DROPPED, SQLSTATE_UNEXPLAINED, GeneratorSummary, LoadBlock
 from labkit.results.store import Run
 
 Float32Array = npt.NDArray[np.float32]
@@ -32,13 +32,12 @@ LatencyKind = Literal["latency", "wait", "service"]
 _LATENCY_KINDS: tuple[LatencyKind, ...] = get_args(LatencyKind)
 
 MAX_CACHED_ROWS = 4_000_000
-"""A run's requests are cached in memory (15 bytes each) only if the run has at most this many requests."""
+"""A run's requests are cached in memory (16 bytes each) only if the run has at most this many requests."""
 MAX_TIME_BINS = 600
 """The maximum number of time bins per workload and arm: one per second for up to ten minutes."""
 ROWS_PER_PASS = 500_000
 """The number of requests that are processed at a time in a large run."""
-_TIME_COLUMNS = ("block", "start_ns", "wait_ns", "latency_ns", "outcome")
-_COLUMNS = (*_TIME_COLUMNS, "sqlstate")
+_COLUMNS = ("block", "start_ns", "wait_ns", "latency_ns", "outcome", "sqlstate")
 
 
 @dataclass(frozen=True)
@@ -51,14 +50,22 @@ class RequestArrays:
     ok: BoolArray
     due: BoolArray  # whether the request's scheduled start is in the measured part
     completed: BoolArray  # whether the request's response arrived in the measured part
+    hanging: BoolArray  # see `select_hanging_requests`
+
+    def get_latencies_ms(self, column: LatencyKind) -> Float32Array:
+        """Return the times in ms that latency statistics cover: of successful requests, and of hanging ones so far."""
+        return self._get_times_ms(column, self.ok | self.hanging)
 
     def get_successful_latencies_ms(self, column: LatencyKind) -> Float32Array:
         """Return each successful request's latency, connection wait or service time in ms, as `column` selects."""
+        return self._get_times_ms(column, self.ok)
+
+    def _get_times_ms(self, column: LatencyKind, selection: BoolArray) -> Float32Array:
         if column == "latency":
-            return self.latency_ms[self.ok]
+            return self.latency_ms[selection]
         if column == "wait":
-            return self.wait_ms[self.ok]
-        return self.latency_ms[self.ok] - self.wait_ms[self.ok]
+            return self.wait_ms[selection]
+        return self.latency_ms[selection] - self.wait_ms[selection]
 
     @property
     def scheduled_start_s(self) -> Float32Array:
@@ -72,7 +79,7 @@ class RequestArrays:
     @classmethod
     def concatenate(cls, rows: Iterable[RequestArrays]) -> RequestArrays:
         columns = (vars(part).values() for part in rows)
-        empty = (*(np.empty(0, np.float32) for _ in range(3)), *(np.empty(0, np.bool_) for _ in range(3)))
+        empty = (*(np.empty(0, np.float32) for _ in range(3)), *(np.empty(0, np.bool_) for _ in range(4)))
         return cls(*map(np.concatenate, zip(empty, *columns, strict=True)))
 
 
@@ -88,6 +95,15 @@ class OpsRowGroup:
         self.states, self.state_codes = (
             _decode_categorical(frame["sqlstate"]) if "sqlstate" in frame else (outcomes[:0], codes[:0])
         )
+
+
+def select_hanging_requests(timed_out: BoolArray, done_ns: npt.NDArray[np.int64], load_end_ns: int) -> BoolArray:
+    """Return a mask of the requests that were waiting when the load ended, and never got a response.
+
+    They are errors, but their waiting time also counts as latency. Otherwise a hang that outlasts the load would leave
+    a better p99 than one that ends in time.
+    """
+    return timed_out & (done_ns >= load_end_ns)
 
 
 def _decode_categorical(column: pd.Series[Any]) -> tuple[npt.NDArray[np.object_], npt.NDArray[Any]]:
@@ -125,12 +141,15 @@ class MeasuredBlock:
     requests: int = 0
     errors: Counter[str] = field(default_factory=Counter)  # SQLSTATE -> number of failed requests
     latency_ms: float = 0.0  # the total latency of all requests
-    right_latency_ms: float = 0.0  # the total latency of successful requests
-    right_wait_ms: float = 0.0  # the total time that successful requests waited before they were sent
-    fastest_ms: float = np.inf  # the lowest latency of a successful request
+    right_latency_ms: float = 0.0  # the total latency of the `timed_requests`
+    right_wait_ms: float = 0.0  # the total time that the `timed_requests` waited before they were sent
+    fastest_ms: float = np.inf  # the lowest latency of the `timed_requests`
     slowest_ms: float = -np.inf
     counts: dict[LatencyKind, BucketCounts] = field(default_factory=dict)  # latency histograms for exact percentiles
     _pieces: list[_RequestChunk] = field(default_factory=list)  # a published constructor argument: do not rename
+    hanging: int = 0  # the errors that `select_hanging_requests` selects
+    longest_hang_ms: float = 0.0
+    load_end_ns: int | None = None  # set if `facts` is only a segment of a load
 
     @property
     def measured_s(self) -> float:
@@ -139,6 +158,11 @@ class MeasuredBlock:
     @property
     def successful_requests(self) -> int:
         return self.requests - self.errors.total()
+
+    @property
+    def timed_requests(self) -> int:
+        """The number of requests that latency statistics cover: the successful and the hanging ones."""
+        return self.successful_requests + self.hanging
 
     def get_block_fields(self, *names: str) -> dict[str, Any]:
         """Return the named attributes of the underlying LoadBlock, for the first columns of a DataFrame row."""
@@ -207,12 +231,12 @@ class MeasuredBlock:
     def _read_chunk(self, chunk: _RequestChunk) -> RequestArrays:
         if chunk.rows is not None:
             return chunk.rows
-        table = RunTables(chunk.location.part.parents[1]).read_row_group_at(chunk.location, _TIME_COLUMNS)
-        return _select_requests(OpsRowGroup(table), self.facts)[0]
+        table = RunTables(chunk.location.part.parents[1]).read_row_group_at(chunk.location, _COLUMNS)
+        return _select_requests(OpsRowGroup(table), self.facts, self.load_end_ns)[0]
 
     def _add_row_group(self, batch: OpsRowGroup, location: RowGroupLocation, *, keep: bool) -> None:
         """Add this block's requests from one row group to the totals. With `keep`, also cache the requests."""
-        rows, in_block = _select_requests(batch, self.facts)
+        rows, in_block = _select_requests(batch, self.facts, self.load_end_ns)
         self._add_responses(batch)
         if not len(rows.ok):
             return
@@ -225,15 +249,17 @@ class MeasuredBlock:
         rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
         self.requests += len(rows.ok)
         self.errors.update(batch.states[codes[~rows.ok]].tolist())
-        latency = rows.get_successful_latencies_ms("latency")
+        self.hanging += int(rows.hanging.sum())
+        self.longest_hang_ms = float(rows.latency_ms[rows.hanging].max(initial=self.longest_hang_ms))
+        latency = rows.get_latencies_ms("latency")
         self.latency_ms += float(rows.latency_ms.sum(dtype=np.float64))
         self.right_latency_ms += float(latency.sum(dtype=np.float64))
-        self.right_wait_ms += float(rows.get_successful_latencies_ms("wait").sum(dtype=np.float64))
+        self.right_wait_ms += float(rows.get_latencies_ms("wait").sum(dtype=np.float64))
         if len(latency):
             self.fastest_ms = min(self.fastest_ms, float(latency.min()))
             self.slowest_ms = max(self.slowest_ms, float(latency.max()))
         for column in _LATENCY_KINDS if self.facts.has_queue_wait_data else _LATENCY_KINDS[:1]:
-            new_counts = BucketCounts.from_values(rows.get_successful_latencies_ms(column))
+            new_counts = BucketCounts.from_values(rows.get_latencies_ms(column))
             self.counts[column] = (
                 BucketCounts.merge([self.counts[column], new_counts]) if column in self.counts else new_counts
             )
@@ -258,18 +284,23 @@ def _total_from_mean(count: int, mean: float | None) -> float:
     return 0.0 if not count else np.nan if mean is None else count * mean
 
 
-def _select_requests(batch: OpsRowGroup, load_block: LoadBlock) -> tuple[RequestArrays, BoolArray]:
+def _select_requests(
+    batch: OpsRowGroup, load_block: LoadBlock, load_end_ns: int | None
+) -> tuple[RequestArrays, BoolArray]:
     """Return one block's measured requests in a row group, and the mask over the row group that selects them."""
     start_ns, latency_ns = batch.start_ns, batch.latency_ns
     due, completed = load_block.scheduled_mask(start_ns, latency_ns), load_block.completed_mask(start_ns, latency_ns)
     selected = (batch.block == load_block.block) & (due | completed)
+    done_ns = start_ns[selected] + latency_ns[selected]
+    timed_out = (batch.states == DEADLINE_EXCEEDED)[batch.state_codes[selected]]
     rows = RequestArrays(
-        ((start_ns[selected] + latency_ns[selected] - load_block.warm_until_ns) / 1e9).astype(np.float32),
+        ((done_ns - load_block.warm_until_ns) / 1e9).astype(np.float32),
         (latency_ns[selected] / 1e6).astype(np.float32),
         (batch.wait_ns[selected] / (1e6 if load_block.has_queue_wait_data else np.nan)).astype(np.float32),
         batch.ok[selected],
         due[selected],
         completed[selected],
+        select_hanging_requests(timed_out, done_ns, load_end_ns or load_block.to_ns),
     )
     return rows, selected
 
@@ -358,16 +389,20 @@ def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
         for number, (start, end) in enumerate(itertools.pairwise(edges))
     ]
     return [
-        _read_blocks([segment], run.tables.iter_batches_with_location("ops", _COLUMNS, load_block.block))[0]
+        _read_blocks(
+            [segment], run.tables.iter_batches_with_location("ops", _COLUMNS, load_block.block), load_block.to_ns
+        )[0]
         for segment in segments
     ]
 
 
 def _read_blocks(
-    load_blocks: Sequence[LoadBlock], row_groups: Iterable[tuple[RowGroupLocation, pd.DataFrame]]
+    load_blocks: Sequence[LoadBlock],
+    row_groups: Iterable[tuple[RowGroupLocation, pd.DataFrame]],
+    load_end_ns: int | None = None,
 ) -> list[MeasuredBlock]:
     blocks = {
-        load_block.block: MeasuredBlock(load_block, begins_s)
+        load_block.block: MeasuredBlock(load_block, begins_s, load_end_ns=load_end_ns)
         for load_block, begins_s in zip(load_blocks, compute_block_offsets(load_blocks), strict=True)
     }
     for block in blocks.values():
@@ -402,12 +437,11 @@ def list_load_generator_summaries(blocks: Sequence[MeasuredBlock]) -> list[Gener
 def select_latencies_at_ranks(
     blocks: Sequence[MeasuredBlock], ranks_by_kind: dict[LatencyKind, npt.NDArray[np.int64]]
 ) -> dict[LatencyKind, Float32Array]:
-    """Return the latencies at the given ranks (from 0, ascending) among the successful requests of some blocks."""
+    """Return the latencies at the given ranks (from 0, ascending) among the `timed_requests` of some blocks."""
     if sum(block.requests for block in blocks) <= ROWS_PER_PASS:
         pooled = RequestArrays.concatenate(rows for block in blocks for rows in block.iter_request_chunks())
         return {
-            name: np.partition(pooled.get_successful_latencies_ms(name), ranks)[ranks]
-            for name, ranks in ranks_by_kind.items()
+            name: np.partition(pooled.get_latencies_ms(name), ranks)[ranks] for name, ranks in ranks_by_kind.items()
         }
     selectors = {
         name: RankSelector(BucketCounts.merge(block.counts[name] for block in blocks if block.requests), ranks)
@@ -415,23 +449,23 @@ def select_latencies_at_ranks(
     }
     for rows in (rows for block in blocks for rows in block.iter_request_chunks()):
         for name, selector in selectors.items():
-            selector.add(rows.get_successful_latencies_ms(name))
+            selector.add(rows.get_latencies_ms(name))
     return {name: selector.get_selected_values() for name, selector in selectors.items()}
 
 
 def pooled_percentiles(
     blocks: Sequence[MeasuredBlock], percents_by_kind: dict[LatencyKind, Sequence[float]]
 ) -> dict[LatencyKind, list[float]]:
-    """Return percentiles of the pooled successful requests of some blocks; see `labkit._internal.percentiles`.
+    """Return percentiles of the pooled `timed_requests` of some blocks; see `labkit._internal.percentiles`.
 
-    A value is NaN if no request succeeded, or if a load generator's summary does not provide it.
+    A value is NaN if there are no such requests, or if a load generator's summary does not provide it.
     """
     unknown = {name: [float("nan")] * len(percents) for name, percents in percents_by_kind.items()}
     if summaries := list_load_generator_summaries(blocks):
         if len(summaries) < len(blocks):  # a mix of summaries and raw latencies cannot be pooled
             return unknown
         return unknown | {"latency": percentiles_from_summaries(summaries, percents_by_kind["latency"])}
-    count = sum(block.successful_requests for block in blocks)
+    count = sum(block.timed_requests for block in blocks)
     if not count:
         return unknown
     has_queue_wait_data = all(block.facts.has_queue_wait_data for block in blocks)

@@ -19,11 +19,12 @@ from labkit.analysis.frames.measured_blocks import (
     list_result_blocks,
     pooled_percentiles,
     read_measured_blocks,
+    select_hanging_requests,
 )
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, Float32Array, RankSelector
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.results.schema import SQLSTATE_DROPPED
+from labkit.results.schema import DEADLINE_EXCEEDED, SQLSTATE_DROPPED
 from labkit.results.store import Run
 
 _SCRIPT_COLUMNS = ("block", "script", "start_ns", "latency_ns", "outcome")
@@ -42,8 +43,9 @@ def headline(run: Run) -> pd.DataFrame:
     - requests_per_s (float): successful responses per second. In a closed workload, a request that only partly overlaps
       the measured part counts in proportion.
     - mean_ms, p50_ms, p90_ms, p95_ms, p99_ms, max_ms (float): latency of successful requests from the time they were
-      due, including the wait for a connection; NaN if none succeeded.
-    - errors (int): requests that were rejected or dropped, or had a wrong or unknown result.
+      due, including the wait for a connection. A request that hung when the load ended counts with its waiting time so
+      far. NaN if there are no such requests.
+    - errors (int): requests that were rejected or dropped, got no response, or had a wrong or unknown result.
     - service_p50_ms, service_p99_ms (float): latency without the wait for a connection. A closed workload with one
       connection per user would measure only this time.
     - dropped (int): requests of an open workload that were never sent.
@@ -89,6 +91,7 @@ def _compute_stats_with_pool_waits(blocks: Sequence[MeasuredBlock]) -> dict[str,
     seconds = sum(block.measured_s for block in blocks)
     requests = sum(block.requests for block in blocks)
     successes = sum(block.successful_requests for block in blocks)
+    timed = sum(block.timed_requests for block in blocks)
     responses = sum(block.answers for block in blocks)
     by_kind = pooled_percentiles(blocks, {"latency": [50, 90, 95, 99], "service": [50, 99], "wait": [50, 99]})
     p50, p90, p95, p99 = by_kind["latency"]
@@ -98,12 +101,12 @@ def _compute_stats_with_pool_waits(blocks: Sequence[MeasuredBlock]) -> dict[str,
         "measured_s": seconds,
         "requests": requests,
         "requests_per_s": responses / seconds,
-        "mean_ms": sum(block.right_latency_ms for block in blocks) / successes if successes else np.nan,
+        "mean_ms": sum(block.right_latency_ms for block in blocks) / timed if timed else np.nan,
         "p50_ms": p50,
         "p90_ms": p90,
         "p95_ms": p95,
         "p99_ms": p99,
-        "max_ms": max(block.slowest_ms for block in blocks) if successes else np.nan,
+        "max_ms": max(block.slowest_ms for block in blocks) if timed else np.nan,
         "errors": requests - successes if all(block.facts.has_error_data for block in blocks) else np.nan,
         "service_p50_ms": service_p50,
         "service_p99_ms": service_p99,
@@ -153,7 +156,7 @@ def per_second(run: Run) -> pd.DataFrame:
     - workload, arm (str); round (int).
     - second (float): the middle of the bin on the arm's time axis.
     - requests_per_s (float): successful responses that arrived in the bin. The other columns cover the requests that
-      were due in it, and their times are NaN if none succeeded.
+      were due in it, and their times are NaN if none succeeded or hung when the load ended.
     - errors_per_minute (float).
     - p50_ms, p90_ms, p99_ms (float): latency.
     - wait_p50_ms, wait_p99_ms (float): the wait for a connection.
@@ -191,7 +194,7 @@ def _compute_time_bin_stats(rows: RequestArrays, width_s: float) -> dict[str, fl
     stats = {"requests_per_s": 0.0, "errors_per_minute": (len(rows.ok) - successes) / width_s * 60}
     columns: dict[str, LatencyKind] = {"": "latency", "wait_": "wait", "service_": "service"}
     for prefix, column in columns.items():
-        values = percentiles(rows.get_successful_latencies_ms(column), 50, 90, 99).tolist()
+        values = percentiles(rows.get_latencies_ms(column), 50, 90, 99).tolist()
         stats |= {f"{prefix}p{q}_ms": value for q, value in zip((50, 90, 99), values, strict=True)}
     return stats
 
@@ -199,14 +202,14 @@ def _compute_time_bin_stats(rows: RequestArrays, width_s: float) -> dict[str, fl
 def ecdf(run: Run, points: int = 300) -> pd.DataFrame:
     """Return the cumulative distribution of latencies, with extra points in the tail.
 
-    Columns: workload, arm (str); latency_ms (float); share (float), the fraction of successful requests that took at
+    Columns: workload, arm (str); latency_ms (float); share (float), the fraction of the requests that took at
     most latency_ms. Each workload and arm has at most `points` rows, from the fastest request to the slowest, including
     the percentiles of `headline`.
     """
     curves = [
         compute_latency_distribution(blocks, points).assign(workload=workload, arm=arm)
         for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
-        if any(block.successful_requests for block in blocks)
+        if any(block.timed_requests for block in blocks)
     ]
     columns = ["workload", "arm", "latency_ms", "share"]
     return pd.concat(curves, ignore_index=True)[columns] if curves else pd.DataFrame(columns=columns)
@@ -216,8 +219,8 @@ _HEADLINE_QUANTILES = (0.5, 0.9, 0.95, 0.99)
 
 
 def compute_latency_distribution(blocks: Sequence[MeasuredBlock], points: int = 300) -> pd.DataFrame:
-    """Return the `ecdf` of the pooled successful requests of some blocks, with the columns latency_ms and share."""
-    count = sum(block.successful_requests for block in blocks)
+    """Return the `ecdf` of the pooled requests of some blocks, with the columns latency_ms and share."""
+    count = sum(block.timed_requests for block in blocks)
     tail = 1 - np.logspace(-1, -6, points // 2)
     body = np.linspace(0, 0.9, points - len(tail) - len(_HEADLINE_QUANTILES) - 1, endpoint=False)
     # Omit percentiles so high that they fall between the two slowest requests: no measurement supports them.
@@ -238,17 +241,19 @@ def scripts(run: Run) -> pd.DataFrame:
     A request that was never sent belongs to no script. All other frames treat the mix of scripts as one workload.
     """
     requests = Counter[_ScriptKey]()
+    failures = Counter[_ScriptKey]()
     responses = defaultdict[_ScriptKey, float](float)
     counts = dict[_ScriptKey, BucketCounts]()
-    for key, due, responded, latency_ms in _read_script_chunks(run):
+    for key, due, failed, responded, latency_ms in _read_script_chunks(run):
         requests[key] += due
+        failures[key] += failed
         responses[key] += responded
         new_counts = BucketCounts.from_values(latency_ms)
         counts[key] = BucketCounts.merge([counts[key], new_counts]) if key in counts else new_counts
-    successes = {key: int(histogram.counts.sum()) for key, histogram in counts.items()}
-    ranks = {key: find_neighbour_indices(count, _SCRIPT_PERCENTILES) for key, count in successes.items() if count}
+    timed = {key: int(histogram.counts.sum()) for key, histogram in counts.items()}
+    ranks = {key: find_neighbour_indices(count, _SCRIPT_PERCENTILES) for key, count in timed.items() if count}
     selectors = {key: RankSelector(counts[key], indexes) for key, (indexes, _) in ranks.items()}
-    for key, _, _, latency_ms in _read_script_chunks(run):
+    for key, *_, latency_ms in _read_script_chunks(run):
         if key in selectors:
             selectors[key].add(latency_ms)
     names = [f"p{percent}_ms" for percent in _SCRIPT_PERCENTILES]
@@ -260,18 +265,18 @@ def scripts(run: Run) -> pd.DataFrame:
             else np.full(len(names), np.nan)
         )
         seconds = sum(block.measured_s for block in list_result_blocks(run) if (block.workload, block.arm) == key[:2])
-        error_share = 1 - successes[key] / count if count else np.nan
+        error_share = failures[key] / count if count else np.nan
         rows.append((*key, count, responses[key] / seconds, error_share, *latencies.tolist()))
     columns = ["workload", "arm", "script", "requests", "requests_per_s", "error_share", *names]
     return pd.DataFrame(rows, columns=columns)
 
 
-def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Float32Array]]:
-    """Yield (key, requests, responses, latencies) for each script in each batch of the `scripts` table.
+def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, int, float, Float32Array]]:
+    """Yield (key, requests, failures, responses, latencies) for each script in each batch of the `scripts` table.
 
-    - requests: the number of requests that were due in the measured part.
+    - requests, failures: the number of requests that were due in the measured part, and of the failed ones among them.
     - responses: the number of successful responses that count towards throughput.
-    - latencies: the latency in ms of each successful request that was due in the measured part.
+    - latencies: the latency in ms of each successful or hanging request that was due in the measured part.
     """
     blocks = {block.block: block for block in list_result_blocks(run)}
     for batch in run.iter_table_batches("scripts", _SCRIPT_COLUMNS) if run.has_table("scripts") else ():
@@ -283,5 +288,8 @@ def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, float, Floa
                     facts.scheduled_mask(start_ns, latency_ns),
                     facts.throughput_weights(start_ns, latency_ns),
                 )
-                latency_ms = (latency_ns[due & ok] / 1e6).astype(np.float32)
-                yield (facts.workload, facts.arm, str(script)), int(due.sum()), float(weights[ok].sum()), latency_ms
+                timed_out = ~ok & (DEADLINE_EXCEEDED in facts.sqlstates)  # this table has no SQLSTATEs
+                hanging = select_hanging_requests(timed_out, start_ns + latency_ns, facts.to_ns)
+                latency_ms = (latency_ns[due & (ok | hanging)] / 1e6).astype(np.float32)
+                key = facts.workload, facts.arm, str(script)
+                yield key, int(due.sum()), int((due & ~ok).sum()), float(weights[ok].sum()), latency_ms

@@ -55,16 +55,16 @@ def group_blocks_by_round(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
 
 
 def compute_pooled_metric(threshold: Threshold, blocks: Blocks) -> float:
-    """Return the threshold's throughput or latency over the pooled blocks; latency is NaN if no request succeeded."""
+    """Return the threshold's throughput or latency over the pooled blocks; latency is NaN without timed requests."""
     if threshold.metric == "requests/s":
         return sum(block.answers for block in blocks) / sum(block.measured_s for block in blocks)
     if threshold.metric == "percentile":
         return _compute_latency_percentiles(blocks, [threshold.percent])[0]
-    if not (successes := sum(block.successful_requests for block in blocks)):
+    if not (timed := sum(block.timed_requests for block in blocks)):
         return math.nan
     if threshold.metric == "max":
-        return max(block.slowest_ms for block in blocks if block.successful_requests)
-    return sum(block.right_latency_ms for block in blocks) / successes
+        return max(block.slowest_ms for block in blocks if block.timed_requests)
+    return sum(block.right_latency_ms for block in blocks) / timed
 
 
 def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estimate:
@@ -123,15 +123,11 @@ def _estimate_from_units(threshold: Threshold, units: Sequence[Blocks]) -> Estim
 
     def count_slower_requests(ms: float) -> list[int]:
         return [
-            sum(
-                int((rows.get_successful_latencies_ms("latency") > ms).sum())
-                for b in unit
-                for rows in b.iter_request_chunks()
-            )
+            sum(int((rows.get_latencies_ms("latency") > ms).sum()) for b in unit for rows in b.iter_request_chunks())
             for unit in units
         ]
 
-    counts = [sum(block.successful_requests for block in unit) for unit in units]
+    counts = [sum(block.timed_requests for block in unit) for unit in units]
     has_rows = not measured_blocks.list_load_generator_summaries(all_blocks)
     return estimates.estimate_percentile(
         threshold.percent,

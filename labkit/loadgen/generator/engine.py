@@ -49,8 +49,9 @@ from labkit.results.schema import LoadStats
 
 _TICK_NS = 10_000_000
 _LONG_TIMEOUT_NS = 5_000_000_000  # a request timeout of at least this length is checked only every 100 ms
-# When a load is stopped early, it waits this long for the reads or writes that are still in flight.
-_READ_GRACE_NS, _WRITE_GRACE_NS = 400_000_000, 1_000_000_000
+_STOP_GRACE_NS = 1_000_000_000  # a load that is stopped early waits this long for its outstanding requests
+# A request hangs if it has waited for the grace period, and for this many times the usual service time of its script.
+_HANG_FACTOR = 3
 # The shortest and the longest pause of a virtual user whose requests fail because the nodes refuse connections.
 _REFUSAL_BACKOFF_NS = (100_000_000, 1_000_000_000)
 # Users back off only after this many consecutive refused requests. While another node is up, a random routing policy is
@@ -101,6 +102,7 @@ class LoadEngine:
         self._sqlstates: Counter[str] = Counter()
         self._problems: dict[str, str] = {}
         self._stopped = False
+        self._cut_short = 0
         self._next_slow_tick_ns = 0
         self._late_ns = 0
         self._arrivals: Iterator[float] = iter(())
@@ -139,8 +141,11 @@ class LoadEngine:
         interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
         if self._stopped and self._outstanding:
-            interrupted, grace_ns = True, _READ_GRACE_NS if self._write_log is None else _WRITE_GRACE_NS
-            self._loop(until=time.monotonic_ns() + min(self._timeout_ns, grace_ns), drain=True, stopped=True)
+            interrupted, timeouts = True, self._sqlstates[records.DEADLINE_EXCEEDED]
+            self._loop(until=time.monotonic_ns() + min(self._timeout_ns, _STOP_GRACE_NS), drain=True, stopped=True)
+            # A connection that was reopened after a timeout has a young request, which would pass for progress.
+            if self._timeout_ns > _STOP_GRACE_NS and timeouts == self._sqlstates[records.DEADLINE_EXCEEDED]:
+                self._discard_requests_in_progress()
         self._time_out_remaining_requests()
         self._recorder.flush()
         connections = sum(len(pool.slots) for pool in self._pools)
@@ -155,6 +160,7 @@ class LoadEngine:
             pool_busy_fraction=self._recorder.busy_ns / max(connections * (self._to - warmup_end_ns), 1),
             late_ns=self._late_ns,
             interrupted=interrupted,
+            cut_short=self._cut_short,
             sqlstates=self._sqlstates,
             problems=self._problems,
         )
@@ -176,10 +182,45 @@ class LoadEngine:
         else:
             self._schedule_next_arrival()
 
+    def _discard_requests_in_progress(self) -> None:
+        """Discard the outstanding requests of a stopped load that are merely slow, and keep those that hang.
+
+        A slow request has neither failed nor finished, so it gets no record. In the write log its outcome is unknown.
+
+        A closed loop with more users than connections always has a queue, so time in that queue counts as a hang only
+        if none of the node's connections makes progress. In an open loop, a long wait in the queue is a backlog.
+        """
+        now, is_open_loop = time.monotonic_ns(), isinstance(self._spec.arrivals, OpenLoop)
+        usual_ns = self._recorder.estimate_usual_service_times_ns()
+        longest_usual_ns = max(usual_ns.values(), default=0)
+
+        def hangs(since_ns: int, service_ns: int) -> bool:
+            return now - since_ns >= max(_STOP_GRACE_NS, _HANG_FACTOR * service_ns)
+
+        def is_backlogged(start_ns: int) -> bool:
+            return is_open_loop and hangs(start_ns, longest_usual_ns)
+
+        for pool in self._pools:
+            busy = [slot for slot in pool.slots if slot.state == BUSY]
+            progressing = [slot for slot in busy if not hangs(slot.sent_ns, usual_ns.get(slot.script, 0))]
+            for slot in progressing:
+                if not is_backlogged(slot.start_ns):
+                    self._cut_short += 1
+                    if self._write_log is not None:
+                        self._write_log.record_failure(slot, now, records.UNKNOWN, records.DEADLINE_EXCEEDED)
+                    pool.close_connection(slot, self._by_fd)
+            if progressing:
+                backlog = list(filter(is_backlogged, pool.waiting))
+                self._cut_short += len(pool.waiting) - len(backlog)
+                pool.waiting.clear()
+                pool.waiting.extend(backlog)
+
     def _time_out_remaining_requests(self) -> None:
-        """Record every request that is still outstanding after the drain period as timed out."""
+        """Record every request that is still outstanding after the drain period as timed out, with its wait so far."""
         now = time.monotonic_ns()
         for pool in self._pools:
+            if self._stopped and (pool.waiting or any(slot.state == BUSY for slot in pool.slots)):
+                self._problems.setdefault(records.DEADLINE_EXCEEDED, f"{pool.name}: no response when the load stopped")
             for start in pool.waiting:
                 self._record_failure(start, now - start, now, pool.index, records.DEADLINE_EXCEEDED)
             pool.waiting.clear()

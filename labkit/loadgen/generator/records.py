@@ -14,12 +14,12 @@ from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.parquet import ParquetFileWriter
 from labkit.results.schema import CANNOT_CONNECT as CANNOT_CONNECT
+from labkit.results.schema import DEADLINE_EXCEEDED as DEADLINE_EXCEEDED
 from labkit.results.schema import OUTCOMES
 from labkit.results.schema import SQLSTATE_DROPPED as SQLSTATE_DROPPED
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE as SQLSTATE_WRONG_RESPONSE
 
 # Client-side errors are recorded as SQLSTATEs of class LK, which the SQL standard leaves to implementations.
-DEADLINE_EXCEEDED = "LK001"
 COMMIT_WARNING = "LK004"
 ROUTED_AWAY = "LK005"
 SCRIPT_ERROR = "LK008"
@@ -130,6 +130,16 @@ class RequestRecorder:
         parts = [*self._unseen, self._view[self._taken_rows : end].copy()]
         self._unseen, self._taken_rows = [], end
         return np.concatenate(parts)
+
+    def estimate_usual_service_times_ns(self) -> dict[int, int]:
+        """Map each script number to the upper quartile of the service times of its recent successful requests.
+
+        An earlier stall hardly moves this value, because it prolongs the service of only one request per connection.
+        """
+        recent = self._view[: self.record_count]  # flushed rows stay in the buffer until they are overwritten
+        recent = recent[recent["ended"] == SUCCESS_CODE]
+        service_ns, scripts = recent["latency_ns"] - recent["wait_ns"], recent["script"]
+        return {int(script): int(np.quantile(service_ns[scripts == script], 0.75)) for script in np.unique(scripts)}
 
     def flush(self) -> None:
         """Write the buffer as one row group and empty it."""

@@ -158,6 +158,7 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
             f"a shard of the load began {late_s:.1f} s after the first one, so they did not run together",
             remedy=make_text_remedy(f"check that there are {len(shards)} free workers, and each reaches the servers"),
         )
+    cut_short = [shard.cut_short for shard in shards]
     return LoadStats(
         from_ns=from_ns,
         warm_until_ns=last_to_start.warm_until_ns,
@@ -169,6 +170,7 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         pool_busy_fraction=float(np.mean([shard.pool_busy_fraction for shard in shards])),
         late_ns=max(shard.late_ns for shard in shards),
         interrupted=interrupted,
+        cut_short=None if None in cut_short else sum(filter(None, cut_short)),
         sqlstates=dict(sum((Counter(shard.sqlstates) for shard in shards), Counter[str]())),
         problems={state: text for shard in reversed(shards) for state, text in shard.problems.items()},
         clock_bound_ns=max(shard.clock_bound_ns for shard in shards),

@@ -57,6 +57,7 @@ ReplicationMode = Annotated[str, AfterValidator(_validate_replication_mode)]
 """The replicas that commits wait for: async, FIRST k or ANY k."""
 
 # The load generator's own SQLSTATEs use class LK, to distinguish them from those of servers.
+DEADLINE_EXCEEDED = "LK001"  # no response arrived before the timeout, or before the load was stopped
 SQLSTATE_DROPPED = "LK002"  # an open-loop request was not sent, because `max_in_flight` requests were already pending
 SQLSTATE_WRONG_RESPONSE = "LK003"
 SQLSTATE_LABKIT_KILLED = "LK006"  # no outcome was recorded, because labkit was killed first

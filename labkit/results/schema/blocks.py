@@ -166,6 +166,9 @@ class LoadStats(StoredModel):
     pool_busy_fraction: float  # share of connection time with a request in flight, in the measured part
     late_ns: int = 0  # open loop only: the most that the generator fell behind its request schedule
     interrupted: bool = False
+    # Requests that were progressing normally when the load was stopped, and have no record. None in runs of releases
+    # that recorded them as timeouts, like the requests that hung.
+    cut_short: int | None = None
     sqlstates: dict[str, int] = {}  # requests that did not succeed, by SQLSTATE
     problems: dict[str, str] = {}  # the first error message for each SQLSTATE
     host: str = ""  # the generator's host, if it ran on another machine
@@ -262,11 +265,11 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     def scheduled_mask(self, start_ns: Any, latency_ns: Any) -> Any:
         """Return a mask of the requests scheduled in the measured part. Latencies and errors are based on these.
 
-        Selecting the requests by completion time instead would leave out the slowest requests. In an interrupted block,
-        only requests that completed before the interruption count, because the others were abandoned.
+        Selecting the requests by completion time instead would leave out the slowest requests, and those that hang.
+        That is done only for an interrupted block without `cut_short`, whose last timeouts may be healthy requests.
         """
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
-        return due & self.completed_mask(start_ns, latency_ns) if self.interrupted else due
+        return due & self.completed_mask(start_ns, latency_ns) if self.interrupted and self.cut_short is None else due
 
     @property
     def counts_in_results(self) -> bool:
