@@ -18,6 +18,7 @@ from labkit.clusters import (
     connection_reuse,
     pending_sync_config,
     replay_blockers,
+    replica_lag,
     sql,
     stall_diagnosis,
     sync_replication,
@@ -30,7 +31,7 @@ from labkit.clusters.node import (
     is_node_replay_paused,
     query_role_or_none,
 )
-from labkit.clusters.operation_events import announce_operation
+from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.sql import Connection, Role
 from labkit.clusters.waiting import wait_until
@@ -42,8 +43,10 @@ class ReplicaLag:
     """How far a replica's replay is behind the primary; None where it is unknown.
 
     `lag_s` is replay_lag from the primary's pg_stat_replication, or 0 for a replica that has replayed everything.
-    `state` comes from the same view, on the upstream node in the case of a cascading replica. It is `disconnected` if
-    the replica is connected to no node, and `unknown` if an attached replica reports no state.
+    For a replica that is partitioned, frozen or down, it is the age of the oldest commit that the replica lacks.
+
+    `state` comes from pg_stat_replication, on the upstream node in the case of a cascading replica. It is
+    `disconnected` if the replica is connected to no node, and `unknown` if an attached replica reports no state.
     """
 
     name: str
@@ -182,8 +185,9 @@ class Cluster(deprecation.LegacyAttributeSupport):
         with primary.session() as connection:
             connected = {row["application_name"]: row for row in sql.read_pg_stat_replication(connection)}
             written_lsn = sql.read_wal_position(connection).written or 0
+        responsive: list[Node] = []
         if any(node is not primary and node.application_name not in connected for node in self.nodes):
-            for replica in self.replicas():
+            for replica in (responsive := self.replicas()):
                 with contextlib.suppress(ClusterError), replica.session() as connection:
                     downstream = sql.read_cascading_replica_lag(connection, written_lsn)
                     connected = {row["application_name"]: row for row in downstream} | connected
@@ -193,11 +197,14 @@ class Cluster(deprecation.LegacyAttributeSupport):
             if node is primary:
                 continue
             if row is None:
-                lags.append(ReplicaLag(node.name, None, None, "disconnected", None))
+                lag: tuple[int | None, float | None] = None, None
+                if node.application_name is not None:
+                    lag = replica_lag.measure_disconnected_lag(primary, written_lsn, node, responds=node in responsive)
+                lags.append(ReplicaLag(node.name, *lag, "disconnected", None))
                 continue
             lag_bytes, lag_s = row["replay_lag_bytes"], row["replay_lag_s"]
-            if lag_s is None and lag_bytes is not None and lag_bytes <= 0:
-                lag_s = 0.0  # replay_lag becomes NULL once a caught-up replica is idle
+            if lag_bytes is not None:
+                lag_s = replica_lag.measure_connected_lag_s(primary, node, lag_s) if lag_bytes > 0 else 0.0
             lags.append(ReplicaLag(node.name, lag_bytes, lag_s, row["state"], row["sync_state"]))
         return lags
 
@@ -429,6 +436,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
             fences=fence,
         )
         with self._operation("failover"):
+            mark_effect()  # mark the beginning, not the signal of the first step that sends one
             return entry_points.fail_over(self, successor, failed, policy, on_promoted)
 
     def switchover(self, to: Node | str | None = None) -> Node:
@@ -459,6 +467,7 @@ class Cluster(deprecation.LegacyAttributeSupport):
         self.check_may_be_changed("changed")
         target = self.node(node)
         with self._operation(f"rejoin {target.name}"):
+            mark_effect()
             return entry_points.rejoin(self, target)
 
     def _resolve_node_name(self, node: Node | str | None) -> str:

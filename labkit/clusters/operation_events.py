@@ -6,18 +6,52 @@ import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from labkit.clusters.node import Node
 
 OperationListener = Callable[[str, int], None]
-"""A callback that receives an operation's description, such as `kill pg1`, and its monotonic start time."""
+"""A callback that receives an operation's description, such as `kill pg1`, and when it took effect (monotonic)."""
 
 # Maps each listener to the (host, port) of the servers that it watches. Servers are matched by address, because every
 # `labkit.up()` returns new Node objects for the same servers.
 _listeners: dict[OperationListener, set[tuple[str, int]]] = {}
 _is_nested = ContextVar("is_nested", default=False)
+
+
+@dataclass
+class EffectTime:
+    """The monotonic time at which an operation took effect, or at which it began if it has marked no effect."""
+
+    at_ns: int
+    is_marked: bool = False
+
+
+_open_effect_times = ContextVar[tuple[EffectTime, ...]]("open_effect_times", default=())
+
+
+@contextlib.contextmanager
+def time_effect() -> Iterator[EffectTime]:
+    """Yield the time of the first `mark_effect` in the with-block."""
+    effect = EffectTime(time.monotonic_ns())
+    token = _open_effect_times.set((*_open_effect_times.get(), effect))
+    try:
+        yield effect
+    finally:
+        _open_effect_times.reset(token)
+
+
+def mark_effect(at_ns: int | None = None) -> None:
+    """Record that the current operation takes effect now, or took effect at `at_ns`. Only the first call counts.
+
+    Call this where the signal is sent. Preparations, such as listing a server's processes or starting the relays, can
+    take a second, during which the server works as usual.
+    """
+    for effect in _open_effect_times.get():
+        if not effect.is_marked:
+            effect.at_ns, effect.is_marked = at_ns or time.monotonic_ns(), True
 
 
 @contextlib.contextmanager
@@ -36,11 +70,12 @@ def announce_operation(node: Node, operation: str) -> Iterator[None]:
 
     An operation that is part of another one, such as the promotion within a failover, is not reported.
     """
-    started_ns, token = time.monotonic_ns(), _is_nested.set(True)
+    token = _is_nested.set(True)
     try:
-        yield
+        with time_effect() as effect:
+            yield
     finally:
         _is_nested.reset(token)
     for listener, addresses in [] if _is_nested.get() else list(_listeners.items()):
         if (node.host, node.port) in addresses:
-            listener(operation, started_ns)
+            listener(operation, effect.at_ns)

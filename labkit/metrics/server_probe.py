@@ -7,6 +7,7 @@ memory, I/O and disk usage.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Collection
 from typing import Any
 
@@ -14,6 +15,7 @@ import psycopg
 
 from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
+from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 
 APPLICATION_NAME = "labkit-sampler"
@@ -24,17 +26,21 @@ _QUERY = f"""
 WITH clients AS (
     SELECT state FROM pg_stat_activity
     WHERE backend_type = 'client backend' AND application_name <> '{APPLICATION_NAME}'
-), lags AS (
-    SELECT application_name, pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint AS lag_bytes,
-           extract(epoch FROM replay_lag)::float8 AS lag_s
-    FROM pg_stat_replication WHERE NOT pg_is_in_recovery() AND replay_lsn IS NOT NULL
+), feedback AS (
+    SELECT application_name, coalesce(flush_lsn, replay_lsn) - '0/0' AS flush_lsn, replay_lsn - '0/0' AS replay_lsn,
+           extract(epoch FROM replay_lag)::float8 AS replay_lag_s
+    FROM pg_stat_replication WHERE replay_lsn IS NOT NULL
 )
 SELECT count(*) AS clients,
        count(*) FILTER (WHERE state = 'active') AS active,
        count(*) FILTER (WHERE state = 'idle') AS idle,
        count(*) FILTER (WHERE state LIKE 'idle in transaction%') AS idle_in_transaction,
-       (SELECT json_agg(lags) FROM lags) AS lags,
-       pg_is_in_recovery() AS in_recovery
+       (pg_last_wal_replay_lsn() - '0/0')::bigint AS replay_lsn,
+       CASE WHEN NOT pg_is_in_recovery() THEN json_build_object(
+           'feedback', (SELECT json_agg(feedback) FROM feedback),
+           'slot_lsns', (SELECT json_object_agg(slot_name, restart_lsn - '0/0') FROM pg_replication_slots),
+           'flushed_lsn', pg_current_wal_flush_lsn() - '0/0',
+           'written_lsn', pg_current_wal_lsn() - '0/0') END AS primary_state
 FROM clients"""
 _SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
@@ -106,18 +112,17 @@ def explain_unmeasurable_metrics(node: Node) -> dict[str, str]:
 class ServerStatisticsProbe(Probe):
     """A probe of a server's role, its client connections by state (excluding the sampler's), and its replicas' lag.
 
-    lag_bytes is the WAL that the primary has written and the replica has not replayed. Both LSNs are read on the
-    primary, in one query.
+    lag_bytes is the WAL that the primary has written and the replica has not replayed.
 
-    lag_s is pg_stat_replication.replay_lag on the primary. That column becomes NULL once a replica has been caught up
-    and idle for a while; the probe then records 0. The common alternative, now() - pg_last_xact_replay_timestamp() on
-    the replica, would keep growing while the primary is idle.
+    lag_s is pg_stat_replication.replay_lag on the primary, or the age of the oldest WAL that the replica lacks if that
+    is higher; see `LagTracker`, which the probes of one cluster share. The common alternative,
+    now() - pg_last_xact_replay_timestamp() on the replica, would keep growing while the primary is idle.
     """
 
     name = "server"
 
-    def __init__(self, node: Node, others: Collection[Node]) -> None:
-        self.node = node.name
+    def __init__(self, node: Node, others: Collection[Node], *, lags: LagTracker | None = None) -> None:
+        self.node, self._lags = node.name, lags or LagTracker()
         self._replicas = {other.application_name: other.name for other in others if other.application_name}
         # Set client-side timeouts, because statement_timeout has no effect if the server is frozen.
         self._conninfo = node.own_conninfo(
@@ -131,22 +136,29 @@ class ServerStatisticsProbe(Probe):
         except psycopg.errors.IdleSessionTimeout:
             row = await self._query_statistics()
         assert row is not None
-        clients, *counts, lags, in_recovery = row
+        clients, *counts, replay_lsn, primary_state = row
         readings: list[Reading] = [
             (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
         ]
         # `connections_other` counts backends that are starting, in a fast-path call, or have track_activities off.
         readings.append((self.node, "connections_other", float(clients - sum(counts))))
-        readings.append((self.node, "in_recovery", float(in_recovery)))
-        for lag in lags or ():
-            replica = self._replicas.get(lag["application_name"])
-            lag_bytes, lag_s = max(0, lag["lag_bytes"]), lag["lag_s"]
-            if replica is None:
-                continue  # Skip replication clients that are not nodes, such as pg_basebackup.
-            readings.append((replica, "lag_bytes", float(lag_bytes)))
-            if lag_s is not None or lag_bytes == 0:
-                readings.append((replica, "lag_s", float(lag_s or 0.0)))
+        readings.append((self.node, "in_recovery", float(primary_state is None)))
+        if primary_state is not None:
+            return readings + self._read_lags(primary_state)
+        self._lags.record_replica(self.node, replay_lsn)
         return readings
+
+    def _read_lags(self, state: dict[str, Any]) -> list[Reading]:
+        feedback = {
+            self._replicas[row["application_name"]]: ReplicaFeedback(*(row[name] for name in ReplicaFeedback._fields))
+            for row in state["feedback"] or ()
+            if row["application_name"] in self._replicas  # Skip clients that are not nodes, such as pg_basebackup.
+        }
+        slot_lsns = {
+            name: (state["slot_lsns"] or {}).get(name) for name in self._replicas.values() if name not in feedback
+        }
+        sample = PrimarySample(time.monotonic(), state["written_lsn"], state["flushed_lsn"])
+        return self._lags.record_primary(self.node, sample, feedback, slot_lsns)
 
     async def _query_statistics(self) -> tuple[Any, ...] | None:
         try:
@@ -156,6 +168,7 @@ class ServerStatisticsProbe(Probe):
                 await connection.execute(_SET_TIMEOUT)
             return await (await connection.execute(_QUERY)).fetchone()
         except psycopg.Error:
+            self._lags.record_failure(self.node)
             self.close()
             raise
 

@@ -258,7 +258,7 @@ def test_up_revives_paused_and_killed_servers_and_down_stops_paused_ones(
     assert control(again, "pg2").pid() == postmaster.pid
 
     control(again, "pg2").kill()
-    assert [(lag.name, lag.lag_bytes) for lag in again.lag() if lag.state == "disconnected"] == [("pg2", None)]
+    assert [lag.name for lag in again.lag() if lag.state == "disconnected"] == ["pg2"]
     again = make_cluster(replicas=1)
     assert [lag.state for lag in again.lag()] == ["streaming"]
 

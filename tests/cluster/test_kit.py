@@ -230,17 +230,3 @@ def test_attached_servers_accept_load_tests_but_reject_unsafe_scripts_and_connec
     with pytest.raises(BadInput, match="half"):
         labkit.load_test(attached, "get-user", connections=250)
     assert paths.runs_folder() in reads.path.parents
-
-
-def test_a_partitioned_replica_has_no_lag_in_seconds_once_its_feedback_is_stale(own_cluster):
-    replica = own_cluster.replicas()[0]
-    own_cluster.delay(replica, 1)
-    with labkit.background_load(own_cluster, "insert", rate=200, sample_interval_s=0.2) as writes:
-        wait_for_new_rows(own_cluster.primary(), writes.run)
-        own_cluster.partition(replica)
-        time.sleep(4)  # feedback becomes stale with time
-    seconds = writes.run.resources().query("node == @replica.name")
-    stale = seconds[seconds.second > frames.faults(writes.run).second.max() + 2.5]
-    assert len(stale)
-    assert stale.lag_s.isna().all()
-    assert seconds.lag_bytes.max() > 0

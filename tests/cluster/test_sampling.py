@@ -199,7 +199,7 @@ def test_lag_grows_while_replay_is_paused_and_goes_back_to_zero(cluster, run, pr
 
 
 def test_stopped_replica_leaves_a_gap_and_one_failure_and_recovery_event_per_probe(cluster, run, primary, replica):
-    metrics = ("cpu_seconds_total", "connections_idle", "lag_bytes")
+    metrics = ("cpu_seconds_total", "connections_idle")
     with Sampler(cluster.nodes, run, 0.2):
         wait_for_samples(run, replica, "lag_bytes", 1)
         replica.control.stop()
@@ -211,7 +211,7 @@ def test_stopped_replica_leaves_a_gap_and_one_failure_and_recovery_event_per_pro
         starting_ns = run.now_ns()
         replica.control.start()
         replica.wait_ready(DEADLINE_S)
-        streaming = lambda: cluster.lag()[-1].lag_bytes is not None  # noqa: E731
+        streaming = lambda: cluster.lag()[-1].state == "streaming"  # noqa: E731
         wait_until(streaming, DEADLINE_S, "streaming", replica)
         for metric in metrics:
             wait_for_samples(run, replica, metric, 1)

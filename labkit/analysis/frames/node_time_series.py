@@ -86,7 +86,7 @@ def _build_frame_per_node(
     reach_s = np.full(len(middles), _MAX_SAMPLE_DISTANCE * max(interval_s, width_s))
     series = dict(list(samples.sort_values("second").groupby(["node", "metric"])))
     for key in (key for key in series if key[1] == "lag_s"):
-        # pg_stat_replication repeats the last `replay_lag` while a replica sends no feedback. Drop such stale values.
+        # Older releases stored the same `replay_lag` again while a replica sent no feedback. Drop such stale values.
         series[key] = series[key][series[key]["value"].diff().ne(0) | series[key]["value"].eq(0)]
 
     def sum_metrics_per_bin(node: str, metrics: Sequence[str], reach_s: Float64Array = reach_s) -> Float64Array:
@@ -106,7 +106,8 @@ def _build_frame_per_node(
         values = {
             name: sum_metrics_per_bin(node.name, metrics, reach_s * ~down) for name, metrics in NODE_METRICS.items()
         }
-        values |= {name: np.where(role == "primary", np.nan, values[name]) for name in ("lag_bytes", "lag_s")}
+        for name in ("lag_bytes", "lag_s"):  # sampled on the primary, so also known while the replica is down
+            values[name] = np.where(role == "primary", np.nan, sum_metrics_per_bin(node.name, [name]))
         frames.append(bins.assign(node=node.name, role=np.where(down, "down", role), **values, **host))
     return frames
 

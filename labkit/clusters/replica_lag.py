@@ -1,0 +1,89 @@
+"""The current lag of a replica that sends the primary no feedback, because it is partitioned, frozen or down.
+
+pg_stat_replication.replay_lag keeps its last value for such a replica, and after wal_sender_timeout the row disappears.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import re
+
+from labkit._internal.lsn import parse_lsn
+from labkit.clusters import wal
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
+from labkit.clusters.node import Node
+from labkit.errors import ClusterError
+
+_RECENT_FEEDBACK_S = 0.2  # A replica that receives WAL reports its position at once.
+_OVERDUE_FEEDBACK_S = 11.0  # An idle replica reports every wal_receiver_status_interval, by default 10 s.
+_TRANSACTION_END = re.compile(r"desc: (?:COMMIT|ABORT)\D*(?:\d+: )?(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC")
+_FEEDBACK_QUERY = """
+SELECT replay_lsn::text, extract(epoch FROM clock_timestamp() - reply_time)::float8
+FROM pg_stat_replication WHERE application_name = %s AND replay_lsn IS NOT NULL"""
+_REPLAY_QUERY = """
+SELECT pg_last_wal_replay_lsn()::text, CASE WHEN NOT EXISTS (SELECT FROM pg_stat_wal_receiver)
+       THEN extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp())::float8 END
+WHERE pg_is_in_recovery()"""
+_SLOT_QUERY = "SELECT restart_lsn::text FROM pg_replication_slots WHERE slot_name = %s AND restart_lsn IS NOT NULL"
+_WAL_END_QUERY = """
+SELECT pg_current_wal_flush_lsn()::text, left(pg_walfile_name(pg_current_wal_lsn()), 8), setting::int,
+       extract(epoch FROM clock_timestamp())::float8
+FROM pg_settings WHERE name = 'wal_segment_size'"""
+
+
+def measure_connected_lag_s(primary: Node, replica: Node, replay_lag_s: float | None) -> float | None:
+    """Return the lag in seconds of a replica that pg_stat_replication shows as behind, with this `replay_lag_s`."""
+    with primary.session() as connection:
+        row = connection.execute(_FEEDBACK_QUERY, [replica.application_name]).fetchone()
+    if row is None or row[1] is None or row[1] < _RECENT_FEEDBACK_S:
+        return replay_lag_s
+    replay_lsn, feedback_age_s = parse_lsn(row[0]), float(row[1])
+    age_s = _read_missing_commit_age_s(primary, replay_lsn)
+    if age_s is None and feedback_age_s > _OVERDUE_FEEDBACK_S:
+        age_s = feedback_age_s
+    return replay_lag_s if age_s is None else max(age_s, replay_lag_s or 0.0)
+
+
+def measure_disconnected_lag(
+    primary: Node, written_lsn: int, replica: Node, *, responds: bool
+) -> tuple[int | None, float | None]:
+    """Return the lag in bytes and seconds of a replica that pg_stat_replication does not list; None where unknown.
+
+    The position is the replica's pg_last_wal_replay_lsn() if it responds, and otherwise its slot's restart_lsn.
+    """
+    row, last_commit_age_s = None, None
+    if responds:
+        with contextlib.suppress(ClusterError), replica.session() as connection:
+            row = connection.execute(_REPLAY_QUERY).fetchone()
+            last_commit_age_s = row[1] if row else None
+    if row is None:
+        with primary.session() as connection:
+            row = connection.execute(_SLOT_QUERY, [replica.name]).fetchone()
+    if row is None or row[0] is None:
+        return None, None
+    if (lsn := parse_lsn(row[0])) >= written_lsn:
+        return 0, 0.0
+    age_s = _read_missing_commit_age_s(primary, lsn)
+    return written_lsn - lsn, last_commit_age_s if age_s is None else age_s
+
+
+def _read_missing_commit_age_s(primary: Node, replay_lsn: int) -> float | None:
+    """Return the seconds since the first transaction ended after `replay_lsn`, from pg_waldump on the primary.
+
+    Return 0 if none has ended, and None if the primary's WAL cannot be read, as on an attached server.
+    """
+    if not isinstance(primary.control, SupportsOfflineFileAccess):
+        return None
+    with primary.session() as connection:
+        flushed, timeline, segment_bytes, now_s = connection.execute(_WAL_END_QUERY).fetchall()[0]
+    if (limits := (replay_lsn, parse_lsn(flushed)))[0] >= limits[1]:
+        return 0.0
+    try:
+        options = "--rmgr=Transaction", "--limit=10"  # not 1: some of these records do not end a transaction
+        records = wal.run_waldump(primary.control, segment_bytes, int(timeline, 16), limits, *options)
+    except ClusterError:
+        return None
+    if (match := _TRANSACTION_END.search(records)) is None:
+        return None if "desc:" in records else 0.0
+    return max(0.0, float(now_s) - dt.datetime.fromisoformat(match[1]).replace(tzinfo=dt.UTC).timestamp())

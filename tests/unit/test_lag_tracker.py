@@ -1,0 +1,48 @@
+"""Replica lag from samples of WAL positions."""
+
+from labkit.clusters.wal import PAGE_BYTES
+from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback
+
+
+def sample(tracker, at_s, lsn, feedback=None, *, primary="pg1", slot_lsn=None):
+    """Record a sample of the primary, and return the (lag_bytes, lag_s) of pg3, or () if it has none."""
+    rows, slots = ({"pg3": ReplicaFeedback(*feedback)}, {}) if feedback else ({}, {"pg3": slot_lsn})
+    readings = tracker.record_primary(primary, PrimarySample(at_s, lsn, lsn), rows, slots)
+    return tuple(value for _, _, value in readings)
+
+
+def test_lag_rises_without_feedback_also_after_the_timeout_and_a_failover():
+    tracker, stale = LagTracker(), (100, 100, 0.002)
+    assert sample(tracker, 0, 100, stale) == (0, 0.002)
+    assert sample(tracker, 1, 200, stale) == (100, 0.002)
+    assert sample(tracker, 2, 300, stale) == (200, 1)
+    assert sample(tracker, 12, 400) == (300, 11)
+    tracker.record_failure("pg1")
+    assert sample(tracker, 15, 350, primary="pg2") == (250, 14)
+
+
+def test_an_idle_replica_that_has_caught_up_has_no_lag():
+    tracker = LagTracker()
+    sample(tracker, 0, 100, (100, 100, 14.0))
+    assert sample(tracker, 1, 100, (100, 100, 14.0)) == (0, 0)
+    assert sample(tracker, 60, 100) == (0, 0)
+    assert sample(tracker, 61, 200, (100, 100, None)) == (100, 0)
+
+
+def test_a_partly_flushed_record_is_no_lag_in_time():
+    tracker = LagTracker()
+    for at_s in range(3):
+        assert sample(tracker, at_s, PAGE_BYTES, (PAGE_BYTES, PAGE_BYTES - 40, None)) == (40, 0)
+
+
+def test_a_replica_that_was_already_down_lags_from_its_slot():
+    tracker = LagTracker()
+    assert sample(tracker, 0, 500) == ()
+    assert sample(tracker, 3, 500, slot_lsn=100) == (400, 3)
+
+
+def test_a_cascading_replica_with_an_old_slot_gets_no_false_lag():
+    tracker = LagTracker()
+    for at_s in range(5):
+        tracker.record_replica("pg3", 1000 + 100 * at_s)
+        assert sample(tracker, at_s, 1050 + 100 * at_s, slot_lsn=100) == ()
