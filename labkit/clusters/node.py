@@ -19,7 +19,7 @@ from labkit._internal import deprecation
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import connection_reuse, promotion, replay_blockers, sql
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
-from labkit.clusters.operation_events import announce_operation
+from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
 from labkit.clusters.url import Url
@@ -142,7 +142,7 @@ class Node:
         `start()` brings it back. Raises ClusterError if the server is not running.
         """
         with announce_operation(self, f"kill {self.name}"):
-            self.control.kill()
+            mark_effect(self.control.kill().first_ns)
 
     def stop(self) -> None:
         """Shut the server down cleanly, which disconnects its clients: `node.stop()`. Raises WaitTimeout."""
@@ -164,7 +164,7 @@ class Node:
         Raises ClusterError if the server is not running.
         """
         with announce_operation(self, f"freeze {self.name}"):
-            self.control.pause()
+            mark_effect(self.control.pause().first_ns)
 
     def resume(self) -> None:
         """Resume a frozen server. Raises ClusterError if the server is not running."""
@@ -190,6 +190,7 @@ class Node:
         operation = f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"
         with announce_operation(self, operation):
             self.control.set_cpu_limit(cpus)
+            mark_effect()
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return the connection string that labkit itself connects with: `conninfo()` plus two safeguards.

@@ -28,6 +28,7 @@ from labkit._internal import deprecation
 from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.remedies import Remedy
 from labkit.clusters import connection_reuse
+from labkit.clusters.operation_events import mark_effect
 from labkit.errors import ClusterError
 
 Role = Literal["primary", "replica"]
@@ -182,6 +183,7 @@ No view shows that flag, so the names are hard-coded here, as they are in pg_dum
 def reload_configuration(connection: Connection) -> None:
     """Call pg_reload_conf(). The server applies the new configuration shortly afterwards, not immediately."""
     connection_reuse.invalidate_connections(connection)
+    mark_effect()
     connection.execute("SELECT pg_reload_conf()")
 
 
@@ -299,6 +301,7 @@ def drop_slot(connection: Connection, name: str) -> None:
 
 def begin_promotion(connection: Connection) -> None:
     """Call pg_promote without waiting. The server first replays all received WAL, even if replay was paused."""
+    mark_effect()
     connection.execute("SELECT pg_promote(false)")
 
 

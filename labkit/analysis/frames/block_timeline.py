@@ -65,7 +65,7 @@ def faults(run: Run) -> pd.DataFrame:
     """List the faults and other operations on the cluster during the measured load.
 
     - workload, arm (str).
-    - second (float): when the operation began, on the time axis of `per_second`.
+    - second (float): when the operation took effect, on the time axis of `per_second`. For a kill, that is the signal.
     - what (str): a description of the operation, such as `kill pg1`.
     """
     blocks = tabulate_block_times(run).reset_index()

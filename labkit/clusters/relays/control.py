@@ -22,6 +22,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from labkit._internal import files
+from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.relays.relay import (
     APPLIED_RULES_FILE,
     NO_NODE,
@@ -127,6 +128,7 @@ class Relays:
         if process is None:
             raise ClusterError("the relays are not running", log_tail=self.agent.log_tail())
         number = _write_rules(self.folder, rules)
+        mark_effect()
         process.send_signal(signal.SIGHUP)
         self.wait_until_rules_applied(number, _APPLY_TIMEOUT_S)
 

@@ -15,6 +15,7 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.operation_events import mark_effect, time_effect
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import FailoverSteps, Policy, fault_injection, rejoining
 from labkit.ha.failover.failure_detector import FailureDetector
@@ -82,8 +83,10 @@ class FaultScenario:
 
     @contextlib.contextmanager
     def _record_disturbance(self, cause: str, node: Node) -> Iterator[None]:
-        from_ns = self.now_ns()
-        yield
+        epoch_ns = time.monotonic_ns() - self.now_ns()
+        with time_effect() as effect:
+            yield
+        from_ns = effect.at_ns - epoch_ns
         self.disturbances.append(FaultInterval(cause=cause, node=node.name, from_ns=from_ns, to_ns=self.now_ns()))
 
     def _pause_wal_receiver(self, replica: Node, primary: Node, duration_s: float) -> None:
@@ -127,7 +130,7 @@ class FaultScenario:
     def _kill_and_restart(self, replica: Node, down_s: float) -> None:
         with self._record_disturbance("replica killed", replica):
             try:
-                fault_injection.inject_fault(replica, "kill")
+                mark_effect(fault_injection.inject_fault(replica, "kill").first_ns)
                 time.sleep(down_s)
             finally:
                 replica.control.start()
@@ -141,7 +144,7 @@ class FaultScenario:
             FailureDetector(old_primary, self.cluster.replicas()) as detector,
         ):
             self._replication = detector.replication
-            fault_injection.inject_fault(old_primary, "kill")
+            mark_effect(fault_injection.inject_fault(old_primary, "kill").first_ns)
             detector.wait_for_failure(DEADLINE_S)
             steps = FailoverSteps(
                 self.cluster,

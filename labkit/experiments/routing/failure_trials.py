@@ -199,8 +199,7 @@ def _inject_kill_or_pause(
     """Kill and restart the node's server, or pause and resume it. A paused server keeps its connections open."""
     control = _require_killable(node)
     stop, restore = (control.pause, control.resume) if paused else (control.kill, node.control.start)
-    fault = InjectedFault(node.name, run.now_ns())
-    stop()
+    fault = InjectedFault(node.name, stop().first_ns - run.epoch_ns)
     try:
         time.sleep(p.trouble_s)
     finally:
@@ -232,8 +231,7 @@ def _inject_failover(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iter
     """
     del node
     old = cluster.primary()
-    fault = InjectedFault(from_ns=run.now_ns())
-    _require_killable(old).kill()
+    fault = InjectedFault(from_ns=_require_killable(old).kill().first_ns - run.epoch_ns)
     new = _await_new_primary(cluster, old)
     promoted_ns = run.now_ns()
     fault.node = new.name

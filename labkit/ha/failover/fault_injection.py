@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from typing import assert_never, get_args
 
 from labkit.clusters import sql
 from labkit.clusters.capabilities import Isolatable, Killable, SignalTiming
 from labkit.clusters.node import Node
+from labkit.clusters.operation_events import time_effect
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
 from labkit.ha.failover.fault_spec import REQUIRED_CAPABILITY, Injection
@@ -32,22 +32,22 @@ def inject_fault(node: Node, fault: Injection) -> SignalTiming:
     """
     check_fault_supported(node, fault)
     control = node.control
-    signalled = SignalTiming(time.monotonic_ns())
-    match fault:
-        case "switchover":
-            control.stop("fast")
-        case "isolate":
-            assert isinstance(control, Isolatable)
-            control.isolate()
-        case "pause":
-            assert isinstance(control, Killable)
-            signalled = control.pause()
-        case "kill" | "postmaster":
-            assert isinstance(control, Killable)
-            signalled = control.kill("tree" if fault == "kill" else "postmaster")
-        case _:
-            assert_never(fault)
-    return signalled
+    with time_effect() as effect:
+        match fault:
+            case "switchover":
+                control.stop("fast")
+            case "isolate":
+                assert isinstance(control, Isolatable)
+                control.isolate()
+            case "pause":
+                assert isinstance(control, Killable)
+                return control.pause()
+            case "kill" | "postmaster":
+                assert isinstance(control, Killable)
+                return control.kill("tree" if fault == "kill" else "postmaster")
+            case _:
+                assert_never(fault)
+    return SignalTiming(effect.at_ns)
 
 
 def stop_wal_receiver(node: Node, deadline_s: float = 10.0) -> None:

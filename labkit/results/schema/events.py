@@ -100,7 +100,7 @@ class UserOperation(Event):
 
     kind: str = "operation"
     what: str  # such as `kill pg1`
-    at_ns: int  # when the operation began, since the run started; `t_ns` is when it ended
+    at_ns: int  # when the operation took effect, such as its signal, since the run started; `t_ns` is when it ended
 
 
 class InsertWorkloadTarget(Event):

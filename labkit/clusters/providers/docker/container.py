@@ -11,6 +11,7 @@ from labkit._internal import deprecation, files
 from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
+from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.providers.docker import engine, stats
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.errors import ClusterError, WaitTimeout
@@ -77,6 +78,7 @@ class ContainerServer:
     def start(self) -> None:
         """Start or unpause the container. The server keeps its previous role. Raises ClusterError."""
         container = self.container()
+        mark_effect()
         with engine.translate_errors(self.name):
             if container.status == "paused":
                 container.unpause()
@@ -92,6 +94,7 @@ class ContainerServer:
             with engine.translate_errors(self.name):
                 if container.status == "paused":
                     container.unpause()
+                mark_effect()
                 container.kill(signal=_SIGNALS[mode])
         except ClusterError:
             if self.running():  # ignore the error if the server has exited meanwhile
@@ -155,6 +158,7 @@ class ContainerServer:
     def resume(self) -> None:
         """Undo `pause`. Raises ClusterError if the node is not running."""
         container = self._require_running_container()
+        mark_effect()
         with engine.translate_errors(self.name):
             if container.status == "paused":
                 container.unpause()
@@ -163,14 +167,19 @@ class ContainerServer:
 
     def isolate(self) -> None:
         """Disconnect the node from the other nodes and from clients; the server keeps running. Raises ClusterError."""
-        self._engine.disconnect_from_network(self._require_running_container(), self.network_name)
+        container = self._require_running_container()
+        mark_effect()
+        self._engine.disconnect_from_network(container, self.network_name)
 
     def is_isolated(self) -> bool:
         return self.network_name not in engine.read_container_networks(self.container())
 
     def rejoin_network(self) -> None:
         """Undo `isolate`. Raises ClusterError."""
-        self._engine.connect_to_network(self.container(), self.network_name, [self.name, "nodes"])
+        container = self.container()
+        if self.network_name not in engine.read_container_networks(container):
+            mark_effect()
+        self._engine.connect_to_network(container, self.network_name, [self.name, "nodes"])
 
     def set_cpu_limit(self, cpus: float | None) -> None:
         """Limit the node to `cpus` CPUs; None allows all CPUs of the Docker host. Raises ClusterError."""

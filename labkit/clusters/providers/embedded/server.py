@@ -19,6 +19,7 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.node import Node
+from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.providers.embedded import cpu_quota, low_level_backup, resource_usage
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import conf_files, processes, shared_memory
@@ -112,6 +113,7 @@ class EmbeddedServer:
                 error.remedies = (Remedy("up", "moves it to another port with its data", name="NAME"), *error.remedies)
             raise
         self.write_settings()
+        mark_effect()
         pid = processes.launch_detached(self._command(), self.account, self.state.log_file, self.state.folder)
         # Wait for postmaster.pid, which appears shortly after the process: until then `running` returns False.
         deadline = time.monotonic() + 30.0
@@ -182,6 +184,7 @@ class EmbeddedServer:
         if process is None:
             return
         members = processes.list_process_tree(process)
+        mark_effect()
         processes.signal_all([process], _SIGNALS[mode])
         # Resume the processes in case they are frozen, or they would not handle the shutdown signal.
         processes.signal_all(members, signal.SIGCONT)
@@ -220,7 +223,9 @@ class EmbeddedServer:
 
     def resume(self) -> None:
         """Send SIGCONT to all server processes. Raises ClusterError if the server is not running."""
-        processes.signal_all(processes.list_process_tree(self._require_postmaster())[::-1], signal.SIGCONT)
+        members = processes.list_process_tree(self._require_postmaster())
+        mark_effect()
+        processes.signal_all(members[::-1], signal.SIGCONT)
 
     def describe_location(self) -> Mapping[str, str | int | None]:
         return {"pid": self.pid(), "data_directory": str(self.state.data_directory), "log": str(self.state.log_file)}
