@@ -1,4 +1,4 @@
-"""labkit's container metrics compared with `docker stats`, which reads the same engine independently."""
+"""labkit's container metrics compared with `docker stats` and with the files of the container's cgroup."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from fix_programs import needs
 
 from labkit.clusters.capabilities import ResourceUsage
 from labkit.clusters.node import Node
+from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.container import ContainerServer
 from labkit.clusters.providers.docker.provider import ComposeProvider
 from labkit.clusters.providers.docker.stats import STALE_AFTER_S
@@ -84,6 +85,36 @@ def test_cpu_time_grows_under_load_and_is_in_seconds(control: ContainerServer) -
     began, before = time.monotonic(), control.read_resource_usage().cpu_s
     wait_until(lambda: control.read_resource_usage().cpu_s > before + 0.2, 60, "CPU time to be counted")
     assert control.read_resource_usage().cpu_s - before < (time.monotonic() - began + STALE_AFTER_S) * os.cpu_count()
+
+
+def read_cgroup(control: ContainerServer) -> dict[str, float]:
+    """Return fields of ResourceUsage from the container's own cgroup files, of version 1 or 2."""
+    script = (
+        "cd /sys/fs/cgroup; cat cpu.stat memory.stat cpu/cpu.stat memory/memory.stat 2>/dev/null;"
+        " echo usage_ns $(cat cpuacct/cpuacct.usage 2>/dev/null || echo 0)"
+    )
+    lines = engine.execute_in_container(control.container(), ["sh", "-c", script]).splitlines()
+    values = {name: int(value) for name, value in map(str.split, lines)}
+    is_v2 = "usage_usec" in values
+    return {
+        "cpu_s": values["usage_usec"] / 1e6 if is_v2 else values["usage_ns"] / 1e9,
+        "throttled_s": values["throttled_usec"] / 1e6 if is_v2 else values["throttled_time"] / 1e9,
+        "memory_bytes": values["anon" if is_v2 else "rss"] + values["shmem"],
+        "cached_bytes": values["file" if is_v2 else "cache"] - values["shmem"],
+    }
+
+
+@pytest.mark.usefixtures("busy")
+def test_cpu_throttling_and_memory_lie_between_two_readings_of_the_cgroup(control: ContainerServer) -> None:
+    control.set_cpu_limit(0.1)  # low enough to be reached on a busy machine
+    wait_until(lambda: control.read_resource_usage().throttled_s, 60, "the container to be throttled")
+    before, since_ns = read_cgroup(control), time.monotonic_ns()
+    wait_until(lambda: control.read_resource_usage().read_at_ns > since_ns, 30, "another reading")
+    usage, after = next_reading(control)[1], read_cgroup(control)
+    for field in before:
+        margin = 16 * MB if field.endswith("_bytes") else 0  # the query's work_mem comes and goes
+        low, high = sorted((before[field], after[field]))
+        assert low - margin <= getattr(usage, field) <= high + margin, field
 
 
 def test_on_demand_container_usage_is_newer_than_the_request_for_it(

@@ -68,7 +68,22 @@ def test_cgroup_v1_and_v2_statistics_parse_to_the_same_usage(given_by: dict[str,
 @pytest.mark.parametrize("blkio", [None, []])
 def test_missing_block_io_counters_are_unknown_not_zero(blkio: Any) -> None:
     assert stats.parse_usage(reading({}, blkio)).written_bytes is None
-    assert stats.parse_usage(reading({}, blkio)).memory_bytes is None
+    assert {"read_bytes", "written_bytes"} <= set(stats.explain_unmeasured_metrics(reading({}, blkio)))
+
+
+def test_podman_statistics_give_total_memory_and_no_throttled_time() -> None:
+    podman = V2 | {
+        "cpu_stats": {
+            "cpu_usage": {"total_usage": 2_500_000_000},
+            "cpu": 12.5,
+            "throttling_data": {"periods": 0, "throttled_periods": 0, "throttled_time": 0},
+        },
+        "memory_stats": {"usage": 10**8, "limit": GIB},
+    }
+    usage = stats.parse_usage(podman, cpu_limit=0.25)
+    assert (usage.cpu_s, usage.memory_bytes, usage.cached_bytes, usage.throttled_s) == (2.5, 10**8, None, None)
+    assert set(stats.explain_unmeasured_metrics(podman)) == {"cached_bytes", "throttled_s"}
+    assert stats.explain_unmeasured_metrics(V2) == {}
 
 
 def test_stopped_container_has_no_statistics() -> None:

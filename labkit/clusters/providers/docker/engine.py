@@ -65,7 +65,9 @@ class Engine:
         endpoint = _find_endpoint()
         self.description = f"engine {version_info['Version']} at {endpoint.host} ({endpoint.source})"
         api = tuple(int(part) for part in version.split("."))
-        self.has_stats_on_demand = api >= _STATS_ON_DEMAND_API
+        # Podman responds to a request for statistics at once, but streams them only every 5 s.
+        is_podman = any(component["Name"] == "Podman Engine" for component in version_info.get("Components") or ())
+        self.has_stats_on_demand = is_podman or api >= _STATS_ON_DEMAND_API
         if api < MIN_API_VERSION:
             raise ProviderUnavailable(
                 f"the Docker engine speaks API {version}, labkit needs {'.'.join(map(str, MIN_API_VERSION))} "

@@ -18,32 +18,54 @@ NO_BLOCK_IO_REASON = (
     "the engine's kernel has counted no block I/O for this container; with cgroup v1 newer kernels count none until "
     "some container has an I/O limit"
 )
+_NO_MEMORY_REASON = "the engine reports no memory usage, as without the memory controller of cgroups"
+_NO_MEMORY_BREAKDOWN_REASON = "the engine reports only a container's total memory, which includes its page cache"
+_NO_THROTTLING_REASON = "the engine does not report the time for which a container was throttled"
 
 
 def parse_usage(reading: StatsReading, cpu_limit: float | None = None, read_at_ns: int | None = None) -> ResourceUsage:
     """Convert a reading of the stats API, from cgroup v1 or v2, into the node's resource usage since its start.
 
     memory_bytes is anonymous plus shared memory, which only swapping could free. cached_bytes is the page cache.
-    `docker stats` shows their sum plus kernel memory, minus the inactive part of the cache.
+    `docker stats` shows their sum plus kernel memory, minus the inactive part of the cache. Podman has no such
+    breakdown, so its memory_bytes is the container's total.
     """
     cpu = reading["cpu_stats"]
-    memory = reading.get("memory_stats", {}).get("stats", {})
+    memory_stats = reading.get("memory_stats", {})
+    memory = memory_stats.get("stats") or {}
     # cgroup v1 has two sets of counters; those with the prefix total_ include child groups.
     total = "total_" if "total_inactive_anon" in memory else ""
+    anonymous_bytes = _sum_counters(memory, f"{total}inactive_anon", f"{total}active_anon")
+    throttling = cpu.get("throttling_data", {})
+    # Podman fills throttling_data with constant zeros. Only Podman has the field `cpu`.
+    reports_throttling = "throttled_time" in throttling and ("cpu" not in cpu or throttling.get("periods"))
     networks = (reading.get("networks") or {}).values()
     return ResourceUsage(
         cpu_s=cpu["cpu_usage"]["total_usage"] / 1e9,
-        memory_bytes=_sum_counters(memory, f"{total}inactive_anon", f"{total}active_anon"),
+        memory_bytes=(memory_stats.get("usage") or None) if anonymous_bytes is None else anonymous_bytes,
         cached_bytes=_sum_counters(memory, f"{total}inactive_file", f"{total}active_file"),
         read_bytes=sum_block_io_bytes(reading, "read"),
         written_bytes=sum_block_io_bytes(reading, "write"),
         # A partitioned container has no network interface, and so no traffic counters.
         received_bytes=sum(network["rx_bytes"] for network in networks) if networks else None,
         sent_bytes=sum(network["tx_bytes"] for network in networks) if networks else None,
-        throttled_s=cpu.get("throttling_data", {}).get("throttled_time", 0) / 1e9,
+        throttled_s=throttling["throttled_time"] / 1e9 if reports_throttling else None,
         cpu_limit=cpu_limit,
         read_at_ns=read_at_ns,
     )
+
+
+def explain_unmeasured_metrics(reading: StatsReading) -> dict[str, str]:
+    """Return the fields of ResourceUsage that the engine does not report, each with the reason."""
+    usage = parse_usage(reading)
+    reasons = {
+        "read_bytes": NO_BLOCK_IO_REASON,
+        "written_bytes": NO_BLOCK_IO_REASON,
+        "memory_bytes": _NO_MEMORY_REASON,
+        "cached_bytes": _NO_MEMORY_BREAKDOWN_REASON if usage.memory_bytes else _NO_MEMORY_REASON,
+        "throttled_s": _NO_THROTTLING_REASON,
+    }
+    return {field: reason for field, reason in reasons.items() if getattr(usage, field) is None}
 
 
 def sum_block_io_bytes(reading: StatsReading, operation: str) -> int | None:
