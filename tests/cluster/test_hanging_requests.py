@@ -64,15 +64,15 @@ def test_a_slow_healthy_load_gains_no_errors_when_it_stops(cluster):
 
 
 def test_scripts_that_hang_at_the_end_of_a_timed_load_count_with_their_waiting_time(cluster, tmp_path):
-    scripts = {"fast.sql": "SELECT 1", "stuck.sql": "SELECT pg_sleep(60 * :client_id)"}
-    for name, text in scripts.items():
-        (tmp_path / name).write_text(text)
-    workload = ",".join(str(tmp_path / name) for name in scripts)
-    run = labkit.load_test(cluster, workload, vus=4, duration_s=0.5, warmup_s=0, timeout_s=1)
-    assert run.table().max_ms.item() >= 1000
-    stuck = frames.scripts(run).set_index("script").filter(like="stuck", axis=0).iloc[0]
-    assert stuck.error_share * stuck.requests == pytest.approx(run.table().errors.item())
-    assert stuck.p99_ms > 500
+    scripts = [tmp_path / "a.sql", tmp_path / "b.sql"]
+    for script in scripts:
+        script.write_text("SELECT pg_sleep(60 * :client_id)")
+    load = {"vus": 4, "think_s": 0.05, "duration_s": 0.5, "warmup_s": 0, "timeout_s": 2}
+    run = labkit.load_test(cluster, ",".join(map(str, scripts)), **load)
+    row, by_script = run.table().iloc[0], frames.scripts(run)
+    assert row.errors == 3 == round((by_script.error_share * by_script.requests).sum())
+    assert row.max_ms >= 1900
+    assert by_script.p99_ms.max() > 1000
 
 
 def test_http_requests_that_hang_when_the_load_stops_are_recorded(scripted, tmp_path):

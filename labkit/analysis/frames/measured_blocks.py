@@ -23,7 +23,7 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.errors import RunUnreadable
 from labkit.results.parquet import RowGroupLocation, RunTables
-from labkit.results.schema import DEADLINE_EXCEEDED, SQLSTATE_DROPPED, SQLSTATE_UNEXPLAINED, GeneratorSummary, LoadBlock
+from labkit.results.schema import SQLSTATE_DROPPED, SQLSTATE_UNEXPLAINED, TIMEOUT_SQLSTATES, GeneratorSummary, LoadBlock
 from labkit.results.store import Run
 
 Float32Array = npt.NDArray[np.float32]
@@ -98,7 +98,7 @@ class OpsRowGroup:
 
 
 def select_hanging_requests(timed_out: BoolArray, done_ns: npt.NDArray[np.int64], load_end_ns: int) -> BoolArray:
-    """Return a mask of the requests that were waiting when the load ended, and never got a response.
+    """Return a mask of the requests that were waiting when the load ended, and then timed out or were abandoned.
 
     They are errors, but their waiting time also counts as latency. Otherwise a hang that outlasts the load would leave
     a better p99 than one that ends in time.
@@ -292,7 +292,7 @@ def _select_requests(
     due, completed = load_block.scheduled_mask(start_ns, latency_ns), load_block.completed_mask(start_ns, latency_ns)
     selected = (batch.block == load_block.block) & (due | completed)
     done_ns = start_ns[selected] + latency_ns[selected]
-    timed_out = (batch.states == DEADLINE_EXCEEDED)[batch.state_codes[selected]]
+    timed_out = np.isin(batch.states, TIMEOUT_SQLSTATES)[batch.state_codes[selected]]
     rows = RequestArrays(
         ((done_ns - load_block.warm_until_ns) / 1e9).astype(np.float32),
         (latency_ns[selected] / 1e6).astype(np.float32),

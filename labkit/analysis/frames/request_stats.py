@@ -24,7 +24,7 @@ from labkit.analysis.frames.measured_blocks import (
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, Float32Array, RankSelector
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.results.schema import DEADLINE_EXCEEDED, SQLSTATE_DROPPED
+from labkit.results.schema import SQLSTATE_DROPPED, TIMEOUT_SQLSTATES
 from labkit.results.store import Run
 
 _SCRIPT_COLUMNS = ("block", "script", "start_ns", "latency_ns", "outcome")
@@ -288,7 +288,8 @@ def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, int, float,
                     facts.scheduled_mask(start_ns, latency_ns),
                     facts.throughput_weights(start_ns, latency_ns),
                 )
-                timed_out = ~ok & (DEADLINE_EXCEEDED in facts.sqlstates)  # this table has no SQLSTATEs
+                # This table has no SQLSTATEs, so take those of the block.
+                timed_out = ~ok & any(state in facts.sqlstates for state in TIMEOUT_SQLSTATES)
                 hanging = select_hanging_requests(timed_out, start_ns + latency_ns, facts.to_ns)
                 latency_ms = (latency_ns[due & (ok | hanging)] / 1e6).astype(np.float32)
                 key = facts.workload, facts.arm, str(script)

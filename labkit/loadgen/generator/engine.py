@@ -45,7 +45,7 @@ from labkit.loadgen.generator.target_selection import (
 )
 from labkit.loadgen.generator.transports import create_transport
 from labkit.loadgen.generator.write_log_writer import open_write_log
-from labkit.results.schema import LoadStats
+from labkit.results.schema import TIMEOUT_SQLSTATES, LoadStats
 
 _TICK_NS = 10_000_000
 _LONG_TIMEOUT_NS = 5_000_000_000  # a request timeout of at least this length is checked only every 100 ms
@@ -141,10 +141,10 @@ class LoadEngine:
         interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
         if self._stopped and self._outstanding:
-            interrupted, timeouts = True, self._sqlstates[records.DEADLINE_EXCEEDED]
+            interrupted, timeouts = True, self._count_timeouts()
             self._loop(until=time.monotonic_ns() + min(self._timeout_ns, _STOP_GRACE_NS), drain=True, stopped=True)
-            # A connection that was reopened after a timeout has a young request, which would pass for progress.
-            if self._timeout_ns > _STOP_GRACE_NS and timeouts == self._sqlstates[records.DEADLINE_EXCEEDED]:
+            # After a timeout, a connection has a young request, which would pass for progress.
+            if self._timeout_ns > _STOP_GRACE_NS and timeouts == self._count_timeouts():
                 self._discard_requests_in_progress()
         self._time_out_remaining_requests()
         self._recorder.flush()
@@ -181,6 +181,9 @@ class LoadEngine:
             self._add_users_up_to(round(self._schedule.value_at(0.0)), self._start_ns)
         else:
             self._schedule_next_arrival()
+
+    def _count_timeouts(self) -> int:
+        return sum(self._sqlstates[state] for state in TIMEOUT_SQLSTATES)
 
     def _discard_requests_in_progress(self) -> None:
         """Discard the outstanding requests of a stopped load that are merely slow, and keep those that hang.

@@ -64,6 +64,7 @@ SQLSTATE_LABKIT_KILLED = "LK006"  # no outcome was recorded, because labkit was 
 SQLSTATE_UNEXPLAINED = (
     "LK007"  # a generator without per-request records, such as k6, counted a failure without a reason
 )
+TIMEOUT_SQLSTATES = (DEADLINE_EXCEEDED, "57014")  # The client's timeout races with the server's statement_timeout.
 CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 
 
