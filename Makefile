@@ -53,8 +53,8 @@ help:
 report: install
 	$(BIN)/labkit run read-scaling -f configs/experiments/report.yaml $(PARAMS)
 
-# Older Docker engines report statistics less than once a second, so eight samples of every metric need a longer run.
-docker-report: DURATION := $(or $(DURATION),12)
+# Older Docker engines report statistics less than once a second, so turns are longer there, and eight need a longer run.
+docker-report: DURATION := $(or $(DURATION),20)
 docker-report: install
 	$(BIN)/labkit run read-scaling -f configs/experiments/report.yaml -p provider=docker $(PARAMS)
 

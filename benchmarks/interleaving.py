@@ -1,91 +1,62 @@
 """`python -m benchmarks.interleaving`: validate interleaved turns and the CPU quota of embedded servers.
 
+repeat    the comparison of `make report`, many times on one cluster: how often it reports a rise or a fall
 control   A/A test of the primary: how many confidence intervals contain zero
-known     a known difference, 32 against 128 connections, measured in short turns and in long rounds
+warm      throughput and latency in turns against those under continuous load
 quota     the throughput gain from two replicas with a CPU quota per node, on embedded servers and in Docker
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import statistics
-import tempfile
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
-from pathlib import Path
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import click
 
 import labkit
+from labkit._internal import paths
 from labkit.analysis.statistics import intervals
-from labkit.clusters.capabilities import SupportsUsageMetrics
+from labkit.analysis.summaries import formatting, paired_changes
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.experiments.paired_rounds import reverse_in_odd_rounds
-from labkit.loadgen import dataset
-from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.engine import run_load
-from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleaved_loads
-from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.routing import ServingNodes
-from labkit.loadgen.workloads import create_workload
+from labkit.results.schema.answer import KeyFigure
 
-DATASET = dataset.DatasetSpec(100_000)
 _CLUSTER = "bench-interleaving"
-Rates = Sequence[Sequence[float]]
-"""Requests per second of the baseline and of the candidate, in pairs."""
+_TARGETS = {"primary only": "primary", "replicas": "replicas"}
+_REPORT = labkit.ReadScaling.load(paths.project_folder() / "configs/experiments/report.yaml")
 
 
 @contextlib.contextmanager
-def seeded_cluster(provider: ProviderName) -> Iterator[labkit.Cluster]:
+def seeded_cluster(provider: ProviderName = "embedded") -> Iterator[labkit.Cluster]:
     cluster = labkit.up(_CLUSTER, replicas=2, provider=provider)
     try:
-        dataset.seed(cluster, DATASET)
-        dataset.warm_caches(cluster.nodes, is_own=True)
+        labkit.seed(cluster, users=_REPORT.users)
         yield cluster
     finally:
         labkit.down(_CLUSTER, provider=provider, purge=True)
 
 
-def _build_load_spec(serving: ServingNodes) -> LoadSpec:
-    return LoadSpec(
-        create_workload("get-user", DATASET), serving.targets, ClosedLoop(1000), 1.5, 0.5, 30, 1, Path("unused")
-    )
+def _run_load_test(cluster: labkit.Cluster, targets: Mapping[str, str], **options: Any) -> labkit.Run:
+    load = {"vus": _REPORT.vus, "connections": _REPORT.connections, "duration_s": _REPORT.duration_s} | options
+    run = labkit.load_test(cluster, "get-user", on=dict(targets), **load)
+    if not run.passed:
+        raise click.ClickException(run.problem or "the run is not valid")
+    return run
 
 
-def measure_in_turns(arms: Mapping[str, ServingNodes], seconds: float, cpus: float | None = None) -> Rates:
-    loads = {name: _build_load_spec(serving) for name, serving in arms.items()}
-    result = run_interleaved_loads(InterleavedSpec("get-user", loads, seconds, time.monotonic_ns(), None, cpus))
-    if result.skipped or any(arm.errors for arm in result.arms.values()):
-        raise click.ClickException(result.skipped or "requests failed")
-    return [result.arms[name].rates for name in arms]
-
-
-def measure_in_rounds(arms: Mapping[str, ServingNodes], rounds: int) -> Rates:
-    rates: dict[str, list[float]] = {name: [] for name in arms}
-    for name in itertools.chain.from_iterable(reverse_in_odd_rounds(number, arms) for number in range(rounds)):
-        with tempfile.TemporaryDirectory() as folder:
-            stats = run_load(replace(_build_load_spec(arms[name]), part=Path(folder) / "ops.parquet"))
-        rates[name].append(stats.measured / stats.measured_s)
-    return list(rates.values())
-
-
-def _measure_server_cpu_us(node: labkit.Node) -> float:
-    assert isinstance(node.control, SupportsUsageMetrics)
-    before = node.control.read_resource_usage().cpu_s or 0.0
-    with tempfile.TemporaryDirectory() as folder:
-        stats = run_load(
-            replace(_build_load_spec(ServingNodes([node], 4)), duration_s=10, part=Path(folder) / "ops.parquet")
-        )
-    time.sleep(1.5)  # until docker stats has a newer reading
-    return 1e6 * ((node.control.read_resource_usage().cpu_s or 0.0) - before) / stats.requests
-
-
-def _format_ratio(rates: Rates) -> str:
-    middle, low, high = intervals.paired_ratio(*rates)
-    baseline, candidate = map(statistics.fmean, rates)
-    return f"{middle:.3f} (95 % CI {low:.3f} … {high:.3f}); {baseline:,.0f} and {candidate:,.0f} requests/s"
+def _compare_repeatedly(targets: Mapping[str, str], times: int) -> list[KeyFigure]:
+    rows = []
+    with seeded_cluster() as cluster:
+        for _ in range(times):
+            rows.append(row := _run_load_test(cluster, targets).answer.rows[0])
+            change = f"{formatting.format_relative_change(row.change)} ({formatting.format_row_interval(row)})"
+            verb = paired_changes.choose_verb_for_change(row)
+            print(f"{row.before:,.0f} → {row.value:,.0f} requests/s, {change}: {verb}", flush=True)
+    half_width = statistics.median(50 * ((row.high or 0) - (row.low or 0)) for row in rows)
+    print(f"median half-width of the CI: {half_width:.1f} %")
+    return rows
 
 
 @click.group(help=__doc__)
@@ -93,56 +64,50 @@ def main() -> None:
     pass
 
 
+@main.command("repeat")
+@click.option("--times", default=10, show_default=True)
+def repeat_comparison(times: int) -> None:
+    """Compare the replicas with the primary on shared cores."""
+    rows = _compare_repeatedly(_TARGETS, times)
+    print(f"{sum(row.substantial_direction != 'nothing' for row in rows)} of {times} are called a rise or a fall")
+
+
 @main.command("control")
 @click.option("--times", default=20, show_default=True)
-@click.option("--seconds", default=7.0, show_default=True, help="measured seconds per arm")
-def run_aa_test(times: int, seconds: float) -> None:
+def run_aa_test(times: int) -> None:
     """Compare the primary with itself."""
-    with seeded_cluster("embedded") as cluster:
-        primary, ratios = ServingNodes([cluster.primary()], 32), []
-        for _ in range(times):
-            rates = measure_in_turns({"A": primary, "A again": primary}, seconds)
-            ratios.append(intervals.paired_ratio(*rates))
-            print(_format_ratio(rates), flush=True)
-    covered = sum(bool(low <= 1 <= high) for _, low, high in ratios)
-    half_width = statistics.median(50 * float(high - low) for _, low, high in ratios)
-    print(f"{covered} of {times} intervals contain zero change; median half-width {half_width:.1f} %")
+    rows = _compare_repeatedly({"A": "primary", "A again": "primary"}, times)
+    print(f"{sum(row.significant_direction == 'nothing' for row in rows)} of {times} intervals contain zero change")
 
 
-@main.command("known")
-@click.option("--rounds", default=24, show_default=True, help="number of 1.5 s rounds")
-def measure_known_difference(rounds: int) -> None:
-    """Measure one difference by both methods. Half of the rounds come before the turns, and half after them."""
-    with seeded_cluster("embedded") as cluster:
-        arms = {str(connections): ServingNodes([cluster.primary()], connections) for connections in (32, 128)}
-        first, turns, last = (
-            measure_in_rounds(arms, rounds // 2),
-            measure_in_turns(arms, 14),
-            measure_in_rounds(arms, rounds // 2),
-        )
-    print("short turns:", _format_ratio(turns))
-    print("long rounds:", _format_ratio([[*before, *after] for before, after in zip(first, last, strict=True)]))
+@main.command("warm")
+@click.option("--rounds", default=10, show_default=True, help="number of pairs of measurements")
+def compare_with_continuous_load(rounds: int) -> None:
+    """Measure both targets for 3 s in turns, and for 3 s continuously, in alternating order."""
+    tables: dict[str, list[Any]] = {"rounds": [], "turns": []}
+    with seeded_cluster() as cluster:
+        for number in range(rounds):
+            for method in reverse_in_odd_rounds(number, tables):
+                run = _run_load_test(cluster, _TARGETS, duration_s=3, comparison=method)
+                tables[method].append(run.table().set_index("arm"))
+    for target in _TARGETS:
+        for metric in ("requests_per_s", "p50_ms", "p99_ms"):
+            values = ([table.loc[target, metric] for table in measured] for measured in tables.values())
+            ratio, low, high = intervals.paired_ratio(*values)
+            print(f"{target}, {metric}, turns ÷ continuous: {ratio:.2f} (95 % CI {low:.2f} … {high:.2f})")
 
 
 @main.command("quota")
 @click.option("--cpus", default=0.25, show_default=True)
 @click.option("--seconds", default=20.0, show_default=True, help="measured seconds per arm")
 def compare_cpu_quotas(cpus: float, seconds: float) -> None:
-    """Compare the primary and the replicas of an embedded and a Docker cluster, all in one set of interleaved turns."""
-    with seeded_cluster("embedded") as embedded, seeded_cluster("docker") as docker:
-        arms = {}
-        for cluster in (embedded, docker):
-            cpu_us = _measure_server_cpu_us(cluster.primary())
-            print(f"server CPU per request without a quota, {cluster.provider}: {cpu_us:.0f} µs")
+    """Compare the primary and the replicas under a CPU quota, first on embedded servers and then in Docker."""
+    providers: tuple[ProviderName, ...] = ("embedded", "docker")
+    for provider in providers:
+        with seeded_cluster(provider) as cluster:
             for node in cluster.nodes:
                 node.limit_cpu(cpus)
-            arms[f"{cluster.provider} primary"] = ServingNodes([cluster.primary()], 4)
-            arms[f"{cluster.provider} replicas"] = ServingNodes(cluster.replicas(), 8)
-        embedded_primary, embedded_replicas, docker_primary, docker_replicas = measure_in_turns(arms, seconds, cpus)
-    print("replicas ÷ primary, embedded:", _format_ratio([embedded_primary, embedded_replicas]))
-    print("replicas ÷ primary, Docker:  ", _format_ratio([docker_primary, docker_replicas]))
-    print("embedded ÷ Docker, primary:  ", _format_ratio([docker_primary, embedded_primary]))
-    print("embedded ÷ Docker, replicas: ", _format_ratio([docker_replicas, embedded_replicas]))
+            print(f"{provider}: {_run_load_test(cluster, _TARGETS, connections=4, duration_s=seconds).answer.says}")
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -55,8 +54,8 @@ class SteadyGenerator:
 
     def __init__(self, generators: GeneratorPool, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self._generators, self._patch = generators, patch
-        self.hold_blocks, self.hold_turns = folder / "hold-blocks", folder / "hold-turns"
-        """No block ends while `hold_blocks` exists, and no interleaved comparison while `hold_turns` does."""
+        self.hold_blocks = folder / "hold-blocks"
+        """No block of continuous load ends while this file exists."""
 
     def set_terms(self, **terms: Any) -> None:
         """Replace the defaults of `steady_generator.Terms` for this test."""
@@ -64,8 +63,7 @@ class SteadyGenerator:
         self._generators._executor.submit(steady_generator.apply, terms_of_test).result()
 
     def never_skip_turns(self) -> None:
-        run = functools.partial(steady_generator.run_all_turns, self.hold_turns)
-        self._patch.setattr("labkit.experiments.interleaved_time_slices.run_interleaved_loads", run)
+        self._patch.setattr("labkit.loadgen.generator.interleaving.MAX_SERVICE_TIME_S", float("inf"))
 
     def lend(self, processes: int = 1, executor: Any = None) -> contextlib.AbstractContextManager[GeneratorPool]:
         """Return the shared generator if one local process is requested, and otherwise a new generator pool."""

@@ -9,15 +9,12 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
-from labkit.loadgen.generator import interleaving
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import merge_shard_results
-from labkit.results.schema import InterleavedResult, LoadStats
+from labkit.results.schema import LoadStats
 
 _LOOP = LoadEngine._loop
 _DEADLINE_NS = 60 * 10**9
@@ -85,32 +82,6 @@ def _measure(engine: LoadEngine, responses: int, hold: Path) -> None:
             wanted = count() + responses
     engine._to = end_ns
     engine._recorder.window = (engine._recorder.window[0], end_ns - engine._spec.epoch_ns)
-
-
-def run_all_turns(hold: Path, spec: interleaving.InterleavedSpec) -> InterleavedResult:
-    """Run as many time slices as an idle machine would. Slices do not count while the file `hold` exists."""
-    engine = interleaving._PausableEngine
-    warm_up, run_time_slice, elapsed_s = engine.warm_up, engine.run_time_slice, 0.0
-    longest_s = (
-        min(interleaving.MAX_TIME_SLICE_S, spec.duration_s / interleaving.BATCHES_PER_ARM)
-        / interleaving._REQUESTS_PER_TURN
-    )
-
-    def counted_turn(self: Any, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
-        nonlocal elapsed_s
-        if not hold.exists():
-            elapsed_s += length_s + lead_in_s
-        return run_time_slice(self, length_s, lead_in_s)
-
-    def capped(self: Any) -> float:
-        return min(warm_up(self), longest_s)
-
-    clock = SimpleNamespace(monotonic=lambda: elapsed_s, monotonic_ns=time.monotonic_ns)
-    with (
-        mock.patch.multiple(engine, warm_up=capped, run_time_slice=counted_turn),
-        mock.patch.object(interleaving, "time", clock),
-    ):
-        return interleaving.run_interleaved_loads(spec)
 
 
 def merge_despite_delay(shards: Sequence[LoadStats]) -> LoadStats:

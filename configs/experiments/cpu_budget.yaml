@@ -10,10 +10,8 @@ budgets: shared,limited
 node_cpus: 0.25
 vus: 1000
 connections: 30
-duration_s: 9
-rounds: 6
+duration_s: 12
 warmup_s: 0.5
 comparison: turns
-turns_s: 12
 repeat_disturbed: 0
 interventions_s: 0

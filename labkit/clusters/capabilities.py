@@ -154,6 +154,11 @@ class SupportsUsageMetrics(Protocol):
 class SupportsOnDemandUsageMetrics(Protocol):
     """A node whose `read_resource_usage` may be up to 1 s old, but which can also take a fresh reading on request."""
 
+    @property
+    def min_usage_span_s(self) -> float:
+        """The shortest period, in seconds, for which fresh readings reliably give a rate."""
+        ...
+
     def read_fresh_resource_usage(self) -> ResourceUsage:
         """Measure the usage now, if possible. This is slower than `read_resource_usage`. Raises ClusterError."""
         ...

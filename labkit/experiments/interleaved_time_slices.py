@@ -1,75 +1,216 @@
-"""Comparison of a read load's arms in short alternating time slices. Parameters and reports call a slice a turn."""
+"""Measurement of a read load's arms in interleaved turns. Each turn is recorded as a short block."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import math
+import random
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
+from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics
+from labkit.clusters.system.cpu_throttle import PERIOD_S
+from labkit.errors import LoadError
 from labkit.experiments.capacity_checks import query_connection_limit
 from labkit.experiments.cpu_quota import get_cpu_limit
-from labkit.experiments.measured_rounds import measure_rounds
-from labkit.experiments.paired_rounds import InterleavingParameters, reverse_in_odd_rounds
+from labkit.experiments.measured_rounds import measure_rounds, record_planned_blocks
+from labkit.experiments.metrics_sampling import record_host_cpu
+from labkit.experiments.paired_rounds import TURN_TIME_FACTOR, InterleavingParameters, reverse_in_odd_rounds
 from labkit.experiments.read_load import PreparedReadLoad
+from labkit.loadgen.generator import interleaving
 from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.block_runner import RoutingStrategy, ScheduledBlock, TargetProvider, build_block_spec
-from labkit.loadgen.generator.interleaving import InterleavedSpec, run_interleaved_loads
+from labkit.loadgen.generator.block_runner import (
+    RoutingStrategy,
+    ScheduledBlock,
+    TargetProvider,
+    build_block_spec,
+    count_responses,
+)
+from labkit.loadgen.generator.interleaving import ArmLoads, ArmSpeed
+from labkit.loadgen.generator.records import DEADLINE_EXCEEDED
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
 from labkit.results import layout
-from labkit.results.schema import InterleavedResult
+from labkit.results.schema import SEPARATE_TURNS, ArmTimeSlices, InterleavedResult, LoadBlock
+from labkit.results.store import Run
 
+Arms = Sequence[ScheduledBlock[TargetProvider]]
+"""One planned block for each arm, all with the same workload."""
+
+BATCHES = 10
+"""The turns are pooled into this many batches. Adjacent turns are correlated, but batches are nearly independent."""
+_MIN_TURN_S, _MIN_LEAD_IN_S = 0.25, 0.15
+_MAX_ROUNDS = 60  # a longer measurement gets longer turns, so that its run keeps a small number of files
+_LEAD_IN_LATENCIES = 1.5
+"""A lead-in lasts at least this many mean latencies. All users resume at once, and their queue must settle first."""
+_TURN_LATENCIES = 2.0
+"""A turn is measured for at least this many mean latencies, so that lead-in and lead-out do not dominate its time."""
+_MAX_OVERRUN = 4.0
 _FALLBACK_ROUNDS = 6
 
 
-def compare_arms_per_workload(
+def measure_arms(
     reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
-    """Compare the arms on each workload by alternating them in short time slices. Raises LoadError.
+    """Measure each workload of a plan in turns if `p.interleaves_arms` and the load allows it, and else as planned.
 
-    Does nothing unless `p.interleaves_arms`. If the arms cannot be interleaved, the comparison uses the rounds that
-    were already measured, and rounds are added if there are too few.
+    Raises LoadError, LoadInterrupted and KeyboardInterrupt.
     """
-    if not p.interleaves_arms:
+    if not p.interleaves_arms or len({planned.cell.arm for planned in plan}) < 2:
+        measure_rounds(reads, plan, p.repeat_disturbed)
         return
-    first_round: dict[str, list[ScheduledBlock[TargetProvider]]] = {}
-    for planned in plan:
-        if planned.cell.round == 0:
-            first_round.setdefault(planned.cell.workload, []).append(planned)
-    for arms in first_round.values():
-        if run_arms_in_alternating_time_slices(reads, arms, p).skipped and p.rounds < MIN_ROUNDS:
-            _add_fallback_rounds(reads, arms, p)
+    record_planned_blocks(reads.run, plan)  # a run that is interrupted must show which workloads it lacks
+    for blocks in group_by(plan, lambda planned: planned.cell.workload).values():
+        arms = _select_first_round(blocks)
+        if _measure_in_turns(reads, arms, p, p.measured_in_turns_s).skipped:
+            fallback = _plan_fallback_rounds(arms, p)
+            seconds = sum(reads.warmup_s + planned.duration_s for planned in (*blocks, *fallback))
+            reads.bar.add_to_total(seconds)
+            measure_rounds(reads, [*blocks, *fallback], p.repeat_disturbed)
 
 
-def run_arms_in_alternating_time_slices(
-    reads: PreparedReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
+def compare_throughput_separately(
+    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
+) -> None:
+    """Compare the throughput of each workload's arms in extra turns, after the plan has been measured in rounds.
+
+    Does nothing unless `p.interleaves_arms`. If the arms cannot be interleaved, adds rounds if there are too few.
+    """
+    for blocks in group_by(plan, lambda planned: planned.cell.workload).values() if p.interleaves_arms else ():
+        arms = _select_first_round(blocks)
+        is_skipped = measure_separate_turns(reads, arms, p, p.interleaved_duration_s).skipped
+        if is_skipped and (fallback := _plan_fallback_rounds(arms, p, max(b.round for b in reads.run.record.blocks))):
+            reads.bar.add_to_total(sum(reads.warmup_s + planned.duration_s for planned in fallback))
+            measure_rounds(reads, fallback, repeats=0)
+
+
+def measure_separate_turns(
+    reads: PreparedReadLoad, arms: Arms, p: InterleavingParameters, duration_s: float
 ) -> InterleavedResult:
-    """Run one workload with the arms alternating in time slices. Record the result, or why this was not possible."""
-    first, run = arms[0], reads.run
-    first.prepare_servers()
-    limits = {
-        get_cpu_limit(node)
-        for arm in arms
-        if isinstance(arm.target_provider, ServingNodes)
-        for node in arm.target_provider.nodes
-    }
-    node_cpus = min(filter(None, limits), default=None)
-    length_s = len(arms) * (reads.warmup_s + p.interleaved_duration_s)
-    started_at, done_s = time.monotonic(), reads.bar.completed_units
+    """Measure turns that give only a comparison of throughput, and stay out of the run's other tables and charts."""
+    separate = [
+        dataclasses.replace(arm, cell=arm.cell.with_changes(phase=SEPARATE_TURNS), checked_share=0.0) for arm in arms
+    ]
+    return _measure_in_turns(reads, separate, p, duration_s)
+
+
+def _select_first_round(blocks: Sequence[ScheduledBlock[TargetProvider]]) -> Arms:
+    return [planned for planned in blocks if planned.cell.round == 0]
+
+
+def _measure_in_turns(
+    reads: PreparedReadLoad, arms: Arms, p: InterleavingParameters, duration_s: float
+) -> InterleavedResult:
+    """Measure each arm for `duration_s` in turns. Record the totals, or why the arms could not be interleaved."""
+    arms[0].prepare_servers()
+    nodes = [
+        node for arm in arms if isinstance(arm.target_provider, ServingNodes) for node in arm.target_provider.nodes
+    ]
+    node_cpus = min(filter(None, map(get_cpu_limit, nodes)), default=None)
+    is_separate = arms[0].cell.phase == SEPARATE_TURNS
+    result = InterleavedResult(workload=arms[0].cell.workload, node_cpus=node_cpus, separate=is_separate)
+    reads.bar.add_to_total(-len(arms) * (reads.warmup_s + TURN_TIME_FACTOR * duration_s))  # replace the estimate
     if reason := _explain_why_not_interleavable(reads, arms, p):
-        result = InterleavedResult(workload=first.cell.workload, node_cpus=node_cpus, skipped=reason)
-    else:
-        loads = {arm.cell.arm: _build_load_spec(reads, arm) for arm in arms}
-        stop_file = layout.make_stop_file_path(run.path)
-        spec = InterleavedSpec(first.cell.workload, loads, p.interleaved_duration_s, p.seed, stop_file, node_cpus)
-        result = reads.generators.run_job(
-            run_interleaved_loads, spec, lambda: reads.bar.update(done_s + min(time.monotonic() - started_at, length_s))
-        )
-    reads.bar.update(done_s + length_s)
+        return _record_result(reads.run, result.with_changes(skipped=reason))
+    with _connect_arms(reads, arms) as speeds:
+        if (service_s := max(speed.service_s for speed in speeds.values())) > interleaving.MAX_SERVICE_TIME_S:
+            reason = f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving"
+            return _record_result(reads.run, result.with_changes(skipped=reason))
+        # A turn must be long enough for a rate of CPU use, which in a container needs two readings of `docker stats`.
+        controls = [] if is_separate else [node.control for node in nodes]
+        spans_s = [
+            control.min_usage_span_s for control in controls if isinstance(control, SupportsOnDemandUsageMetrics)
+        ]
+        shortest_s = max(_MIN_TURN_S, *spans_s, *(_TURN_LATENCIES * speed.latency_s for speed in speeds.values()))
+        rounds, turn_s = _divide_into_turns(duration_s, shortest_s, has_quota=node_cpus is not None)
+        blocks = _run_turns(reads, _plan_turns(arms, rounds, turn_s, p.seed), speeds)
+    record_host_cpu(reads.run, reads.sampler)
+    by_arm = group_by(blocks, lambda block: block.arm)
+    totals = {arm.cell.arm: _sum_turns(reads.run, by_arm[arm.cell.arm]) for arm in arms}
+    return _record_result(reads.run, result.with_changes(turn_s=turn_s, arms=totals))
+
+
+def _record_result(run: Run, result: InterleavedResult) -> InterleavedResult:
     run.update(interleaved=[*run.record.interleaved, result])
     return result
+
+
+@contextlib.contextmanager
+def _connect_arms(reads: PreparedReadLoad, arms: Arms) -> Iterator[Mapping[str, ArmSpeed]]:
+    """Keep the connections of all arms open in the load generator, and yield each arm's speed after a warm-up."""
+    loads = {arm.cell.arm: _build_load_spec(reads, arm) for arm in arms}
+    spec = ArmLoads(loads, layout.make_stop_file_path(reads.run.path))
+    try:
+        yield reads.generators.run_job(interleaving.connect_arms, spec, lambda: None)
+    finally:
+        if reads.generators.are_workers_alive():
+            with contextlib.suppress(LoadError):
+                reads.generators.run_job(interleaving.disconnect_arms, spec, lambda: None)
+
+
+def _divide_into_turns(duration_s: float, shortest_s: float, *, has_quota: bool) -> tuple[int, float]:
+    """Return the number of turns per arm, and the measured seconds of each.
+
+    Under a CPU quota, a turn lasts a whole number of quota periods. The server then gets the same CPU time wherever in
+    a period the turn starts.
+    """
+    if has_quota:
+        shortest_s = math.ceil(shortest_s / PERIOD_S) * PERIOD_S
+    rounds = min(max(int(duration_s / shortest_s + 1e-9), MIN_ROUNDS), _MAX_ROUNDS)
+    turn_s = duration_s / rounds
+    return rounds, max(1, round(turn_s / PERIOD_S)) * PERIOD_S if has_quota else turn_s
+
+
+def _plan_turns(arms: Arms, rounds: int, turn_s: float, seed: int) -> list[ScheduledBlock[TargetProvider]]:
+    """Plan a turn of every arm in each round, in random order."""
+    rng, batches = random.Random(seed), min(BATCHES, rounds)
+    return [
+        dataclasses.replace(
+            arm, cell=arm.cell.with_changes(round=number, batch=number * batches // rounds), duration_s=turn_s
+        )
+        for number in range(rounds)
+        for arm in rng.sample(arms, len(arms))
+    ]
+
+
+def _run_turns(
+    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], speeds: Mapping[str, ArmSpeed]
+) -> list[LoadBlock]:
+    """Run the turns. If they take far longer than planned, as when a server hangs, end after the current round."""
+    counts_in_results = plan[0].cell.phase != SEPARATE_TURNS
+    if counts_in_results:
+        record_planned_blocks(reads.run, plan)
+    runners = {
+        arm: dataclasses.replace(reads, warmup_s=max(_MIN_LEAD_IN_S, _LEAD_IN_LATENCIES * speed.latency_s))
+        for arm, speed in speeds.items()
+    }
+    planned_s = sum(runners[turn.cell.arm].warmup_s + turn.duration_s for turn in plan)
+    reads.bar.add_to_total(planned_s)
+    blocks, deadline = list[LoadBlock](), time.monotonic() + _MAX_OVERRUN * planned_s
+    for turns in group_by(plan, lambda turn: turn.cell.round).values():
+        has_timeouts = any(DEADLINE_EXCEEDED in block.sqlstates for block in blocks)
+        if time.monotonic() > deadline and (has_timeouts or turns[0].cell.repetition >= MIN_ROUNDS):
+            break
+        blocks += [runners[turn.cell.arm].run_block(turn) for turn in turns]
+    if counts_in_results:
+        record_planned_blocks(reads.run, plan[: len(blocks)])
+    return blocks
+
+
+def _sum_turns(run: Run, turns: Sequence[LoadBlock]) -> ArmTimeSlices:
+    batches = group_by(turns, lambda turn: turn.batch).values()
+    return ArmTimeSlices(
+        nodes=turns[0].nodes,
+        connections=sum(turns[0].connections.values()),
+        responses=[round(sum(count_responses(run, turn) for turn in batch)) for batch in batches],
+        seconds=[sum(turn.measured_s for turn in batch) for batch in batches],
+        sqlstates=dict(sum((Counter(turn.sqlstates) for turn in turns), Counter[str]())),
+        problems={state: text for turn in reversed(turns) for state, text in turn.problems.items()},
+    )
 
 
 def _build_load_spec(reads: PreparedReadLoad, arm: ScheduledBlock[TargetProvider]) -> LoadSpec:
@@ -81,9 +222,7 @@ def _build_load_spec(reads: PreparedReadLoad, arm: ScheduledBlock[TargetProvider
     return arm.target_provider.apply_routing(load) if isinstance(arm.target_provider, RoutingStrategy) else load
 
 
-def _explain_why_not_interleavable(
-    reads: PreparedReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
-) -> str:
+def _explain_why_not_interleavable(reads: PreparedReadLoad, arms: Arms, p: InterleavingParameters) -> str:
     """Explain why these arms cannot be interleaved, or return an empty string if they can."""
     arrivals, generators = arms[0].arrivals, reads.generators
     if not isinstance(arrivals, ClosedLoop) or arrivals.think_s or arrivals.stages:
@@ -100,16 +239,16 @@ def _explain_why_not_interleavable(
     return ""
 
 
-def _add_fallback_rounds(
-    reads: PreparedReadLoad, arms: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
-) -> None:
-    """Measure extra rounds of all arms, using the time that was reserved for interleaving them."""
+def _plan_fallback_rounds(
+    arms: Arms, p: InterleavingParameters, last_round: int | None = None
+) -> list[ScheduledBlock[TargetProvider]]:
+    """Plan short extra rounds for arms that cannot be interleaved, if `p.rounds` give no confidence interval."""
+    if p.rounds >= MIN_ROUNDS:
+        return []
     block_s = max(p.min_block_s, p.interleaved_duration_s / _FALLBACK_ROUNDS)
-    first_round = 1 + max(block.round for block in reads.run.record.blocks)
-    plan = [
+    first_round = p.rounds if last_round is None else last_round + 1
+    return [
         dataclasses.replace(arm, cell=arm.cell.with_changes(round=number), duration_s=block_s)
         for number in range(first_round, first_round + _FALLBACK_ROUNDS)
         for arm in reverse_in_odd_rounds(number, arms)
     ]
-    reads.bar.add_to_total(len(plan) * (reads.warmup_s + block_s))
-    measure_rounds(reads, plan, repeats=0)

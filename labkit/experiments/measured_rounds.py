@@ -14,6 +14,7 @@ from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing import ServingNodes
 from labkit.results.schema import BlockSchedulePosition, LoadBlock
+from labkit.results.store import Run
 
 BlockVariant = Callable[[ScheduledBlock[ServingNodes]], ScheduledBlock[ServingNodes]]
 
@@ -56,11 +57,11 @@ def measure_rounds_incrementally(
     The next batch is requested only after the previous one has run. `parts` can therefore be a Python generator that
     checks the results so far and stops early.
     """
-    already_planned, plan = reads.run.record.planned or {}, list[ScheduledBlock[TargetProvider]]()
+    plan = list[ScheduledBlock[TargetProvider]]()
     rounds: dict[tuple[str, int, Arrivals], list[tuple[ScheduledBlock[TargetProvider], int]]] = {}
     for part in parts:
         plan += part
-        reads.run.update(planned={**already_planned, **Counter(planned.cell.name for planned in plan)})
+        record_planned_blocks(reads.run, plan)
         for planned in part:
             key = planned.cell.workload, planned.cell.round, planned.arrivals
             rounds.setdefault(key, []).append((planned, run_block(reads, planned).block))
@@ -86,6 +87,11 @@ def measure_rounds_incrementally(
         rounds[disturbed[0]] = kept
         for block in _get_blocks_by_number(reads, (block for _, block in discarded)):
             reads.run.record_blocks(block.with_changes(replaced=True))
+
+
+def record_planned_blocks(run: Run, plan: Iterable[ScheduledBlock[TargetProvider]]) -> None:
+    """Record how many blocks each workload and arm of `plan` should have, so that missing ones can be reported."""
+    run.update(planned={**(run.record.planned or {}), **Counter(planned.cell.name for planned in plan)})
 
 
 def run_block(reads: PreparedReadLoad, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:

@@ -16,6 +16,8 @@ from labkit.experiments.parameters import DefaultAdjustment, param
 
 MIN_ROUND_S = 0.5
 _MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds
+TURN_TIME_FACTOR = 1.6
+"""The load of a turn, with its unmeasured lead-in, lasts about this many times its measured part."""
 T = TypeVar("T")
 
 
@@ -69,7 +71,7 @@ class PairedRoundsParameters(InterferenceRetryParameters):
 
 
 class InterleavingParameters(PairedRoundsParameters):
-    """Parameters of a load that is measured in rounds, and then with interleaved arms to compare their throughput."""
+    """Parameters of a load that is measured in interleaved turns if possible, and otherwise in rounds."""
 
     max_default_turns_s: ClassVar[float] = 5.0
 
@@ -77,7 +79,7 @@ class InterleavingParameters(PairedRoundsParameters):
         "auto", "how arms are compared; auto: in turns (short alternating time slices), unless you set rounds"
     )
     turns_s: float = param(
-        0.0, "total seconds of turns per workload and arm; 0: a few seconds, at most duration_s", low=0, high=3600
+        0.0, "measured seconds of turns per workload and arm; 0: derived from duration_s", low=0, high=3600
     )
 
     @property
@@ -94,8 +96,20 @@ class InterleavingParameters(PairedRoundsParameters):
         return self.generator_count == 1
 
     @property
+    def measured_in_turns_s(self) -> float:
+        """The measured seconds per workload and arm, if all results come from turns."""
+        return max(self.duration_s, self.turns_s)
+
+    @property
     def interleaved_duration_s(self) -> float:
+        """The measured seconds per workload and arm of turns, or of fallback rounds, that follow the planned rounds."""
         return self.turns_s or min(self.duration_s, self.max_default_turns_s)
+
+    def estimate_load_per_arm_s(self, *, in_turns: bool) -> float:
+        """Estimate the seconds of load for one workload on one arm, including warm-ups."""
+        if in_turns:
+            return self.warmup_s + TURN_TIME_FACTOR * self.measured_in_turns_s
+        return self.rounds * self.warmup_s + self.duration_s
 
     def model_post_init(self, context: object, /) -> None:
         has_only_rounds = self.model_fields_set & {"rounds", "comparison", "turns_s"} == {"rounds"}

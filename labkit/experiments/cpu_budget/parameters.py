@@ -30,8 +30,6 @@ class CpuBudget(ReadScaling):
 
     experiment = "cpu-budget"
 
-    max_default_turns_s: ClassVar[float] = 8.0
-
     users: int = param_with_new_default(ReadScaling, "users", 100_000)
     workloads: OneOrMore[ReadWorkload] = param_with_new_default(ReadScaling, "workloads", GET_USER)
     arms: OneOrMore[BudgetArm] = param(

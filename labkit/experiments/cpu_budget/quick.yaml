@@ -3,10 +3,9 @@
 users: 20000
 arms: primary-only,replicas-round-robin
 vus: 200
-duration_s: 3
+duration_s: 5
 rounds: 3
 comparison: turns
-turns_s: 5
 warmup_s: 0.3
 repeat_disturbed: 0
 interventions_s: 0

@@ -11,8 +11,8 @@ from labkit.experiments import cpu_quota
 from labkit.experiments.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.cpu_quota import format_workload_label as format_workload_label
-from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
-from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
+from labkit.experiments.interleaved_time_slices import measure_arms
+from labkit.experiments.measured_rounds import plan_rounds
 from labkit.experiments.offered_load import build_arrival_process
 from labkit.experiments.read_load import PreparedReadLoad, prepare_read_load
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
@@ -22,7 +22,7 @@ from labkit.results.store import Run
 
 
 def cpu_budget(parameters: CpuBudget) -> Run:
-    """Measure every arm under every CPU budget, first in rounds, then alternating in short time slices.
+    """Measure every arm under every CPU budget, in interleaved turns or in rounds.
 
     A budget is either shared CPU or a CPU quota per node. On shared CPU, all arms have the same total number of
     connections. Under a quota below one CPU, each node gets the same small number of connections. The budget is changed
@@ -35,13 +35,12 @@ def cpu_budget(parameters: CpuBudget) -> Run:
         return open_recorded_run(p)
     with open_run_and_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as set_cpu_limit:
         set_cpu_limit(None)
-        activity = f"measuring {format_quantity(p.rounds, 'round')}"
+        activity = "measuring" if p.interleaves_arms else f"measuring {format_quantity(p.rounds, 'round')}"
         with prepare_read_load(p, run, cluster, p.total_load_s, doing=activity) as reads:
             quotas = [p.node_cpus if budget == "limited" else None for budget in p.budgets]
             budgets = [functools.partial(_add_cpu_budget_to_block, reads, cpus, set_cpu_limit) for cpus in quotas]
             plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s, budgets)
-            measure_rounds(reads, plan, p.repeat_disturbed)
-            compare_arms_per_workload(reads, plan, p)
+            measure_arms(reads, plan, p)
             rerun_with_one_factor_changed(reads, plan, p)
     return run
 

@@ -20,10 +20,10 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
 from labkit.experiments import user_scripts
-from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
+from labkit.experiments.interleaved_time_slices import measure_arms
 from labkit.experiments.load_test.arguments import Targets, ValidatedLoadTest, validate_load_test
 from labkit.experiments.load_test.seeding import precompute_user_keys
-from labkit.experiments.measured_rounds import measure_rounds, plan_rounds
+from labkit.experiments.measured_rounds import plan_rounds
 from labkit.experiments.offered_load import build_arrival_process
 from labkit.experiments.read_load import PreparedReadLoad, start_measurement
 from labkit.experiments.run_setup import run_on_existing_cluster, save_logs
@@ -61,9 +61,9 @@ def load_test(
             for `labkit.audit`; one of pgbench's built-ins, such as "select-only"; the path of a pgbench script; or the
             text of one.
         on: "primary", "replicas", "all", a node or its name, or a list of nodes. To compare several targets, pass a
-            dict of them by name. Each target first gets `duration_s` of continuous load. Then the targets alternate in
-            short time slices. `run.answer` gives each target's change in throughput against the first target, with a
-            confidence interval.
+            dict of them by name. The targets then alternate in short turns, until each has been measured for
+            `duration_s`. `run.answer` gives each target's change in throughput and latency against the first target,
+            with confidence intervals.
         vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
         rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
         duration_s: the measured seconds, which follow a warm-up of `warmup_s` (0.5 s by default).
@@ -80,13 +80,9 @@ def load_test(
     arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
     request = validate_load_test(cluster, workload, on, arguments, in_background=False)
     p, targets = request.options, len(request.serving)
-    interleaved_s = (p.warmup_s + p.interleaved_duration_s) * (p.interleaves_arms and targets > 1)
+    load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
     target_names = on if isinstance(on, str) else p.on
-    bar = Progress(
-        f"{p.workload_names[0]} on {target_names}",
-        targets * (p.duration_s + p.rounds * p.warmup_s + interleaved_s),
-        "s",
-    )
+    bar = Progress(f"{p.workload_names[0]} on {target_names}", load_s, "s")
     with _open_load_session(request, bar) as load, bar:
         _run_load_rounds(load, request)
     return load.run
@@ -179,9 +175,7 @@ class BackgroundLoad:
 def _run_load_rounds(load: PreparedReadLoad, request: ValidatedLoadTest) -> None:
     p = request.options
     plan = plan_rounds(load, p.rounds, build_arrival_process(p), p.block_s)
-    measure_rounds(load, plan, p.repeat_disturbed)
-    if len(load.serving) > 1:
-        compare_arms_per_workload(load, plan, p)
+    measure_arms(load, plan, p)
 
 
 @contextlib.contextmanager

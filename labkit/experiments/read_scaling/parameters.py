@@ -14,11 +14,13 @@ from labkit.experiments.load_parameters import (
     read_configured_max_connections,
 )
 from labkit.experiments.offered_load import OfferedLoadParameters
+from labkit.experiments.paired_rounds import TURN_TIME_FACTOR
 from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
 
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
+_QUOTA_DURATION_S = 2.5
 
 
 @deprecation.accept_legacy_members(load_s="total_load_s", workload_s="load_per_workload_s")
@@ -61,14 +63,18 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, BottleneckDiag
     @property
     def total_load_s(self) -> float:
         """The planned duration of the load in seconds, including warm-ups."""
-        quota_comparison_s = 2 * self.interleaved_duration_s if self.quota_cpus else 0
+        quota_comparison_s = 2 * (self.warmup_s + TURN_TIME_FACTOR * self.quota_duration_s) if self.quota_cpus else 0
         return len(self.workload_names) * self.load_per_workload_s + quota_comparison_s + self.interventions_s
 
     @property
     def load_per_workload_s(self) -> float:
         """The seconds of load for one workload, summed over all arms."""
-        in_turns_s = (self.warmup_s + self.interleaved_duration_s) * self.interleaves_arms
-        return len(self.measured_arms) * (self.rounds * (self.warmup_s + self.block_s) + in_turns_s)
+        return len(self.measured_arms) * self.estimate_load_per_arm_s(in_turns=self.interleaves_arms)
+
+    @property
+    def quota_duration_s(self) -> float:
+        """The measured seconds per arm of the comparison under `quota_cpus`. Its large effect needs little time."""
+        return self.turns_s or min(self.duration_s, _QUOTA_DURATION_S)
 
     def list_adjustment_notices(self) -> list[str]:
         adjustments = super().list_adjustment_notices()

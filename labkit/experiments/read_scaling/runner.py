@@ -16,13 +16,17 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
 from labkit.experiments import cpu_quota, explain_statements
 from labkit.experiments.bottleneck_interventions import rerun_with_one_factor_changed
-from labkit.experiments.interleaved_time_slices import compare_arms_per_workload, run_arms_in_alternating_time_slices
-from labkit.experiments.measured_rounds import measure_rounds, measure_rounds_incrementally, plan_rounds
+from labkit.experiments.interleaved_time_slices import (
+    compare_throughput_separately,
+    measure_arms,
+    measure_separate_turns,
+)
+from labkit.experiments.measured_rounds import measure_rounds_incrementally, plan_rounds
 from labkit.experiments.offered_load import build_arrival_process
 from labkit.experiments.read_load import PreparedReadLoad, prepare_read_load
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
-from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
+from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider, count_responses
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.checkers import offered_load
@@ -36,7 +40,7 @@ _PairedRates = tuple[list[float], list[float]]
 
 
 def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> Run:
-    """Measure read loads on the primary alone and on the replicas, first in rounds and then in short time slices.
+    """Measure read loads on the primary alone and on the replicas, in interleaved turns or in rounds.
 
     Starts and seeds the cluster, measures, and restores the cluster's previous state (`keep_cluster` keeps it running).
     The load comes from `processes` generator processes, which run on this machine or, if given, on `executor`. With
@@ -48,9 +52,9 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         return open_recorded_run(p)
     may_end_early = bool(p.within_percent or p.time_limit_s)
     seconds = min(p.total_load_s, p.time_limit_s or math.inf)
-    activity = (
-        f"measuring {'at most ' * may_end_early}{format_quantity(p.rounds, 'round')}" if p.rounds > 1 else "measuring"
-    )
+    activity = "measuring"
+    if p.rounds > 1 and (may_end_early or not p.interleaves_arms):
+        activity += f" {'at most ' if may_end_early else ''}{format_quantity(p.rounds, 'round')}"
     with (
         open_run_and_cluster(p) as (run, cluster),
         prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
@@ -61,10 +65,10 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         if may_end_early:
             widened = dataclasses.replace(reads, widened_by=_get_ci_widening_factor(p))
             measure_rounds_incrementally(widened, _yield_rounds_until_early_stop(reads, plan, p), p.repeat_disturbed)
+            compare_throughput_separately(reads, plan, p)
         else:
-            measure_rounds(reads, plan, p.repeat_disturbed)
+            measure_arms(reads, plan, p)
         pages = before, explain_statements.read_buffer_counts(watched)
-        compare_arms_per_workload(reads, plan, p)
         if p.quota_cpus:
             _compare_under_quota(reads, cluster, p)
         rerun_with_one_factor_changed(reads, plan, p)
@@ -101,7 +105,7 @@ def _compare_under_quota(reads: PreparedReadLoad, cluster: Cluster, p: ReadScali
         except ClusterError as error:  # For example, the Docker host's kernel may lack CFS quotas.
             _record_skipped_quota_comparison(reads.run, workload, cpus, error.reason)
             return
-        run_arms_in_alternating_time_slices(reads, arms, p)
+        measure_separate_turns(reads, arms, p, p.quota_duration_s)
 
 
 def _record_skipped_quota_comparison(run: Run, workload: str, cpus: float, reason: str) -> None:
@@ -218,11 +222,7 @@ def _compute_block_throughput(run: Run, block: LoadBlock) -> float:
     """
     if offered_load.has_too_many_errors([block]) or not block.measured_s:
         return 0.0
-    responses = 0.0
-    for batch in run.iter_table_batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
-        shares = block.throughput_weights(batch["start_ns"].to_numpy(), batch["latency_ns"].to_numpy())
-        responses += float(shares[(batch["outcome"] == "ok").to_numpy()].sum())
-    return responses / block.measured_s
+    return count_responses(run, block) / block.measured_s
 
 
 def _get_ci_widening_factor(p: ReadScaling) -> float:

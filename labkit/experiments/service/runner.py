@@ -12,10 +12,10 @@ from concurrent.futures import Executor
 
 from labkit._internal.names import Policy, multiprocess_arm_name, pool_size_arm_name, service_bypass_arm_name
 from labkit._internal.progress import print_notice
-from labkit.experiments.interleaved_time_slices import compare_arms_per_workload
+from labkit.experiments.interleaved_time_slices import compare_throughput_separately
 from labkit.experiments.measured_rounds import measure_rounds
 from labkit.experiments.metrics_sampling import ExtraMetricSources
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
+from labkit.experiments.paired_rounds import TURN_TIME_FACTOR, reverse_in_odd_rounds
 from labkit.experiments.read_load import prepare_read_load
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.experiments.service.parameters import ARMS, ThroughAService
@@ -81,7 +81,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                 ]
                 measure_rounds(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
                 main_blocks = [planned for plan in plans for planned in plan if planned.cell.arm in ARMS]
-                compare_arms_per_workload(reads, main_blocks, p)
+                compare_throughput_separately(reads, main_blocks, p)
             short_warmup = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
             sweeps = _plan_pool_size_and_policy_sweeps(p, reads.serving[REPLICAS]) if p.step_s else {}
             for phase, arms in sweeps.items():
@@ -132,7 +132,8 @@ def _estimate_run_duration_s(p: ThroughAService) -> float:
         * (p.warmup_s * p.rounds + p.duration_s)
     )
     sweeps_s = (len(p.pool_sizes) + len(p.policies)) * p.step_rounds * (min(p.warmup_s, _STEP_WARMUP_S) + p.step_s)
-    interleaved_s = len(p.workloads) * len(ARMS) * p.interleaved_duration_s * p.interleaves_arms
+    turns_per_arm_s = p.warmup_s + TURN_TIME_FACTOR * p.interleaved_duration_s if p.interleaves_arms else 0
+    interleaved_s = len(p.workloads) * len(ARMS) * turns_per_arm_s
     return arms_s + interleaved_s + (sweeps_s if p.step_s else 0)
 
 

@@ -17,6 +17,7 @@ import numpy.typing as npt
 from labkit._internal.progress import Progress
 from labkit.loadgen.generator.arrivals import Arrivals, OpenLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupted
+from labkit.loadgen.generator.interleaving import Turn, run_turn
 from labkit.loadgen.generator.live_view import LiveView
 from labkit.loadgen.generator.spec import LoadSpec, merge_shard_results
 from labkit.loadgen.generator.targets import Target, uses_http
@@ -29,6 +30,7 @@ from labkit.results.schema import BLOCK_CLASSES, BlockSchedulePosition, LoadBloc
 from labkit.results.store import Run
 
 _KEYS_PER_BLOCK = 10**12
+_TURN_START_DELAY_NS = 10_000_000  # the time allowed for the load generator to receive a turn
 
 
 class TargetProvider(Protocol):
@@ -79,6 +81,15 @@ def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
     return np.concatenate(latencies)
 
 
+def count_responses(run: Run, block: LoadBlock) -> float:
+    """Count a block's correct responses as its throughput does; see `LoadBlock.throughput_weights`."""
+    responses = 0.0
+    for batch in run.iter_table_batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
+        shares = block.throughput_weights(batch["start_ns"].to_numpy(), batch["latency_ns"].to_numpy())
+        responses += float(shares[(batch["outcome"] == "ok").to_numpy()].sum())
+    return responses
+
+
 @dataclass(frozen=True)
 class ScheduledBlock(Generic[S]):
     """A block (one timed period of load) that has not run yet. `cell` is its position in the run's schedule.
@@ -123,6 +134,8 @@ class BlockRunner:
 
         A load on an HTTP service also fills the run's table `timings`, with a latency breakdown of sampled responses. A
         load with several scripts also fills the table `scripts`, with the script that each request ran.
+
+        A block with a `batch` is a turn, which uses the connections that `interleaving.connect_arms` has opened.
         """
         planned.prepare_servers()
         run, block_number = self.run, len(self.run.blocks)
@@ -163,7 +176,12 @@ class BlockRunner:
             self.on_block_start(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
 
         try:
-            shards = self.generators.run_sharded_load(spec, show_progress, on_start)
+            if cell.batch is None:
+                shards = self.generators.run_sharded_load(spec, show_progress, on_start)
+            else:
+                on_start(start_ns := time.monotonic_ns() + _TURN_START_DELAY_NS)
+                turn = Turn(cell.arm, replace(spec, start_ns=start_ns))
+                shards = [self.generators.run_job(run_turn, turn, show_progress)]
         except LoadInterrupted as interrupt:
             if interrupt.results:
                 run.record_blocks(build_block_record(run, spec, cell, interrupt.results, **extra))

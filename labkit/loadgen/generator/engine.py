@@ -80,7 +80,7 @@ class LoadEngine:
     """The event loop of one load, with its connection pools, virtual users and timers."""
 
     def __init__(self, spec: LoadSpec, recorder: RequestRecorder) -> None:
-        self._spec, self._recorder, self._live_stats = spec, recorder, LiveStatsWriter(spec.live_file, recorder)
+        self._spec = spec
         self._by_fd: dict[int, ConnectionSlot] = {}
         self._transport = create_transport(spec)
         self._poller = self._transport.provide_poller()
@@ -89,8 +89,7 @@ class LoadEngine:
         make_picker = build_node_picker_factory(spec)
         self._route = RouteFileNodePicker(spec.route, self._pools, make_picker) if spec.route else None
         self._pick = self._route.pick if self._route else make_picker(self._pools)
-        if spec.policy == "latency-weighted":
-            recorder.pack_into = add_latency_tracking(recorder.pack_into, self._pools)
+        self._use_recorder(recorder)
         self._write_log = open_write_log(spec)
         rng = np.random.default_rng(spec.seed)
         self._parameters, self._check = self._transport.generate_requests(rng), self._transport.make_result_checker()
@@ -114,12 +113,20 @@ class LoadEngine:
 
     # -- lifecycle --------------------------------------------------------------------------------------------
 
-    @minimise_timer_slack()
     def run(self, wait_for_start: Callable[[], int], should_stop: Callable[[], bool]) -> LoadStats:
         """Connect, warm up, measure and drain, then return the result. The load ends early if `should_stop()`."""
+        self.connect()
+        return self.measure(wait_for_start, should_stop)
+
+    def connect(self) -> None:
+        """Open all connections. Raises LoadError."""
         open_all_connections(self._pools, self._poller, self._by_fd)
-        spec, self._should_stop = self._spec, should_stop
         next(self._parameters)  # keep the workload's lazy initialisation out of the measurement
+
+    @minimise_timer_slack()
+    def measure(self, wait_for_start: Callable[[], int], should_stop: Callable[[], bool]) -> LoadStats:
+        """Warm up, measure and drain on the open connections, then return the result."""
+        spec, self._should_stop = self._spec, should_stop
         start_ns = max(spec.start_ns, wait_for_start())
         while (remaining_ns := start_ns - time.monotonic_ns()) > 0:
             time.sleep(remaining_ns / 1e9)
@@ -137,7 +144,7 @@ class LoadEngine:
             self._recorder.window = (warmup_end_ns - epoch, self._to - epoch)
         elapsed_ns = max(time.monotonic_ns() - wall_start_ns, 1)
         cpu_percent = 100 * (time.process_time_ns() - cpu_start_ns) / elapsed_ns
-        self._timers, self._next_arrival_ns = [], 0
+        self._end_arrivals()
         interrupted = self._stopped
         self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
         if self._stopped and self._outstanding:
@@ -175,6 +182,14 @@ class LoadEngine:
         self._transport.close()
         if self._write_log is not None:
             self._write_log.close()
+
+    def _use_recorder(self, recorder: RequestRecorder) -> None:
+        self._recorder, self._live_stats = recorder, LiveStatsWriter(self._spec.live_file, recorder)
+        if self._spec.policy == "latency-weighted":
+            recorder.pack_into = add_latency_tracking(recorder.pack_into, self._pools)
+
+    def _end_arrivals(self) -> None:
+        self._timers, self._next_arrival_ns = [], 0
 
     def _start_arrivals(self) -> None:
         if isinstance(self._spec.arrivals, ClosedLoop):

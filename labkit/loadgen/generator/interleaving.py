@@ -1,180 +1,155 @@
-"""Compare the throughput of several arms by alternating between them every few tens of milliseconds.
+"""The load generator's side of interleaved turns: closed-loop loads that pause and resume with their connections open.
 
 A machine's speed drifts within seconds, so arms that are measured one after the other run under different conditions.
-Here all arms keep their connections open and run in short time slices, in random order. The drift then
-cancels out of their throughput ratio. Every switch costs some throughput, so absolute numbers must come from
-continuous load. docs/statistics.md describes how the method was validated.
+If they alternate several times a second, the drift affects them alike. New connections would be cold for most of such
+a turn, so each arm's load engine stays in the generator process from `connect_arms` until `disconnect_arms`.
 """
 
 from __future__ import annotations
 
-import contextlib
+import dataclasses
 import math
 import os
-import random
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
-import numpy as np
-
-from labkit.clusters.system.cpu_throttle import PERIOD_S
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.connections import open_all_connections
+from labkit.loadgen.generator.connections import BUSY
 from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.schema import ArmTimeSlices, InterleavedResult
+from labkit.results.schema import LoadStats
 
-BATCHES_PER_ARM = 10
-"""Each arm's time slices are summed into this many batches.
-
-Adjacent slices are correlated, but batches are nearly independent, as a confidence interval requires.
-"""
-MIN_TIME_SLICE_S, MAX_TIME_SLICE_S = 0.02, 0.2
-_REQUESTS_PER_TURN = 8
-"""A time slice lasts at least as long as this many requests in a row, so that starting and stopping cost little."""
-_MIN_WARMUP_S = 0.2
-_WARMUP_SLICES = 4
+MAX_SERVICE_TIME_S = 0.025
+"""Arms are interleaved only if a connection serves a request within this time, so that a turn has many requests."""
+_PROBE_S, _MIN_WARMUP_S = 0.1, 0.1
+_MAX_PROBES, _MAX_PROBING_S = 4, 2.0
+_LEAD_OUT_STEP_NS = 5_000_000
 
 
 @dataclass(frozen=True)
-class InterleavedSpec:
-    """The closed-loop loads to compare, one for each arm (a configuration under test).
+class ArmLoads:
+    """The loads to interleave, by arm. Each is a closed loop without think time, and is not recorded yet."""
 
-    The loads have no think time, and their requests are not recorded. Each arm runs for `duration_s` in total.
-    `node_cpus` is the nodes' CPU quota during the comparison, if they have one.
-    """
-
-    workload: str
-    arms: Mapping[str, LoadSpec]
-    duration_s: float
-    seed: int
+    loads: Mapping[str, LoadSpec]
     stop_file: Path | None
-    node_cpus: float | None = None
 
 
-class _PausableEngine(LoadEngine):
-    """A closed-loop load that can be paused while other loads run. Queued requests keep their node during a pause."""
+@dataclass(frozen=True)
+class Turn:
+    """One turn of a connected arm. The warm-up of `load` is the turn's lead-in."""
 
-    def __init__(self, spec: LoadSpec, should_stop: Callable[[], bool]) -> None:
-        super().__init__(spec, records.RequestRecorder(None, spec.block, [target.name for target in spec.targets]))
-        assert isinstance(spec.arrivals, ClosedLoop)
-        self._should_stop, self._user_count = should_stop, spec.arrivals.users
-        self._queued = [0] * len(self._pools)
-        self._start_ns = self._to = time.monotonic_ns()
+    arm: str
+    load: LoadSpec
 
     @property
-    def is_stopped(self) -> bool:
-        return self._stopped
+    def stop_file(self) -> Path | None:
+        return self.load.stop_file
 
-    def connect(self) -> None:
-        open_all_connections(self._pools, self._poller, self._by_fd)
-        next(self._parameters)  # a workload prepares its data on first use
 
-    def warm_up(self) -> float:
-        """Warm up the connections, and return the mean time in seconds that a connection needs for one request.
+class ArmSpeed(NamedTuple):
+    """An arm's mean time per request after its warm-up: with the wait for a connection, and without."""
 
-        By Little's law, this time is the number of busy connections divided by the throughput. The estimate uses the
-        fastest part of the warm-up, because the connections are still cold at first.
+    latency_s: float
+    service_s: float
+
+
+class _ResumableEngine(LoadEngine):
+    """A closed-loop load that runs in turns. Between turns, its users keep their places in the nodes' queues."""
+
+    def __init__(self, spec: LoadSpec) -> None:
+        super().__init__(spec, _create_discarding_recorder(spec))
+        self._requests_by_pool = [0] * len(self._pools)
+
+    def warm_up(self, should_stop: Callable[[], bool]) -> ArmSpeed:
+        """Run the load without recording it, and derive its speed from the throughput by Little's law.
+
+        A stall of the machine can make fast requests look slow, so a slow result is checked again.
         """
-        length_s = max(self._spec.warmup_s, _MIN_WARMUP_S) / _WARMUP_SLICES
-        busy_connections = min(self._user_count, self._spec.total_connections)
-        service_s, until = math.inf, time.monotonic() + 2 * length_s * _WARMUP_SLICES
-        for _ in range(_WARMUP_SLICES):
-            failures_before = self._sqlstates.total()
-            responses, seconds = self.run_time_slice(length_s)
-            completed = responses + self._sqlstates.total() - failures_before
-            service_s = min(service_s, busy_connections * seconds / max(completed, 1))
-            if time.monotonic() > until:  # Stop early if slow requests have prolonged the warm-up.
+        spec, until = self._spec, time.monotonic() + _MAX_PROBING_S
+        assert isinstance(spec.arrivals, ClosedLoop)
+        users, speed = spec.arrivals.users, ArmSpeed(math.inf, math.inf)
+        for warmup_s in (max(spec.warmup_s, _MIN_WARMUP_S), *[_MIN_WARMUP_S] * (_MAX_PROBES - 1)):
+            probe = dataclasses.replace(spec, warmup_s=warmup_s, duration_s=_PROBE_S)
+            stats = self.run_turn(probe, _create_discarding_recorder(probe), should_stop)
+            per_request_s = _PROBE_S / max(stats.measured, 1)
+            speed = min(speed, ArmSpeed(users * per_request_s, min(users, spec.total_connections) * per_request_s))
+            if speed.service_s <= MAX_SERVICE_TIME_S or stats.interrupted or time.monotonic() > until:
                 break
-        return service_s
+        return speed
 
-    def run_time_slice(self, length_s: float, lead_in_s: float = 0.0) -> tuple[int, float]:
-        """Run the load for one time slice, wait for the last responses, and return (correct responses, seconds).
+    def run_turn(self, spec: LoadSpec, recorder: records.RequestRecorder, should_stop: Callable[[], bool]) -> LoadStats:
+        """Run the load with the times of `spec`. A node that has gone down meanwhile gives failed requests."""
+        self._spec, self._sqlstates, self._problems, self._last_sent_count = spec, Counter(), {}, 0
+        self._use_recorder(recorder)
+        return self.measure(lambda: 0, should_stop)
 
-        If `lead_in_s` is set, the load first runs for that long without being measured. With a lead-in, the final wait
-        for responses is also left out of the measurement.
+    def _start_arrivals(self) -> None:
+        """Restore each node's queue. Under round-robin the queues drift apart, and short turns must not hide that."""
+        self._users = self._outstanding = sum(self._requests_by_pool)
+        for pool, requests in zip(self._pools, self._requests_by_pool, strict=True):
+            pool.waiting.extend([self._start_ns] * requests)
+            self._send_queued_requests(pool, self._start_ns)
+        super()._start_arrivals()
+
+    def _end_arrivals(self) -> None:
+        """Keep up the full load until the measured requests have completed, then withdraw the unsent ones.
+
+        Otherwise the last requests of every turn would be served by a machine that is becoming idle.
         """
-        responses, began_ns = self._count_successes(), time.monotonic_ns()
-        self._to = began_ns + int((lead_in_s + length_s) * 1e9)
-        self._resume_load(began_ns)
-        if lead_in_s:
-            self._loop(until=began_ns + int(lead_in_s * 1e9))
-            responses, began_ns = self._count_successes(), time.monotonic_ns()
-        self._loop(until=self._to)
-        at_end = self._count_successes(), time.monotonic_ns()
-        self._pause_load()
-        total, ended_ns = at_end if lead_in_s else (self._count_successes(), time.monotonic_ns())
-        self._recorder.flush()
-        return total - responses, (ended_ns - began_ns) / 1e9
+        deadline_ns = self._to + self._timeout_ns
+        while not self._stopped and self._has_measured_requests_outstanding() and time.monotonic_ns() < deadline_ns:
+            self._loop(until=time.monotonic_ns() + _LEAD_OUT_STEP_NS)
+        super()._end_arrivals()
+        self._requests_by_pool = [
+            len(pool.waiting) + sum(slot.state == BUSY for slot in pool.slots) for pool in self._pools
+        ]
+        for pool in self._pools:
+            while pool.waiting and pool.waiting[-1] >= self._to:
+                pool.waiting.pop()
+                self._outstanding -= 1
 
-    def result(self, slices: list[tuple[int, float]]) -> ArmTimeSlices:
-        batches = np.array_split(np.array(slices), min(BATCHES_PER_ARM, len(slices)))
-        nodes = (name for target in self._spec.targets for name in target.behind or (target.name,))
-        return ArmTimeSlices(
-            nodes=list(dict.fromkeys(nodes)),
-            connections=self._spec.total_connections,
-            responses=[int(batch[:, 0].sum()) for batch in batches],
-            seconds=[float(batch[:, 1].sum()) for batch in batches],
-            sqlstates=dict(self._sqlstates),
-            problems=self._problems,
+    def _has_measured_requests_outstanding(self) -> bool:
+        return any(
+            (pool.waiting and pool.waiting[0] < self._to)
+            or any(slot.state == BUSY and slot.start_ns < self._to for slot in pool.slots)
+            for pool in self._pools
         )
 
-    def _count_successes(self) -> int:
-        return self._recorder.record_count - self._sqlstates.total()
 
-    def _resume_load(self, now: int) -> None:
-        self._users = self._outstanding = sum(self._queued)
-        for pool, queued in zip(self._pools, self._queued, strict=True):
-            pool.waiting.extend([now] * queued)
-            self._send_queued_requests(pool, now)
-        self._add_users_up_to(self._user_count, now)
-
-    def _pause_load(self) -> None:
-        self._queued = [len(pool.waiting) for pool in self._pools]
-        for pool in self._pools:
-            pool.waiting.clear()
-        self._outstanding -= sum(self._queued)
-        self._timers = []
-        self._loop(until=time.monotonic_ns() + self._timeout_ns, drain=True)
-        if not self._stopped:
-            self._time_out_remaining_requests()
+_engines: dict[str, _ResumableEngine] = {}
+"""The connected arms of this generator process."""
 
 
-def run_interleaved_loads(spec: InterleavedSpec) -> InterleavedResult:
-    """Connect all arms, choose the length of a time slice, and run the arms alternately. Raises LoadError."""
+def connect_arms(arms: ArmLoads) -> dict[str, ArmSpeed]:
+    """Open the connections of all arms, warm them up, and return each arm's speed. Raises LoadError."""
+    for arm, load in arms.loads.items():
+        _engines[arm] = _ResumableEngine(load)
+        _engines[arm].connect()
+    with records.disable_garbage_collection():
+        return {arm: _engines[arm].warm_up(_make_stop_check(arms.stop_file)) for arm in arms.loads}
+
+
+def run_turn(turn: Turn) -> LoadStats:
+    """Run and record one turn of an arm that `connect_arms` has connected."""
+    with records.open_recorder(turn.load) as recorder, records.disable_garbage_collection():
+        return _engines[turn.arm].run_turn(turn.load, recorder, _make_stop_check(turn.stop_file))
+
+
+def disconnect_arms(arms: ArmLoads) -> None:
+    """Close the connections of the arms."""
+    for arm in arms.loads.keys() & _engines.keys():
+        _engines.pop(arm).close()
+
+
+def _create_discarding_recorder(spec: LoadSpec) -> records.RequestRecorder:
+    return records.RequestRecorder(None, spec.block, [target.name for target in spec.targets])
+
+
+def _make_stop_check(stop_file: Path | None) -> Callable[[], bool]:
     parent = os.getppid()
-    result = InterleavedResult(workload=spec.workload, node_cpus=spec.node_cpus)
-
-    def should_stop() -> bool:
-        return os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists())
-
-    with contextlib.ExitStack() as stack:
-        engines = {
-            arm: stack.enter_context(contextlib.closing(_PausableEngine(load, should_stop)))
-            for arm, load in spec.arms.items()
-        }
-        for engine in engines.values():
-            engine.connect()
-        stack.enter_context(records.disable_garbage_collection())
-        service_s = max(engine.warm_up() for engine in engines.values())
-        slice_s, lead_in_s = max(MIN_TIME_SLICE_S, _REQUESTS_PER_TURN * service_s), 0.0
-        if slice_s > min(MAX_TIME_SLICE_S, spec.duration_s / BATCHES_PER_ARM):
-            return result.with_changes(skipped=f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving")
-        if spec.node_cpus is not None:
-            # An idle server has its full CPU quota left, which would inflate its throughput at the start of a slice.
-            # So each slice begins with one unmeasured quota period. The measured part lasts a whole number of periods,
-            # so that the server gets the same CPU time wherever in a period the slice starts.
-            slice_s, lead_in_s = math.ceil(slice_s / PERIOD_S) * PERIOD_S, PERIOD_S
-        slices: dict[str, list[tuple[int, float]]] = {arm: [] for arm in engines}
-        rng, until = random.Random(spec.seed), time.monotonic() + spec.duration_s * len(engines)
-        while True:
-            for arm in rng.sample(list(engines), len(engines)):
-                slices[arm].append(engines[arm].run_time_slice(slice_s, lead_in_s))
-            if any(engine.is_stopped for engine in engines.values()):
-                return result.with_changes(skipped="the run was interrupted")
-            if time.monotonic() >= until:
-                arms = {arm: engine.result(slices[arm]) for arm, engine in engines.items()}
-                return InterleavedResult(workload=spec.workload, node_cpus=spec.node_cpus, turn_s=slice_s, arms=arms)
+    return lambda: os.getppid() != parent or bool(stop_file and stop_file.exists())

@@ -109,12 +109,17 @@ Intervention = Literal["nothing", "connections doubled", "users halved", "one lo
 """The factor that a short diagnostic round changes to find the bottleneck; `nothing` in an unchanged control round."""
 
 
+SEPARATE_TURNS = "separate turns"
+"""The phase of turns that give only a comparison of throughput, and stay out of the run's other results."""
+
+
 class BlockSchedulePosition(StoredModel):
     """A block's position in the experiment's schedule: its workload, arm and round."""
 
     workload: str
     arm: str  # the configuration under test, such as the nodes that serve reads
     round: int  # numbered from 0; blocks of one round are compared with each other
+    batch: int | None = None  # set if the block is a turn; the turns of one batch are pooled for confidence intervals
     budget: str = ""  # cpu-budget only: `limited` if each node has a CPU quota, else `shared`
     node_cpus: float | None = None  # cpu-budget only: CPUs that each node may use; None: no limit
     # The number of connections per node, if nodes have a CPU limit. None if instead every arm has the same total number
@@ -123,11 +128,16 @@ class BlockSchedulePosition(StoredModel):
     # The part of the experiment that the block belongs to. In max-throughput it is `doubling`, `bisection` or
     # `confirmation`; in the service experiment, `pool size` or `policy`; in the routing experiment, the name of the
     # condition under test. A short diagnostic round that changes one setting to find the bottleneck has the phase
-    # `intervention`.
+    # `intervention`. See also `SEPARATE_TURNS`.
     phase: str = ""
     intervention: Intervention | None = None  # the setting changed in a short diagnostic round
     pools: dict[str, int] = {}  # the HTTP service's connections to each node; empty: nodes were queried directly
     policy: Policy | None = None  # how the service or load generator picks a node; None: round-robin
+
+    @property
+    def repetition(self) -> int:
+        """The number of the observation that the block belongs to: its batch if it is a turn, and else its round."""
+        return self.round if self.batch is None else self.batch
 
     @property
     def name(self) -> str:
@@ -274,7 +284,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     @property
     def counts_in_results(self) -> bool:
         """Whether the block counts towards the run's results."""
-        return not (self.intervention or self.replaced)
+        return not (self.intervention or self.replaced or self.phase == SEPARATE_TURNS)
 
     @property
     def comparison_group_key(self) -> str:

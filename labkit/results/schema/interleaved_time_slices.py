@@ -37,16 +37,24 @@ class ArmTimeSlices(StoredModel):
         return [responses / seconds for responses, seconds in zip(self.responses, self.seconds, strict=True)]
 
     @property
+    def rate(self) -> float:
+        """Requests per second over all batches."""
+        return sum(self.responses) / sum(self.seconds)
+
+    @property
     def errors(self) -> int:
         return sum(self.sqlstates.values())
 
 
 class InterleavedResult(StoredModel):
-    """The throughput of one workload on several arms, loaded alternately in short time slices. Only totals are kept."""
+    """The throughput of one workload on several arms, loaded alternately in short time slices, as totals by batch."""
 
     workload: str
     node_cpus: _Positive | None = None  # the CPU quota of each node; None: the nodes shared the machine's cores
-    turn_s: float = Field(default=0.0, ge=0)  # the length of a time slice
+    turn_s: float = Field(default=0.0, ge=0)  # the measured part of a time slice
+    # If false, the time slices are the blocks that all of the workload's results come from. If true, they give only a
+    # comparison of throughput. Releases up to 0.4 always measured them separately, and stored no blocks for them.
+    separate: bool = True
     arms: dict[str, ArmTimeSlices] = {}  # empty if the measurement was skipped
     skipped: str = ""  # why the arms could not be interleaved
 

@@ -207,6 +207,11 @@ class ContainerServer:
         """Return the container's resource usage since its start. Raises ClusterError if it is not running."""
         return self._read_usage(self._stats.get_newest_reading_with_time)
 
+    @property
+    def min_usage_span_s(self) -> float:
+        """The shortest period for a rate. Before Docker 25, the statistics are updated at most once a second."""
+        return 1.0 if self._engine.has_stats_on_demand else 2.5
+
     def read_fresh_resource_usage(self) -> ResourceUsage:
         return (
             self._read_usage(self._stats.read_now) if self._engine.has_stats_on_demand else self.read_resource_usage()
