@@ -19,6 +19,7 @@ from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
 
 MAX_SUMMARY_LINES = 15
+_SCREEN_LINES = 23  # a standard terminal, without the line of the next prompt
 """The summary printed after a run must fit in this many lines of `TERMINAL_WIDTH` columns."""
 
 
@@ -51,13 +52,15 @@ def print_result_and_exit_on_failure(
 
 
 def print_summary(answer: Answer, footer: Mapping[str, str], verdicts: ThresholdReport | None = None) -> None:
-    """Print the short summary and its footer in MAX_SUMMARY_LINES lines.
+    """Print the short summary and its footer in MAX_SUMMARY_LINES lines, or in a full screen if its table needs it.
 
     If a long path in the footer wraps, the summary gets fewer lines; the path is never truncated.
     """
     footer_lines = _format_footer(footer)
     room = MAX_SUMMARY_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in footer_lines)
-    summary = plain_text.render_summary(answer, most=room - 1, bold=_make_bold, spare=1)
+    summary = plain_text.render_summary(
+        answer, most=room - 1, bold=_make_bold, spare=1 + _SCREEN_LINES - MAX_SUMMARY_LINES
+    )
     if verdicts is not None:
         summary += f"\n\n{verdicts}\n"
     elif summary.count("\n") + 1 < room:

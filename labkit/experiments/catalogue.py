@@ -133,7 +133,7 @@ def build_mime_bundle(run: Run) -> dict[str, Any]:
         return {"text/plain": state}
     metadata = notebook_results.build_run_metadata(run, run_answer, find_changed_parameters(run))
     return {
-        "text/plain": f"{plain_text.render_summary(run_answer)}\n\n{state}",
+        "text/plain": f"{plain_text.render_summary(run_answer, spare=5)}\n\n{state}",
         "text/html": html.render_for_notebook(run_answer, figure, state),
         notebook_results.FIGURES_MIME: metadata,
     }

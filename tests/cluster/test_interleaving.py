@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -12,6 +11,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis.statistics import compare
 from labkit.clusters.waiting import wait_until
 from labkit.experiments import explain_statements
+from labkit.experiments.read_load import PreparedReadLoad
 
 SMALL = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 8, "connections": 4, "warmup_s": 0.1}
 SMALL |= {"arms": f"{PRIMARY_ONLY},{REPLICAS}", "workloads": "get-user", "repeat_disturbed": 0, "interventions_s": 0}
@@ -32,19 +32,47 @@ def scripted(tmp_path, statement, **more):
     return labkit.run("read-scaling", **SMALL | ONE_ROUND | {"workload": script} | more)
 
 
-def test_interleaved_time_slices_detect_a_known_difference_that_all_reports_then_show(tmp_path, steady):
+def test_turns_give_one_result_in_the_summary_the_tables_the_charts_and_a_threshold(tmp_path, steady):
     steady.never_skip_turns()
     steady.set_terms(pause_s=0)
     slower_on_replicas = "SELECT pg_sleep(CASE WHEN pg_is_in_recovery() THEN 0.02 ELSE 0.002 END);"
     run = labkit.open_run(scripted(tmp_path, slower_on_replicas, turns_s=3).path)
-    (result,) = run.record.interleaved
-    row, table = run.answer.rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
-    assert result.turn_s >= 8 * 0.02, "the slower arm sets the length of a turn"
-    assert (row.interleaved, row.significant_direction) == (True, "worse")
-    assert [table["relative_low"], table["relative_high"]] == pytest.approx([row.low, row.high])
-    assert [row.before, row.value] == pytest.approx(run.table()["requests_per_s"].tolist())
-    assert labkit.frames.interleaved(run).groupby("arm")["batch"].nunique().tolist() == [10, 10]
-    assert [decision.verdict for decision in labkit.expect(run, "requests/s > -10 %").results_worst_first] == ["broken"]
+    rate, p50, p99 = run.answer.rows
+    assert (rate.interleaved, rate.substantial_direction, p50.substantial_direction) == (True, "worse", "worse")
+    assert rate.value < 4 / 0.02 < 4 / 0.002, "four connections cannot serve more"
+    assert p50.value > 20
+    for row, metric in [(rate, "requests_per_s"), (p50, "p50_ms"), (p99, "p99_ms")]:
+        compared = compare.arms(run, [metric]).iloc[0]
+        assert [row.before, row.value] == pytest.approx(run.table()[metric].tolist())
+        assert row.change == pytest.approx(row.value / row.before - 1)
+        assert [row.change, row.low, row.high] == pytest.approx(compared.filter(like="relative").tolist())
+    assert run.table()["measured_s"].tolist() == pytest.approx([3, 3])
+    charted = run.per_second().groupby("arm")["requests_per_s"].mean()
+    assert [charted[PRIMARY_ONLY], charted[REPLICAS]] == pytest.approx([rate.before, rate.value], rel=0.1)
+    totals = run.record.interleaved[0].arms
+    assert [totals[PRIMARY_ONLY].rate, totals[REPLICAS].rate] == pytest.approx([rate.before, rate.value], rel=0.05)
+    (decision,) = labkit.expect(run, "requests/s > -10 %").results_worst_first
+    assert (decision.verdict, decision.value) == ("broken", pytest.approx(rate.change))
+
+
+def test_turns_keep_their_connections_and_record_every_request_that_a_server_ran(cluster, steady):
+    steady.never_skip_turns()
+    primary = cluster.primary()
+    primary.sql("CREATE TABLE IF NOT EXISTS turn_probe AS SELECT 1 AS n; GRANT SELECT ON turn_probe TO PUBLIC")
+    count = "SELECT seq_scan, (SELECT sessions FROM pg_stat_database WHERE datname = current_database()) AS sessions"
+    count += " FROM pg_stat_user_tables WHERE relname = 'turn_probe'"
+    try:
+        before = primary.sql(count).iloc[0]
+        targets = {"one": "primary", "other": "primary"}
+        run = labkit.load_test(cluster, "SELECT n FROM turn_probe", on=targets, vus=40, connections=16, duration_s=2)
+        recorded = sum(block.requests for block in run.blocks)
+        wait_until(lambda: primary.sql(count).seq_scan[0] - before.seq_scan >= recorded, 30, "the scans to be counted")
+        sessions = primary.sql(count).sessions[0] - before.sessions
+    finally:
+        primary.sql("DROP TABLE turn_probe")
+    assert len(run.blocks) >= 6
+    assert sessions < 16 * len(run.blocks), "a turn opens no connections"
+    assert run.passed, run.problem
 
 
 def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossible_cpu_quota(steady):
@@ -79,29 +107,21 @@ def test_arms_are_compared_by_rounds_instead_of_time_slices_for_slow_requests_or
 def test_failed_requests_in_interleaved_time_slices_are_counted(tmp_path, steady):
     steady.never_skip_turns()
     run = scripted(tmp_path, "\\set n random(0, 9)\nSELECT 1 / (:n + (pg_backend_pid() < 0)::int);", turns_s=2)
-    for arm in run.record.interleaved[0].arms.values():
-        assert arm.sqlstates["22012"] / sum(arm.responses) == pytest.approx(0.12, abs=0.1)
-    assert "interleaved turns" in run.problem
+    assert (run.table()["errors"] / run.table()["requests"]).tolist() == pytest.approx([0.1, 0.1], abs=0.08)
+    assert "division by zero" in run.problem
 
 
-def test_replica_that_dies_during_the_interleaved_time_slices_invalidates_the_run(own_cluster, steady):
+def test_replica_that_dies_between_turns_invalidates_the_run(own_cluster, steady, monkeypatch):
     steady.never_skip_turns()
-    steady.hold_turns.touch()
+    run_block = PreparedReadLoad.run_block
 
-    def kill_during_turns():
-        def both_arms_are_connected():
-            query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'labkit_app' AND query LIKE '%%users%%'"
-            return [connection.execute(query).fetchone()[0] for connection in (primary, replica)] == [4, 2]
+    def kill_before_the_second_round(reads, planned):
+        if len(reads.run.blocks) == 2:
+            own_cluster.node("pg3").kill()
+        return run_block(reads, planned)
 
-        with own_cluster.primary().connect() as primary, own_cluster.node("pg3").connect() as replica:
-            wait_until(both_arms_are_connected, 120, "the turns to begin", interval_s=0.2)
-        own_cluster.node("pg3").kill()
-
-    with ThreadPoolExecutor(1) as thread:
-        killed = thread.submit(kill_during_turns)
-        killed.add_done_callback(lambda _: steady.hold_turns.unlink())
-        run = labkit.run("read-scaling", **SMALL | ONE_ROUND | {"cluster": "own", "timeout_s": 10})
-        killed.result()
+    monkeypatch.setattr(PreparedReadLoad, "run_block", kill_before_the_second_round)
+    run = labkit.run("read-scaling", **SMALL | ONE_ROUND | {"cluster": "own", "timeout_s": 10})
     assert run.record.interleaved[0].arms[REPLICAS].errors > 0
     assert not run.passed
 

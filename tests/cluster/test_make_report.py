@@ -94,10 +94,21 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
     if cpu_quota.explain_quota_unavailable(run.record.provider, 2, 0.25):
         assert "left out" in run.answer.heading
     else:
-        assert (len(rows), len(rows[-1].rounds)) == (count_workloads(run) + 1, 10)
+        assert len(rows) == count_workloads(run) + 1
         assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].low <= 0.15
         assert labkit.compare.arms(run).iloc[-1]["relative"] == pytest.approx(rows[-1].change)
         assert [arm.connections for arm in run.record.interleaved[-1].arms.values()] == [4, 8]
+
+
+def test_terminal_shows_throughput_p50_and_p99_and_each_change_is_the_ratio_of_its_figures(made):
+    run, done = made
+    for measure, metric in {"requests/s": "requests_per_s", "p50, ms": "p50_ms", "p99, ms": "p99_ms"}.items():
+        rows = [row for row in run.answer.rows if row.measure == measure]
+        assert done.stdout.count(f"  {measure}  ") == len(rows) >= count_workloads(run)
+        figures = [figure for row in rows[: count_workloads(run)] for figure in (row.before, row.value)]
+        assert figures == pytest.approx(run.table()[metric].tolist())
+        assert [row.change for row in rows] == pytest.approx([row.value / row.before - 1 for row in rows])
+    assert len(done.stdout.splitlines()) < 24
 
 
 def test_report_page_shows_every_metric_without_a_click(made):
@@ -119,8 +130,8 @@ def test_report_page_shows_every_metric_without_a_click(made):
     assert max(len(html_embedding._plain_text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
 
 
-def test_make_variables_set_dataset_size_users_and_duration_of_a_single_round():
+def test_make_variables_set_dataset_size_users_and_duration():
     words = arguments_of("report", "USERS=5000", "VUS=70", "DURATION=300")
     given = dict(word.split("=") for word in words if "=" in word)
     p = labkit.ReadScaling.load(paths.project_folder() / words[words.index("-f") + 1], given)
-    assert (p.users, p.vus, p.rounds, p.block_s) == (5000, 70, 1, 300)
+    assert (p.users, p.vus, p.measured_in_turns_s) == (5000, 70, 300)

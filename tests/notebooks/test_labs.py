@@ -70,13 +70,17 @@ def test_lab_1_moves_the_load_to_the_replicas(execute, provider):
     duration_s = 8 if provider == "docker" else 3  # a CPU figure needs two readings, and a busy Docker sends few
     checks = f"""
 assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
-recorded = runs["get-user"]["replicas"].parameters
+recorded = runs["get-user"].parameters
 assert [recorded[name] for name in ("users", "vus", "duration_s")] == [5000, 20, {duration_s}]
 for workload in runs:
     alone, moved = cpu.loc[workload, "primary only"], cpu.loc[workload, "replicas"]
     assert alone.idxmax() == moved.idxmin() == "pg1", cpu
 assert conclusion.loc[("get-user", "original report"), "change, %"].round(1) == -6.6
-assert len(comparisons) == (2 if sys.platform == "linux" or provider == "docker" else 1)
+for workload in runs:
+    rates = results.loc[workload, "requests_per_s"]
+    shown = [figures["change, %"][workload, "requests_per_s"], conclusion["change, %"][workload, "this run"]]
+    assert all(abs(change - 100 * (rates["replicas"] / rates["primary only"] - 1)) < 1e-6 for change in shown), shown
+assert len(comparisons) == (3 if sys.platform == "linux" or provider == "docker" else 2)
 """
     assert execute(READ_REPLICAS, checks, users=5000, vus=20, connections=4, duration_s=duration_s, turns_s=1) == 4
 

@@ -54,14 +54,20 @@ def with_turns(run, factor, **failures):
     return labkit.open_run(run.path)
 
 
-@pytest.mark.parametrize(("factor", "verb"), [(1.0, "did not change"), (1.3, "rose"), (0.7, "fell")])
-def test_summary_heading_uses_the_interleaved_time_slices_rather_than_the_rounds(make_run, factor, verb):
+@pytest.mark.parametrize(
+    ("factor", "verb"), [(1.0, "was about the same"), (1.06, "was about the same"), (1.3, "rose"), (0.7, "fell")]
+)
+def test_row_of_separate_turns_shows_the_rates_of_those_turns(make_run, factor, verb):
+    """Runs of 0.4.0 have continuous load and turns, whose rates can differ widely."""
     run = with_turns(make_run(rounds=4, workloads=("get-user",), rates={("get-user", REPLICAS): 2000.0}), factor)
+    row, table = run.answer.rows[0], labkit.compare.arms(run, ["requests_per_s"]).iloc[0]
     assert f"throughput {verb}" in run.answer.heading
-    assert run.answer.rows[0].change == pytest.approx(factor - 1, abs=0.01)
-    table = labkit.compare.arms(run, ["requests_per_s"]).iloc[0]
+    assert [row.before, row.value] == [table["baseline"], table["other"]] == pytest.approx([1000, 1000 * factor + 1.25])
+    assert row.change == table["relative"] == pytest.approx(row.value / row.before - 1)
     assert table["low"] < table["difference"] < table["high"]
-    assert "drift" in plain_text.render_summary(run.answer)
+    assert labkit.tables.headline(run)["compared"].iloc[0].startswith("1,000 → ")
+    assert "separate turns" in plain_text.render_summary(run.answer, most=20)
+    assert "separate turns" in build_overview_chart(run).html()
 
 
 @pytest.mark.parametrize("sqlstates", [{"57P01": 100}, {SQLSTATE_WRONG_RESPONSE: 1}])

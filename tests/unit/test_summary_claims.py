@@ -57,17 +57,19 @@ def test_gain_verdict_agrees_with_all_confidence_intervals(rows):
     gains = [(row.low, row.high) if row.better == "more" else (-row.high, -row.low) for row in rows]
     least, most = 100 * min(low for low, _ in gains), 100 * max(high for _, high in gains)
     said = paired_changes.assess_gain(rows)
-    assert said.headline.startswith("Yes") == (least > 0)
-    assert said.headline.startswith("No:") == (most < 0)
-    assert said.headline.startswith("In part") == (least <= 0 and any(low > 0 for low, _ in gains))
-    assert bool(re.search("fewer|higher", said.headline + said.detail)) == any(high < 0 for _, high in gains)
+    rose = [low > 0 and abs(row.change) >= 0.1 for row, (low, _) in zip(rows, gains, strict=True)]
+    fell = [high < 0 and abs(row.change) >= 0.1 for row, (_, high) in zip(rows, gains, strict=True)]
+    assert said.headline.startswith("Yes") == all(rose)
+    assert said.headline.startswith("No:") == all(fell)
+    assert said.headline.startswith("In part") == (any(rose) and not all(rose))
+    assert bool(re.search("fewer|higher", said.headline + said.detail)) == any(fell)
+    is_small = all(abs(row.change) < 0.1 and -0.15 <= row.low <= row.high <= 0.15 for row in rows)
+    assert (said.headline == "About the same.") == is_small
     if "at least" in said.detail:
         assert numbers(said.detail)[0] <= min(abs(least), abs(most)) + 1e-6
-    if "under" in said.detail:
-        assert most <= numbers(said.detail)[0] + 1e-6 <= 100 * paired_changes.INCONCLUSIVE_GAIN + 1e-6
     if said.outcome == "some gain":
         named = set(said.headline.removesuffix(".").split()) & set("abc")
-        assert named == {row.label for row, (low, _) in zip(rows, gains, strict=True) if low > 0}
+        assert named == {row.label for row, has_risen in zip(rows, rose, strict=True) if has_risen}
 
 
 @settings(max_examples=150)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pandas as pd
 
 from labkit.analysis import frames
@@ -14,7 +15,6 @@ from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.paired_changes import (
     METRIC_LABELS_AND_DIRECTIONS,
     build_arm_comparison_rows,
-    select_rows_to_plot,
 )
 from labkit.results.store import Run
 
@@ -38,7 +38,9 @@ def _build_throughput_bars(title: str, rounds: pd.DataFrame) -> BarChart:
     bars = []
     for arm, tone in assign_arm_colours(rounds["arm"]).items():
         rates = rounds.loc[rounds["arm"] == arm, "requests_per_s"]
-        mean, low, high = (formatting.finite_or_none(float(limit)) for limit in intervals.mean_with_interval(rates))
+        pooled = np.average(rates, weights=rounds.loc[rates.index, "measured_s"] if "measured_s" in rounds else None)
+        limits = intervals.move_estimate(intervals.mean_with_interval(rates), pooled)
+        mean, low, high = (formatting.finite_or_none(float(limit)) for limit in limits)
         bars.append(Bar(arm_label(arm), mean, low=low, high=high, tone=tone))
     return BarChart(title, bars, hint="requests/s")
 
@@ -52,5 +54,5 @@ def changes_chart(run: Run) -> Chart:
             for metric in METRIC_LABELS_AND_DIRECTIONS
             for row in build_arm_comparison_rows(run, pair.arm, pair.against, metric)
         ]:
-            charts.append(ChangeChart(select_rows_to_plot(rows), (arm_label(pair.against), arm_label(pair.arm))))
+            charts.append(ChangeChart(rows, (arm_label(pair.against), arm_label(pair.arm))))
     return StackedCharts(charts)

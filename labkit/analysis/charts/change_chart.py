@@ -36,12 +36,12 @@ class ChangeChart(Chart):
     unit: str = "round"
 
     def html(self) -> Markup:
-        scale, is_interleaved = self.compute_scale(), any(row.interleaved for row in self.rows)
+        scale = self.compute_scale()
         # Omit the ticks at either end of the axis, because their labels would overlap the adjacent column headers.
         inner_ticks = [tick for tick in scale.ticks(5) if 0.04 < scale.to_axis_fraction(tick) < 0.96]
         ticks = [tag("span", format_change_tick(tick), style=_position_at(tick, scale)) for tick in inner_ticks]
         names = [tag("span.n", name) for name in self.sides]
-        corner = tag("span", "" if is_interleaved else f"in a typical {self.unit}")
+        corner = tag("span", "in a typical run" if self.unit == "run" else "")
         parts = [tag("div.head", corner, names, tag("span.track", ticks), tag("span.n", _CHANGE_HEADER))]
         for (measure, better), rows in itertools.groupby(self.rows, lambda row: (row.measure, row.better)):
             parts.append(tag("div.measure", get_metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
@@ -50,7 +50,7 @@ class ChangeChart(Chart):
         legend_entries = [("95 % confidence interval: grey if it includes “same”", "range")] * has_intervals
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
         legend_entries += [(f"one {' or '.join(units)}", "round")] * bool(units)
-        notes = [tag("small", note) for note in formatting.explain_throughput_drift(self.rows)]
+        notes = [tag("small", note) for note in formatting.explain_separate_turns(self.rows)]
         return tag("figure.changes", parts, render_legend(legend_entries), notes)
 
     def compute_scale(self) -> Scale:

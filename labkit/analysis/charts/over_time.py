@@ -20,9 +20,10 @@ from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewC
 from labkit.analysis.charts.scales import Axis
 from labkit.analysis.charts.xy_plot import Plot, Series, Shape
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames import http_service, measured_blocks, search_hit_ratio
+from labkit.analysis.frames import http_service, interleaved_time_slices, measured_blocks, search_hit_ratio
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.statistics import compare
+from labkit.analysis.summaries.formatting import SEPARATE_TURNS_NOTE
 from labkit.errors import BadInput
 from labkit.results.schema import IMPORTED, LoadBlock
 from labkit.results.store import Run
@@ -38,6 +39,10 @@ _GAP_FACTOR = 3.5  # a line is broken at a gap longer than this many median samp
 _TIME_AXIS = Axis("measured time, rounds concatenated", "s")
 _LATENCY_AXIS = Axis("latency (logarithmic)", "ms", log=True)
 _CONTINUOUS_TIME_AXIS = Axis("time under load", "s")
+_TURNS_NOTE = (
+    "Each column joins the turns of one arm. The arms alternated with all their connections open, so they share the "
+    "memory of those connections, and the load average."
+)
 _SHAPES: tuple[Shape, ...] = ("line", "dashed", "dotted")
 _NON_SERVER_STYLES: dict[str, tuple[Tone, Shape]] = {
     "host": ("blue", "line"),
@@ -85,7 +90,7 @@ def over_time(
             reasons = "; ".join(missing_nodes) or "the run has no values"
             not_drawn.setdefault(f"not measured ({reasons})", []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in not_drawn.items()]
-    return ChartTabs("Over time", views, footnotes, as_tabs=not metrics)
+    return ChartTabs("Over time", views, [*_describe_turns([*a, *b]), *footnotes], as_tabs=not metrics)
 
 
 def build_overview_chart(run: Run) -> Chart:
@@ -118,7 +123,14 @@ def build_overview_chart(run: Run) -> Chart:
         for workload, panels in rows.items()
         if panels
     }
-    return ChartTabs("Over time", figures, footnotes, as_tabs=False)
+    return ChartTabs("Over time", figures, [*_describe_turns([run]), *footnotes], as_tabs=False)
+
+
+def _describe_turns(runs: Sequence[Run]) -> list[str]:
+    """Return the notes that a reader needs if the charted load was measured in turns, or was followed by turns."""
+    if any(block.batch is not None for run in runs for block in _list_load_blocks(run)):
+        return [_TURNS_NOTE]
+    return [SEPARATE_TURNS_NOTE] if any(map(interleaved_time_slices.has_separate_turns, runs)) else []
 
 
 def has_request_time_series(run: Run) -> bool:

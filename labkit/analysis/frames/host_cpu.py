@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Iterable, Sequence
 
 import numpy as np
@@ -157,11 +158,14 @@ def compute_slowest_relative_cpu_speed(run: Run) -> float:
 
     Only rounds with the same settings are compared, and the lowest such ratio is returned.
     """
-    speeds: dict[str, list[float]] = {}
+    speeds: dict[str, dict[int, list[float]]] = {}
     for block, usage in _measured_blocks_with_usage(run):
         if usage is not None and usage.speed is not None:
-            speeds.setdefault(block.comparison_group_key, []).append(usage.speed)
-    return min((min(cell_speeds) / max(cell_speeds) for cell_speeds in speeds.values()), default=1.0)
+            # A single turn is too short for a reliable speed, so average each batch of turns.
+            number = block.batch if isinstance(block, LoadBlock) and block.batch is not None else block.block
+            speeds.setdefault(block.comparison_group_key, {}).setdefault(number, []).append(usage.speed)
+    means = ([statistics.fmean(values) for values in by_number.values()] for by_number in speeds.values())
+    return min((min(cell_speeds) / max(cell_speeds) for cell_speeds in means), default=1.0)
 
 
 def _measured_blocks_with_usage(run: Run) -> list[tuple[Block, HostCpu | None]]:

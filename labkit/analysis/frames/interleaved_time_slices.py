@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pandas as pd
 
+from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, ArmTimeSlices
 from labkit.results.store import Run
@@ -18,8 +20,8 @@ def interleaved(run: Run) -> pd.DataFrame:
     - workload, arm (str).
     - node_cpus (float): the CPU quota of each node; NaN on shared cores.
     - batch (int): counted from 0. Batches with the same number cover the same period on all arms.
-    - turn_s, measured_s (float): the duration of one time slice, and the measured time of the batch.
-    - requests_per_s (float): the throughput. Switching between arms lowers it, so use it only to compare arms.
+    - turn_s, measured_s (float): the measured time of one time slice, and of the batch.
+    - requests_per_s (float): the throughput.
     """
     rows = [
         (result.workload, result.node_cpus, arm, batch, result.turn_s, seconds, rate)
@@ -30,27 +32,32 @@ def interleaved(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=list(_COLUMNS)).astype(_COLUMNS)
 
 
-def get_paired_throughputs(run: Run, workload: str, arm: str, against: str) -> tuple[list[float], list[float]] | None:
-    """Return the requests/s of the baseline arm `against` and of `arm`, as two lists with a value per batch.
+def find_separate_turns(run: Run, workload: str, arm: str, against: str) -> tuple[ArmTimeSlices, ArmTimeSlices] | None:
+    """Return the totals of the baseline arm `against` and of `arm`, if their throughput was compared in separate turns.
 
-    A batch is a group of the short time slices in which the arms alternated. Return None if these arms did not
-    alternate, or if either had a wrong response or more than 1 % errors.
+    Return None if it was not, if there are too few batches, or if either arm had a wrong response or over 1 % errors.
     """
     for result in run.record.interleaved:
-        if result.workload == workload and {arm, against} <= result.arms.keys():
-            baseline, candidate = result.arms[against], result.arms[arm]
-            return None if _is_invalid(baseline) or _is_invalid(candidate) else (baseline.rates, candidate.rates)
+        if result.separate and result.workload == workload and {arm, against} <= result.arms.keys():
+            pair = result.arms[against], result.arms[arm]
+            return None if any(map(_is_invalid, pair)) or len(pair[0].seconds) < MIN_ROUNDS else pair
     return None
 
 
+def has_separate_turns(run: Run) -> bool:
+    """Return whether a workload's change of throughput and its charts come from two different measurements."""
+    measured = {result.workload for result in run.record.interleaved if result.separate and result.arms}
+    return bool(measured) and any(block.workload in measured for block in list_result_blocks(run))
+
+
 def describe_failed_requests(run: Run) -> list[str]:
-    """List the arms whose time slices had a wrong response or an error rate above 1 %, one sentence each."""
+    """List the arms whose separate turns had a wrong response or an error rate above 1 %, one sentence each."""
     return [
         f"{result.workload}, {arm}: {turns.errors:,} of {turns.errors + sum(turns.responses):,} requests failed in the "
         "interleaved turns" + "".join(f"; on {' '.join(text.split())}" for text in list(turns.problems.values())[:1])
         for result in run.record.interleaved
         for arm, turns in result.arms.items()
-        if _is_invalid(turns)
+        if result.separate and _is_invalid(turns)
     ]
 
 

@@ -25,7 +25,6 @@ from labkit.analysis.formatting import (
     format_percent_interval,
     format_percent_one_decimal,
 )
-from labkit.analysis.frames.interleaved_time_slices import get_paired_throughputs
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_DEVIATION_PERCENT
 from labkit.analysis.statistics import compare
@@ -33,7 +32,6 @@ from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, inter
 from labkit.analysis.statistics.bottleneck import UNKNOWN as UNKNOWN_LIMIT
 from labkit.analysis.statistics.bottleneck import bottleneck as find_bottleneck
 from labkit.analysis.statistics.compare import RunGroup
-from labkit.analysis.summaries import paired_changes
 from labkit.results.checkers import completeness, server_settings
 from labkit.results.store import Run
 
@@ -77,11 +75,12 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     There is a row per workload and metric. The columns are:
 
     - One column per arm, computed from all of the arm's requests.
-    - `typical round`: each arm's geometric mean over the rounds, as in the run's summary.
-    - `paired difference` and `95 % interval`: the relative change between these means.
+    - `compared`: the two figures that were compared, if they are not those in the arms' columns. That happens if
+      throughput was compared in separate turns, or if an arm lacks a round.
+    - `paired difference` and `95 % interval`: the relative change between the compared figures.
     - `original: …`: the reference report's figures (see `frames.reference`), which have no confidence interval.
 
-    If several pairs of arms are compared, each pair gets a single column with its means, difference and interval.
+    If several pairs of arms are compared, each pair gets a single column with its difference and interval.
 
     An open-loop workload adds the offered rate, the dropped requests and the service time (latency without queueing).
     `arms` limits the table to these arms and the comparisons among them.
@@ -91,7 +90,6 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     shown_arms, compared = set(measured["arm"]), compare.arms(run)
     compared = compared[compared["arm"].isin(shown_arms) & compared["against"].isin(shown_arms)]
     is_only_comparison = sum({pair.arm, pair.against} <= shown_arms for pair in compare.comparisons(run)) == 1
-    rounds = frames.rounds(run)
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for workload in dict.fromkeys(measured["workload"]):
         by_arm_name = measured[measured["workload"] == workload].set_index("arm")
@@ -99,8 +97,8 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
         for figure, label in labels.items():
             row = {arm_label(arm): format_measurement(value) for arm, value in by_arm_name[figure].items()}
             for comparison in iter_rows(filter_rows(compared, workload=workload, metric=figure)):
-                typical = _format_geometric_means(run, rounds, comparison)
-                row |= _format_difference_cells(comparison, typical, alone=is_only_comparison)
+                shown = [row[arm_label(arm)] for arm in (comparison.against, comparison.arm)]
+                row |= _format_difference_cells(comparison, shown, alone=is_only_comparison)
             if figure in original:
                 for arm, value in original[figure].items():
                     row[f"original: {arm_label(arm)}"] = format_measurement(value)
@@ -109,6 +107,8 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
                 row["original: difference"] = format_percent_one_decimal(change)
             rows[workload, label] = row
     table = pd.DataFrame.from_dict(rows, orient="index").fillna("")
+    if "compared" in table and not table["compared"].any():
+        table = table.drop(columns="compared")
     original_last = sorted(table.columns, key=lambda name: str(name).startswith("original"))
     return UntruncatedTable(table[original_last].rename_axis(columns="arms: all requests"))
 
@@ -138,49 +138,30 @@ def _relative_change(before: float, after: float) -> float:
     return after / before - 1 if before else float("nan")
 
 
-def _format_geometric_means(run: Run, rounds: pd.DataFrame, comparison: Any) -> str:
-    """Format both arms' geometric means over their shared rounds, as in `61.9 → 75.4`. Return "" for error counts.
+def _format_difference_cells(comparison: Any, shown: list[str], *, alone: bool) -> dict[str, str]:
+    """Return header -> cell for one pair of arms: three cells if no other pair is compared, else one combined cell.
 
-    If the arms alternated in short time slices, the rates come from those slices, as does the difference column.
+    `shown` holds the figures in the two arms' own columns.
     """
-    if comparison.metric == "errors":
-        return ""
-    if comparison.metric == "requests_per_s" and (
-        rates := get_paired_throughputs(run, comparison.workload, comparison.arm, comparison.against)
-    ):
-        return " → ".join(format_measurement(paired_changes.geometric_mean(values)) for values in rates)
-    # The mean of a single round would only repeat the arms' own columns.
-    if run.record.interleaved and comparison.n == 1:
-        return ""
-    paired_values = paired_changes.pair_values_by_round(
-        rounds[rounds["workload"] == comparison.workload], comparison.arm, comparison.against, comparison.metric
-    )
-    return " → ".join(format_measurement(paired_changes.geometric_mean(values)) for values in paired_values)
-
-
-def _format_difference_cells(comparison: Any, typical: str, *, alone: bool) -> dict[str, str]:
-    """Return header -> cell for one pair of arms: three cells if no other pair is compared, else one combined cell."""
     change = format_percent_one_decimal(comparison.relative)
     limits = format_percent_interval(comparison.relative_low, comparison.relative_high)
+    figures = [format_measurement(comparison.baseline), format_measurement(comparison.other)]
+    compared = "" if figures == shown or comparison.metric == "errors" else " → ".join(figures)
     if alone:
-        return {"typical round": typical, "paired difference": change, "95 % interval": limits}
+        return {"compared": compared, "paired difference": change, "95 % interval": limits}
     header = f"{arm_label(comparison.arm)} against {arm_label(comparison.against)} (95 % interval)"
-    cell = [f"typical round {typical}"] * bool(typical) + [f"{change} ({limits})"] * (limits != UNKNOWN)
-    return {header: ": ".join(cell) or change}
+    return {header: ": ".join(filter(None, (compared, change if limits == UNKNOWN else f"{change} ({limits})")))}
 
 
 def turns(run: Run) -> pd.DataFrame:
-    """Tabulate throughput while the arms alternated in short time slices (turns).
-
-    Switching between arms costs time, so these rates are lower than those of whole rounds.
-    """
+    """Tabulate the turns, the short time slices in which the arms alternated, with each arm's throughput in them."""
     rows = {
         (result.workload, arm_label(name)): {
             "nodes": ", ".join(arm.nodes),
             "connections": str(arm.connections),
             "turn, ms": format_measurement(1000 * result.turn_s),
             "measured, s": format_measurement(sum(arm.seconds)),
-            "requests/s in turns": format_measurement(sum(arm.responses) / sum(arm.seconds)),
+            "requests/s in turns": format_measurement(arm.rate),
             "errors": format_measurement(arm.errors),
         }
         for result in run.record.interleaved
@@ -205,10 +186,10 @@ def comparisons(run: Run) -> pd.DataFrame:
 
 @compare.accept_single_runs
 def two_runs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
-    """Tabulate the pooled requests of the baseline runs A and the candidate runs B, by workload, arm and metric.
+    """Tabulate the baseline runs A and the candidate runs B, by workload, arm and metric.
 
-    `difference` and `95 % interval` compare the mean of B's runs with the mean of A's, as in `compare.runs`. There is a
-    dash if A or B has fewer than three runs.
+    A and B are the geometric means of the runs' figures, and `difference` is their ratio, as in `compare.runs`. Counts
+    are totals. The difference is a dash if A or B has fewer than three runs.
     """
     compared, figures = compare.runs(a, b), compare.tabulate_pooled_stats(a, b).set_index(["side", "workload", "arm"])
     rows, names = {}, _name_baseline_and_candidate(a, b)
@@ -216,6 +197,9 @@ def two_runs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
         for figure, label in FIGURES.items():
             row = {name: format_measurement(float(figures.loc[(group, *key), figure])) for group, name in names.items()}
             for change in iter_rows(filter_rows(compared, workload=key[0], arm=key[1], metric=figure)):
+                if figure == "errors":
+                    continue
+                row = dict(zip(names.values(), map(format_measurement, (change.baseline, change.other)), strict=True))
                 row["difference"] = format_percent_one_decimal(change.relative)
                 row["95 % interval"] = format_percent_interval(change.relative_low, change.relative_high)
             rows[key[0], arm_label(key[1]), label] = row

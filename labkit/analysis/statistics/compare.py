@@ -1,10 +1,9 @@
 """Comparisons with confidence intervals: between the arms of one run in paired rounds, or between runs.
 
-The unit of comparison is a round (or a run). For each round, one arm's metric is divided by the other's. The relative
-change is the geometric mean of these ratios minus one, and its 95 % confidence interval is Student's t on their
-logarithms; see the module `intervals`. Every round has the same weight. The result can therefore differ from a ratio of
-the values in `frames.headline`, which pool all requests and so give a slow round less weight. Percentiles themselves
-are never averaged: only their ratios within a round are.
+A relative change is always the ratio of the two figures that are reported with it, minus one. For arms, each figure
+pools all requests of the paired rounds, as in `frames.headline`. The 95 % confidence interval comes from the ratios of
+the single rounds, or of batches of turns; see `intervals.pooled_ratio`. For runs, each figure is the geometric mean of
+the runs' figures, so that every run has the same weight.
 
 Runs are compared in two groups: A is the baseline, and B the candidate.
 
@@ -15,8 +14,8 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Literal, NamedTuple, ParamSpec, TypeVar
 
 import numpy as np
 import pandas as pd
@@ -26,8 +25,9 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.frames import interleaved_time_slices
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm
-from labkit.analysis.frames.per_run_cache import cache_frame_per_run
+from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.request_stats import compute_latency_distribution, compute_request_stats
+from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
 from labkit.errors import BadInput, RunUnreadable
 from labkit.results.checkers.arm_comparisons import list_comparisons as of_blocks
@@ -56,6 +56,8 @@ COMPARABLE_EXPERIMENTS = tuple(name for name, kind in BLOCK_CLASSES.items() if i
 """The experiments whose runs can be compared: those that measure throughput and latency."""
 
 RunGroup = Sequence[Run]
+Rounds = Sequence[Sequence[MeasuredBlock]]
+"""The blocks of one arm, with one entry for each round or batch of turns."""
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -146,37 +148,89 @@ def accept_single_runs(function: Callable[P, R]) -> Callable[P, R]:
     return call_with_run_lists
 
 
-def _compare_metrics(
-    before: Sequence[Sequence[MeasuredBlock]],
-    after: Sequence[Sequence[MeasuredBlock]],
-    metrics: Sequence[str],
-    ratio: Callable[[Any, Any], intervals.Interval],
-) -> list[dict[str, Any]]:
-    """Return a row per metric that compares `after` with `before`. Each holds one list of blocks per round or run."""
-    parts = [[compute_request_stats(unit) for unit in group] for group in (before, after)]
-    pooled = [compute_request_stats([block for unit in group for block in unit]) for group in (before, after)]
-    n = min(len(before), len(after))
-    rows = []
+class MetricChange(NamedTuple):
+    """A metric of a baseline and of a candidate, and the relative change between them. Unknown values are NaN."""
+
+    baseline: float
+    other: float
+    relative: float  # other ÷ baseline − 1; NaN with too few observations for a confidence interval
+    relative_low: float
+    relative_high: float
+    n: int  # the number of observations: paired rounds, batches of turns, or runs
+    by_round: tuple[float, ...] = ()  # the relative change in each round or batch
+    source: Literal["rounds", "turns", "separate turns"] = "rounds"
+
+    def to_columns(self) -> dict[str, Any]:
+        """Return the values of `COMPARISON_COLUMNS`."""
+        baseline, other, relative, low, high, n = self[:6]
+        values = (baseline, other, other - baseline, baseline * low, baseline * high, relative, low, high, n)
+        return dict(zip(COMPARISON_COLUMNS, values, strict=True))
+
+
+def _build_change(figures: Sequence[float], ratio: intervals.Interval, n: int) -> MetricChange:
+    relative, low, high = (float(limit) - 1 for limit in ratio)
+    baseline, other = map(float, figures)
+    return MetricChange(baseline, other, relative if n >= MIN_SAMPLES_FOR_INTERVAL else np.nan, low, high, n)
+
+
+def _compare_paired_values(
+    before: Sequence[float], after: Sequence[float], pooled: Sequence[float], widened_by: float = 1.0
+) -> MetricChange:
+    change = _build_change(pooled, intervals.pooled_ratio(before, after, pooled, widened_by), len(before))
+    return change._replace(by_round=tuple(b / a - 1 for a, b in zip(before, after, strict=True) if a > 0 and b > 0))
+
+
+def _compare_paired_rounds(before: Rounds, after: Rounds, metrics: Sequence[str]) -> dict[str, MetricChange]:
+    by_round = [[compute_request_stats(blocks) for blocks in arm] for arm in (before, after)]
+    all_blocks = [[block for blocks in arm for block in blocks] for arm in (before, after)]
+    pooled = [compute_request_stats(blocks) for blocks in all_blocks]
+    factor = max(block.facts.ci_widening_factor for blocks in all_blocks for block in blocks)
+    source: Literal["rounds", "turns"] = "rounds" if all_blocks[0][0].facts.batch is None else "turns"
+    changes = {}
     for metric in metrics:
-        values = (np.array([unit[metric] for unit in part], np.float64) for part in parts)
-        relative = [float(limit) - 1 for limit in ratio(*values)]
-        if n < MIN_SAMPLES_FOR_INTERVAL:
-            relative[0] = np.nan  # do not report a relative change that has no confidence interval
-        baseline, other = (float(group[metric]) for group in pooled)
-        fields = [baseline, other, other - baseline, *(baseline * limit for limit in relative[1:]), *relative, n]
-        rows.append({"metric": metric} | dict(zip(COMPARISON_COLUMNS, fields, strict=True)))
-    return rows
+        a, b = ([stats[metric] for stats in arm] for arm in by_round)
+        changes[metric] = _compare_paired_values(a, b, [arm[metric] for arm in pooled], factor)._replace(source=source)
+    return changes
 
 
 def compare_paired_blocks(
     before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock], metrics: Sequence[str] = METRICS
 ) -> list[dict[str, Any]]:
     """Compare `after[i]` with `before[i]` as paired rounds. Return a dict per metric, with the columns of `arms`."""
-    units_before, units_after = ([[block] for block in blocks] for blocks in (before, after))
-    factor = max((block.facts.ci_widening_factor for block in (*before, *after)), default=1.0)
-    return _compare_metrics(
-        units_before, units_after, metrics, lambda a, b: intervals.widen_interval(intervals.paired_ratio(a, b), factor)
+    changes = _compare_paired_rounds([[block] for block in before], [[block] for block in after], metrics)
+    return [{"metric": metric} | change.to_columns() for metric, change in changes.items()]
+
+
+def pair_by_round(before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock]) -> tuple[Rounds, Rounds]:
+    """Group two arms' blocks by round, or by batch if they are turns. Omit the rounds that one arm lacks."""
+    common = {block.facts.round for block in before} & {block.facts.round for block in after}
+    a, b = (
+        group_by((block for block in blocks if block.facts.round in common), lambda block: block.facts.repetition)
+        for blocks in (before, after)
     )
+    return list(a.values()), [b[number] for number in a]
+
+
+def compare_arm_pair(run: Run, workload: str, arm: str, against: str) -> Mapping[str, MetricChange]:
+    """Compare an arm with the baseline arm `against` on one workload, by metric; empty if they share no round.
+
+    Every summary, table and chart of a change between arms takes its figures from here.
+    """
+    cache, key = _get_arm_pair_cache(run), (workload, arm, against)
+    if key not in cache:
+        blocks = {name: blocks for load, name, blocks in group_blocks_by_workload_and_arm(run) if load == workload}
+        before, after = pair_by_round(blocks.get(against, []), blocks.get(arm, []))
+        cache[key] = _compare_paired_rounds(before, after, METRICS) if before else {}
+        if turns := interleaved_time_slices.find_separate_turns(run, workload, arm, against):
+            change = _compare_paired_values(turns[0].rates, turns[1].rates, [totals.rate for totals in turns])
+            cache[key]["requests_per_s"] = change._replace(source="separate turns")
+    return cache[key]
+
+
+@cache_per_run
+def _get_arm_pair_cache(run: Run) -> dict[tuple[str, str, str], dict[str, MetricChange]]:
+    del run
+    return {}
 
 
 def comparisons(run: Run) -> list[ArmComparison]:
@@ -192,57 +246,23 @@ def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
 
     - workload, arm, against, metric (str): `against` is the baseline arm.
     - baseline, other (float): the metric for `against` and for `arm`, each over all requests of the paired rounds.
-    - relative, relative_low, relative_high (float): the geometric mean of the rounds' ratios minus one, and its 95 %
-      confidence interval. NaN with fewer than three rounds, or if a round's value is not positive.
+    - relative, relative_low, relative_high (float): other ÷ baseline − 1, and its 95 % confidence interval. All are
+      NaN with fewer than three rounds. The limits are also NaN if a round's value is not positive.
     - difference (float): other − baseline. low, high (float): relative_low and relative_high × baseline.
-    - n (int): the number of pairs. A round that either arm did not finish is omitted.
+    - n (int): the number of paired rounds, or of batches of turns. A round that either arm did not finish is omitted.
 
-    If the arms also alternated in short time slices, the relative change of requests_per_s comes from those slices.
-    `difference` is then that change × baseline, and n counts batches of slices. A workload that was measured only in
-    time slices has only the metric requests_per_s.
+    If throughput was compared in separate turns, the whole row of requests_per_s comes from those turns. A workload
+    that was measured only in separate turns has no other metric.
     """
-    rows = _compare_all_arms(run)
-    return rows[rows["metric"].isin(list(metrics))].reset_index(drop=True)
-
-
-@cache_frame_per_run
-def _compare_all_arms(run: Run) -> pd.DataFrame:
-    blocks_by_arm = {(workload, arm): blocks for workload, arm, blocks in group_blocks_by_workload_and_arm(run)}
-    workloads = dict.fromkeys(workload for workload, _ in blocks_by_arm)
-    rows = []
-    for workload, pair in itertools.product(workloads, comparisons(run)):
-        before, after = _pair_by_round(*(blocks_by_arm.get((workload, arm), []) for arm in (pair.against, pair.arm)))
-        if before:
-            names = {"workload": workload, "arm": pair.arm, "against": pair.against}
-            rates = interleaved_time_slices.get_paired_throughputs(run, workload, pair.arm, pair.against)
-            rows += [
-                names | (_use_interleaved_turns(row, *rates) if rates else row)
-                for row in compare_paired_blocks(before, after)
-            ]
-    for result, pair in itertools.product(run.record.interleaved, comparisons(run)):
-        rates = interleaved_time_slices.get_paired_throughputs(run, result.workload, pair.arm, pair.against)
-        if rates and result.workload not in workloads:
-            names = {"workload": result.workload, "arm": pair.arm, "against": pair.against}
-            means = {"metric": "requests_per_s", "baseline": np.mean(rates[0]), "other": np.mean(rates[1])}
-            rows.append(names | _use_interleaved_turns(means, *rates))
+    workloads = [workload for workload, _, _ in group_blocks_by_workload_and_arm(run)]
+    workloads += [result.workload for result in run.record.interleaved]
+    rows = [
+        {"workload": workload, "arm": pair.arm, "against": pair.against, "metric": metric} | change.to_columns()
+        for workload, pair in itertools.product(dict.fromkeys(workloads), comparisons(run))
+        for metric, change in compare_arm_pair(run, workload, pair.arm, pair.against).items()
+        if metric in metrics
+    ]
     return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *COMPARISON_COLUMNS])
-
-
-def _use_interleaved_turns(row: dict[str, Any], before: list[float], after: list[float]) -> dict[str, Any]:
-    """Replace a comparison's throughput change with the one measured while the arms alternated in short time slices."""
-    if row["metric"] != "requests_per_s" or len(before) < MIN_SAMPLES_FOR_INTERVAL:
-        return row
-    relative, low, high = (float(limit) - 1 for limit in intervals.paired_ratio(before, after))
-    absolute = {"difference": row["baseline"] * relative, "low": row["baseline"] * low, "high": row["baseline"] * high}
-    return row | absolute | {"relative": relative, "relative_low": low, "relative_high": high, "n": len(before)}
-
-
-def _pair_by_round(
-    before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock]
-) -> tuple[list[MeasuredBlock], list[MeasuredBlock]]:
-    by_round = [{block.facts.round: block for block in blocks} for blocks in (before, after)]
-    common_rounds = [number for number in by_round[0] if number in by_round[1]]
-    return [by_round[0][number] for number in common_rounds], [by_round[1][number] for number in common_rounds]
 
 
 def sides(runs_a: str, runs_b: str) -> tuple[list[Run], list[Run]]:
@@ -302,16 +322,17 @@ def runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = METRICS) -> pd.DataF
 
     The columns are as in `arms`, with "run A" in `against`. Each run counts as one observation, because the rounds of
     one run are not independent. n (int) is the number of runs in the smaller group; with fewer than three, the result
-    is inconclusive. The intervals come from `intervals.unpaired_ratio`.
+    is inconclusive. baseline and other are geometric means over the runs, and the intervals come from
+    `intervals.unpaired_ratio`.
     """
-    blocks = [_group_blocks_by_arm(group) for group in (a, b)]
-    rows = [
-        {"workload": workload, "arm": arm, "against": "run A", **row}
-        for workload, arm in _find_common_arms([*a, *b])
-        for row in _compare_metrics(
-            blocks[0][workload, arm], blocks[1][workload, arm], metrics, intervals.unpaired_ratio
-        )
-    ]
+    blocks, rows = [_group_blocks_by_arm(group) for group in (a, b)], []
+    for workload, arm in _find_common_arms([*a, *b]):
+        stats = [[compute_request_stats(run) for run in group[workload, arm]] for group in blocks]
+        for metric in metrics:
+            values = [[run[metric] for run in group] for group in stats]
+            means = [intervals.geometric_mean(group) for group in values]
+            change = _build_change(means, intervals.unpaired_ratio(*values), min(len(a), len(b)))
+            rows.append({"workload": workload, "arm": arm, "against": "run A", "metric": metric} | change.to_columns())
     return pd.DataFrame(rows, columns=["workload", "arm", "against", "metric", *COMPARISON_COLUMNS])
 
 

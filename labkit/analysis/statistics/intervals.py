@@ -181,6 +181,15 @@ def ratios_to_baseline(values: npt.ArrayLike, *, at_once: bool = True) -> Interv
     return np.exp(estimate), np.exp(estimate - half_width), np.exp(estimate + half_width)
 
 
+def geometric_mean(values: npt.ArrayLike) -> float:
+    """Return the geometric mean, or the arithmetic mean if a value is not positive. NaN values are ignored."""
+    sample = np.asarray(values, dtype=np.float64)
+    sample = sample[~np.isnan(sample)]
+    if len(sample) < 2:
+        return float(sample[0]) if len(sample) else math.nan
+    return float(np.exp(np.log(sample).mean()) if (sample > 0).all() else sample.mean())
+
+
 def geometric_mean_with_interval(values: npt.ArrayLike) -> Interval:
     """Return geometric means along the last axis, with Student's t intervals on the log scale.
 
@@ -218,6 +227,29 @@ def widen_interval(limits: Interval, factor: float) -> Interval:
     if factor == 1:
         return limits
     return estimate, estimate * (low / estimate) ** factor, estimate * (high / estimate) ** factor
+
+
+def move_estimate(limits: Interval, estimate: npt.ArrayLike) -> Interval:
+    """Replace an interval's estimate, and extend the interval by the same factor in the direction of the move.
+
+    An interval from `paired_ratio` surrounds the geometric mean of the rounds' ratios. The ratio of two figures over
+    all requests is usually close to that mean, but one round with a stall can determine a p99. The result covers both.
+    """
+    middle, low, high = limits
+    moved = np.asarray(estimate, dtype=np.float64)
+    return moved, low * np.minimum(1, moved / middle), high * np.maximum(1, moved / middle)
+
+
+def pooled_ratio(
+    before: npt.ArrayLike, after: npt.ArrayLike, pooled: Sequence[float], widened_by: float = 1
+) -> Interval:
+    """Return the ratio of a candidate's figure to a baseline's, with a confidence interval from their paired rounds.
+
+    `pooled` holds the baseline's and the candidate's figure over all rounds. `before` and `after` hold the figure of
+    each round. See `paired_ratio`, `widen_interval` and `move_estimate`.
+    """
+    ratio = pooled[1] / pooled[0] if pooled[0] > 0 and pooled[1] > 0 else math.nan
+    return move_estimate(widen_interval(paired_ratio(before, after), widened_by), ratio)
 
 
 def bonferroni_factor(intervals: int, values: int) -> float:

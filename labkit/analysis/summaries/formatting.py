@@ -14,7 +14,9 @@ from labkit.results.schema.answer import KeyFigure
 
 Rounding = Callable[[float], int]
 _MIN_PERCENT = 0.001  # smaller percentages are printed as "below 0.001 %"
-_DRIFT_TOLERANCE = 0.005
+SEPARATE_TURNS_NOTE = (
+    "Throughput was compared in separate turns. Latencies and charts are from continuous load, whose rates can differ."
+)
 
 
 def finite_or_none(value: float | None) -> float | None:
@@ -106,19 +108,6 @@ def format_row_interval(row: KeyFigure) -> str:
     return format_value_interval(row.low, row.high) if row.before is None else format_change_interval(row.low, row.high)
 
 
-def explain_throughput_drift(rows: Sequence[KeyFigure]) -> list[str]:
-    """Return a note if a summary row's relative change disagrees with the two throughputs printed next to it.
-
-    This can happen if the arms alternated in short time slices. The change is then measured in those slices, but the
-    throughputs come from whole rounds, between which the machine's speed drifts.
-    """
-    names = dict.fromkeys(
-        row.label.partition(",")[0]
-        for row in rows
-        if row.interleaved
-        and row.before
-        and row.value
-        and abs(row.value / row.before - 1 - (row.change or 0)) > _DRIFT_TOLERANCE
-    )
-    note = f"The rates of {' and '.join(names)} are from continuous load, and include the machine's drift."
-    return [f"{note} The change is from short turns, in which the drift cancels out."] if names else []
+def explain_separate_turns(rows: Sequence[KeyFigure]) -> list[str]:
+    """Return a note if a summary row's throughput comes from turns that the run's other results do not come from."""
+    return [SEPARATE_TURNS_NOTE] if any(row.separate for row in rows) else []

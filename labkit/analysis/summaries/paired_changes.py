@@ -13,9 +13,9 @@ import pandas as pd
 
 from labkit._internal.number_formatting import format_names_or_count, format_quantity
 from labkit.analysis import frames
-from labkit.analysis.frames import interleaved_time_slices, search_hit_ratio
+from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
-from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import formatting
 from labkit.results.schema.answer import MAX_SHORT_LENGTH, BetterDirection, KeyFigure
 from labkit.results.store import Run
@@ -59,11 +59,7 @@ def build_paired_row(
 
 def geometric_mean(values: npt.ArrayLike) -> float | None:
     """Return the geometric mean, or the arithmetic mean if a value is not positive. NaN is ignored."""
-    sample = np.asarray(values, dtype=np.float64)
-    sample = sample[~np.isnan(sample)]
-    if not len(sample):
-        return None
-    return float(np.exp(np.log(sample).mean()) if (sample > 0).all() else sample.mean())
+    return formatting.finite_or_none(intervals.geometric_mean(values))
 
 
 def get_interval_widening_factor(run: Run) -> float:
@@ -71,42 +67,52 @@ def get_interval_widening_factor(run: Run) -> float:
     return max((block.ci_widening_factor for block in list_result_blocks(run)), default=1.0)
 
 
+def build_change_row(label: str, measure: str, better: BetterDirection, change: compare.MetricChange) -> KeyFigure:
+    """Build a summary row from a result of `compare.compare_arm_pair`. Without an interval, the row has no change."""
+    before, value, relative, low, high = map(formatting.finite_or_none, change[:5])
+    return KeyFigure(
+        label=label,
+        measure=measure,
+        before=before,
+        value=value,
+        change=None if low is None else relative,
+        low=low,
+        high=high,
+        better=better,
+        rounds=tuple(round(share, 4) for share in change.by_round),
+        interleaved=change.source != "rounds",
+        separate=change.source == "separate turns",
+    )
+
+
 def build_arm_comparison_rows(run: Run, arm: str, against: str, metric: str) -> list[KeyFigure]:
     """Return a summary row for each workload that both arms measured in the same rounds.
 
-    `metric` is a key of `METRIC_LABELS_AND_DIRECTIONS`. If the arms also alternated in short time slices, the
-    throughput change comes from those slices. The baseline's and the candidate's own values always come from the
-    rounds.
+    `metric` is a key of `METRIC_LABELS_AND_DIRECTIONS`.
     """
-    rounds, rows = frames.rounds(run), []
-    widened_by = get_interval_widening_factor(run)
-    for workload, blocks in rounds.groupby("workload", sort=False):
-        before, after = pair_values_by_round(blocks, arm, against, metric)
-        if not len(before):
-            continue
-        label = search_hit_ratio.workload_label(run, str(workload))
-        if metric == "requests_per_s" and (
-            rates := interleaved_time_slices.get_paired_throughputs(run, str(workload), arm, against)
-        ):
-            row = build_paired_row(label, *METRIC_LABELS_AND_DIRECTIONS[metric], *rates)
-            rows.append(row.with_changes(before=geometric_mean(before), value=geometric_mean(after), interleaved=True))
-        else:
-            rows.append(build_paired_row(label, *METRIC_LABELS_AND_DIRECTIONS[metric], before, after, widened_by))
-    return rows
+    return [
+        build_change_row(search_hit_ratio.workload_label(run, workload), *METRIC_LABELS_AND_DIRECTIONS[metric], change)
+        for workload in dict.fromkeys(block.workload for block in list_result_blocks(run))
+        if (change := compare.compare_arm_pair(run, workload, arm, against).get(metric))
+    ]
+
+
+def build_throughput_and_latency_rows(run: Run, arm: str, against: str) -> dict[str, list[KeyFigure]]:
+    """Return the summary rows of throughput, p50 and p99, by metric. A fixed request rate has no throughput rows."""
+    metrics = [name for name in METRIC_LABELS_AND_DIRECTIONS if name != "requests_per_s" or not frames.is_open(run)]
+    return {metric: build_arm_comparison_rows(run, arm, against, metric) for metric in metrics}
+
+
+def choose_verb_for_change(row: KeyFigure) -> str:
+    """Return what a row's metric did: it rose, fell, was about the same, or gave an inconclusive result."""
+    if row.substantial_direction != "nothing":
+        return "rose" if (row.change or 0.0) > 0 else "fell"
+    return "was about the same" if row.is_about_the_same else "gave an inconclusive result"
 
 
 def format_rate(row: KeyFigure) -> str:
-    """Format a summary row's throughput, such as `13,300/s`.
-
-    Return "" if the arms alternated in short time slices. The row's relative change then comes from those slices,
-    and may disagree with the throughput, which comes from whole rounds.
-    """
-    return "" if row.interleaved else f"{formatting.format_number(row.value)}/s"
-
-
-def select_rows_to_plot(rows: Sequence[KeyFigure]) -> Sequence[KeyFigure]:
-    """Return the rows for a change chart. If the arms alternated in time slices, omit rows without an interval."""
-    return [row for row in rows if row.low is not None] if any(row.interleaved for row in rows) else rows
+    """Format a summary row's throughput, such as `13,300/s`."""
+    return f"{formatting.format_number(row.value)}/s"
 
 
 def pair_values_by_round(
@@ -132,7 +138,7 @@ class GainVerdict:
 
 
 def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: str = "on this machine") -> GainVerdict:
-    """Decide whether a summary's rows show a significant improvement, and word the conclusion.
+    """Decide whether a summary's rows show a significant improvement of at least 10 %, and word the conclusion.
 
     `measure_name` is the metric's name in that text, such as "reads" or "p99 latency".
     """
@@ -140,7 +146,7 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
     if not rows or len(with_interval) < len(rows):
         n = min((len(row.rounds) for row in rows if row not in with_interval), default=0)
         return GainVerdict("nothing", "Inconclusive.", explain_no_interval(n), "inconclusive")
-    better, worse = ([row for row in rows if row.significant_direction == shows] for shows in ("better", "worse"))
+    better, worse = ([row for row in rows if row.substantial_direction == shows] for shows in ("better", "worse"))
     min_gain = min(_get_gain_bounds(row)[0] for row in rows)
     max_gain = max(_get_gain_bounds(row)[1] for row in rows)
     if len(better) == len(rows):
@@ -151,23 +157,40 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
         summary = _describe_change(rows, measure_name)
         bound = f"The loss is at least {_format_effect_size(max_gain, math.floor)}."
         return GainVerdict("loss", f"No: {summary}.", bound, summary)
-    unchanged = [row for row in rows if row.significant_direction == "nothing"]
+    unchanged = [row for row in rows if row.substantial_direction == "nothing"]
     if better:
         summary = f"{_describe_change(better, measure_name)} for {_format_workload_names(better)}"
         other = (
             f"{_format_workload_names(worse)}: {_describe_change(worse, measure_name)}"
             if worse
-            else f"{_format_workload_names(unchanged)}: no significant difference"
+            else f"{_format_workload_names(unchanged)}: {assess_gain(unchanged).short}"
         )
         return GainVerdict("some gain", f"In part: {summary}.", f"For {other}.", summary)
     if worse:
         summary = f"{_describe_change(worse, measure_name)} for {_format_workload_names(worse)}"
         rest = assess_gain(unchanged).short
         return GainVerdict("some loss", f"{summary}.", f"For {_format_workload_names(unchanged)}: {rest}.", summary)
-    return GainVerdict(
-        "nothing" if max_gain >= INCONCLUSIVE_GAIN else "no gain",
-        *describe_no_significant_change("gain", rows, max_gain, where),
-    )
+    is_same = all(row.is_about_the_same for row in rows)
+    return GainVerdict("no gain" if is_same else "nothing", *describe_small_change(rows, f" {where}"))
+
+
+def describe_small_change(rows: Sequence[KeyFigure], of: str = "") -> tuple[str, str, str]:
+    """Return the headline, second sentence and short form of a summary in which no change is substantial.
+
+    All rows must have a confidence interval. For example, of=" on this machine" gives:
+    - "About the same."
+    - "The change on this machine is +2 % (95 % CI −1 … +4)."
+    - "about the same (−1 … +4 %)"
+    """
+    verdict = "about the same" if all(row.is_about_the_same for row in rows) else "inconclusive"
+    limits = formatting.format_change_interval(min(row.low or 0 for row in rows), max(row.high or 0 for row in rows))
+    sizes = formatting.format_min_to_max((row.change or 0.0 for row in rows), formatting.format_relative_change)
+    return f"{verdict.capitalize()}.", f"The change{of} is {sizes} (95 % CI {limits}).", f"{verdict} ({limits} %)"
+
+
+def is_too_uncertain(row: KeyFigure) -> bool:
+    """Return whether a row has no interval, or one that includes both no change and a gain of `INCONCLUSIVE_GAIN`."""
+    return row.low is None or (row.significant_direction == "nothing" and _get_gain_bounds(row)[1] >= INCONCLUSIVE_GAIN)
 
 
 def describe_no_significant_change(

@@ -13,8 +13,6 @@ from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 
 _TRACK_WIDTHS = (21, 16, 11)  # A confidence interval is drawn at the largest of these widths that fits.
 _SCALE_HEADER = "less │ more"
-_TYPICAL_HEADER = "in a typical round"
-_TURNS_HEADER = "change is from turns"
 _MAX_PROBLEMS = 3
 _MIN_CELL_WIDTH = 12  # A table cell is never truncated to fewer characters.
 
@@ -37,8 +35,8 @@ def render_summary(
 ) -> str:
     """Render a summary's question, conclusion, table, settings, warning and first follow-up in at most `most` lines.
 
-    To fit, drop the follow-up question first, then the blank lines. Then cut the settings to one line, use `spare`
-    more lines, and drop the last rows. The conclusion, the first validity problems and the warning are always kept.
+    To fit, drop the follow-up question first, then the blank lines. Then use `spare` more lines, cut the settings
+    to one line, and drop the last rows. The conclusion, the first validity problems and the warning are always kept.
     """
     question = f"{answer.question}  ({answer.setup})"
     head = [question if answer.setup and len(question) <= width else truncate(answer.question, width)]
@@ -48,7 +46,7 @@ def render_summary(
     settings = _wrap_settings(answer, width)
     rows = render_table(answer.rows, answer.sides, width)
     follow_up = [line for item in answer.next[:1] for line in wrap_lines(f"{item.question} {item.answer}", width)]
-    notes = formatting.explain_throughput_drift(answer.rows)
+    notes = formatting.explain_separate_turns(answer.rows)
     rows_and_note = rows + [line for note in notes for line in wrap_lines(note, width)] + settings
     layouts = (
         [head, rows_and_note, warning + follow_up],
@@ -59,8 +57,10 @@ def render_summary(
     for parts in (*layouts, [head + rows + settings + warning]):
         if (rendered := _join_paragraphs(parts)).count("\n") < most:
             return rendered
-    ending = [truncate(answer.settings_line, width), *warning] if answer.settings else warning
     most += spare
+    if len(lines := [*head, *rows_and_note, *warning]) <= most:
+        return "\n".join(lines)
+    ending = [truncate(answer.settings_line, width), *warning] if answer.settings else warning
     if len(head) + len(rows) + len(ending) <= most:
         return "\n".join([*head, *rows, *ending])
     header_lines = len(rows) - len(answer.rows)
@@ -79,7 +79,7 @@ def render_full_summary(answer: Answer, width: int = TERMINAL_WIDTH, bold: Style
     head += map(bold, _wrap_heading(answer, width))
     warnings = [line for warning in answer.doubts for line in wrap_lines(f"! {warning.phrase}.", width, "  ")]
     follow_ups = [line for item in answer.next for line in _format_follow_up(item, width)]
-    notes = [*formatting.explain_throughput_drift(answer.rows), *answer.notes]
+    notes = [*formatting.explain_separate_turns(answer.rows), *answer.notes]
     note_lines = [line for note in notes for line in wrap_lines(f"- {note}", width, "  ")]
     table = render_table(answer.rows, answer.sides, width, keep_full_cells=True)
     return _join_paragraphs([head, table, _wrap_settings(answer, width), warnings, follow_ups, note_lines])
@@ -127,13 +127,6 @@ def render_table(
     truncated, unless `keep_full_cells` is true.
     """
     label, measure, remark = (["", *(getattr(row, name) for row in rows)] for name in ("label", "measure", "remark"))
-    # Use the first column's header to show whether the values come from rounds or from time slices. Leave it empty if
-    # that text would widen the column.
-    is_from_rounds = rows and all(row.rounds and not row.interleaved for row in rows)
-    if is_from_rounds and _max_line_width(label) >= len(_TYPICAL_HEADER):
-        label[0] = _TYPICAL_HEADER
-    elif any(row.interleaved for row in rows) and _max_line_width(label) >= len(_TURNS_HEADER):
-        label[0] = _TURNS_HEADER
     before = [sides[0], *("" if row.before is None else formatting.format_number(row.before) for row in rows)]
     value = [sides[1], *(formatting.format_number(row.value) for row in rows)]
     change = ["change", *("" if row.change is None else formatting.format_relative_change(row.change) for row in rows)]

@@ -11,8 +11,6 @@ from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySideCharts
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
-from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
-from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
@@ -174,25 +172,15 @@ def _collect_user_notes(a: RunGroup, b: RunGroup) -> list[str]:
 
 def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]:
     """Build a metric's summary rows. Each shows the geometric means of A and B, whose ratio is the reported change."""
-
-    def compute_by_arm(run: Run) -> dict[tuple[str, str], float]:
-        arms = group_blocks_by_workload_and_arm(run)
-        return {(workload, arm): compute_request_stats(blocks)[metric] for workload, arm, blocks in arms}
-
-    values_by_group = [[compute_by_arm(run) for run in group] for group in (a, b)]
     rows = []
     for diff in iter_rows(compare.runs(a, b, [metric])):
-        before, value = (
-            paired_changes.geometric_mean([run[diff.workload, diff.arm] for run in group_values])
-            for group_values in values_by_group
-        )
         low, high = formatting.finite_or_none(diff.relative_low), formatting.finite_or_none(diff.relative_high)
         rows.append(
             KeyFigure(
                 label=f"{diff.workload}, {arm_label(diff.arm)}",
                 measure=_MEASURES[metric].name,
-                before=before,
-                value=value,
+                before=formatting.finite_or_none(diff.baseline),
+                value=formatting.finite_or_none(diff.other),
                 change=None if low is None else formatting.finite_or_none(diff.relative),
                 low=low,
                 high=high,

@@ -134,9 +134,14 @@ def _ratio_to_change(limits: intervals.Interval, has_enough_values: bool, unit: 
     return Estimate(change, low, high)
 
 
-def estimate_paired_change(before: Values, after: Values) -> Estimate:
-    """Estimate after ÷ before − 1 from paired rounds, in the same way as a run's summary does."""
-    return _ratio_to_change(intervals.paired_ratio(before, after), len(before) >= MIN_ROUNDS, "rounds")
+def estimate_paired_change(before: Values, after: Values, pooled: Values = (), widened_by: float = 1.0) -> Estimate:
+    """Estimate after ÷ before − 1 from paired rounds, in the same way as a run's summary does.
+
+    `pooled` holds the two figures over all rounds; by default they are the geometric means of the rounds.
+    """
+    pooled = pooled or [intervals.geometric_mean(before), intervals.geometric_mean(after)]
+    limits = intervals.pooled_ratio(before, after, pooled, widened_by)
+    return _ratio_to_change(limits, len(before) >= MIN_ROUNDS, "rounds")
 
 
 def estimate_unpaired_change(before: Values, after: Values, unit: str) -> Estimate:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Sequence
+
+import numpy as np
 
 from labkit._internal.names import LOAD_TEST
 from labkit._internal.number_formatting import format_quantity
@@ -11,7 +14,7 @@ from labkit.analysis.frames import block_timeline, interleaved_time_slices, meas
 from labkit.analysis.frames.measured_blocks import MeasuredBlock
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.analysis.statistics import intervals
+from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.analysis.thresholds import estimates
 from labkit.analysis.thresholds.estimates import Estimate
@@ -51,7 +54,8 @@ def group_trials_by_target(run: Run) -> dict[ThresholdTarget, list[FailoverBlock
 
 
 def group_blocks_by_round(blocks: Blocks) -> dict[int, list[MeasuredBlock]]:
-    return group_by(blocks, lambda block: block.facts.round)
+    """Group blocks by round, or by batch if they are turns."""
+    return group_by(blocks, lambda block: block.facts.repetition)
 
 
 def compute_pooled_metric(threshold: Threshold, blocks: Blocks) -> float:
@@ -85,15 +89,11 @@ def estimate_load_metric(threshold: Threshold, units: Sequence[Blocks]) -> Estim
     return estimate._replace(high=min(estimate.high, 1.0)) if is_error_rate else estimate
 
 
-def _widen_for_segments(estimate: Estimate, factor: float, zero: float = 0.0) -> Estimate:
-    """Widen an interval by `factor`, because its rounds are segments of one recording and so are autocorrelated.
-
-    `zero` is the lowest value that the metric can have: 0, or −1 for a relative change.
-    """
-    if factor == 1 or not estimate.value > zero:
+def _widen_for_segments(estimate: Estimate, factor: float) -> Estimate:
+    """Widen an interval by `factor`, because its rounds are segments of one recording and so are autocorrelated."""
+    if factor == 1 or not estimate.value > 0:
         return estimate
-    value = estimate.value - zero
-    low, high = (zero + value * ((limit - zero) / value) ** factor for limit in (estimate.low, estimate.high))
+    low, high = (estimate.value * (limit / estimate.value) ** factor for limit in (estimate.low, estimate.high))
     return estimate._replace(low=low, high=high)
 
 
@@ -145,29 +145,34 @@ def _compute_latency_percentiles(blocks: Blocks, percents: Sequence[float]) -> l
 def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run: Run | None = None) -> Estimate:
     """Estimate a metric's change between two arms, from the rounds that both completed.
 
-    If the arms also alternated in short time slices, a change in throughput is estimated from those slices instead.
+    If `run` compared throughput in separate turns, a change in throughput is estimated from those turns instead.
     """
     if run is not None and threshold.metric == "requests/s":
         baseline, candidate = before[0].facts, after[0].facts
-        if rates := interleaved_time_slices.get_paired_throughputs(
-            run, candidate.workload, candidate.arm, baseline.arm
-        ):
-            return estimates.estimate_paired_change(*rates)
-    arms = group_blocks_by_round(before), group_blocks_by_round(after)
-    common_rounds = [number for number in arms[0] if number in arms[1]]
-    a, b = ([compute_pooled_metric(threshold, by_round[number]) for number in common_rounds] for by_round in arms)
+        if turns := interleaved_time_slices.find_separate_turns(run, candidate.workload, candidate.arm, baseline.arm):
+            return estimates.estimate_paired_change(turns[0].rates, turns[1].rates, [arm.rate for arm in turns])
+    arms = compare.pair_by_round(before, after)
+    a, b = ([compute_pooled_metric(threshold, blocks) for blocks in rounds] for rounds in arms)
+    pooled = [compute_pooled_metric(threshold, list(itertools.chain(*rounds))) for rounds in arms if rounds]
     factor = max(block.facts.ci_widening_factor for block in (*before, *after))
-    return _widen_for_segments(estimates.estimate_paired_change(a, b), factor, zero=-1.0)
+    return estimates.estimate_paired_change(a, b, pooled, factor)
 
 
 def estimate_run_change(threshold: Threshold, before: Sequence[Blocks], after: Sequence[Blocks]) -> Estimate:
     """Estimate a metric's change from the runs `before` to the runs `after`. Each holds one list of blocks per run."""
+    a, b = ([compute_pooled_metric(threshold, run) for run in group] for group in (before, after))
     if min(len(before), len(after)) >= MIN_ROUNDS:
-        a, b = ([compute_pooled_metric(threshold, run) for run in group] for group in (before, after))
         return estimates.estimate_unpaired_change(a, b, "runs")
-    return estimates.estimate_change_from_few_runs(
+    estimate = estimates.estimate_change_from_few_runs(
         *([_compute_metric_per_round(threshold, run) for run in group] for group in (before, after))
     )
+    if math.isnan(estimate.value):
+        return estimate
+    # Report the ratio of the runs' own figures, which a comparison shows beside the threshold.
+    ratios = np.asarray([estimate.value, estimate.low, estimate.high]) + 1
+    moved = intervals.move_estimate((ratios[0], ratios[1], ratios[2]), intervals.unpaired_ratio(a, b)[0])
+    value, low, high = (float(ratio) - 1 for ratio in moved)
+    return Estimate(value, low, high, estimate.why)
 
 
 def _compute_metric_per_round(threshold: Threshold, run: Blocks) -> list[float]:

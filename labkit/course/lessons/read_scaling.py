@@ -7,7 +7,8 @@ import math
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
-from labkit.analysis.charts import Bar, BarChart, Chart, StackedCharts
+from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, StackedCharts
+from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.summaries import paired_changes
@@ -37,12 +38,12 @@ def _answer_replica_speedup(run: Run) -> MeasuredAnswer:
     if row.change is None or row.low is None or row.high is None:
         return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = f"between {format_number(1 + row.low, 3, math.floor)} and {format_number(1 + row.high, 3, math.ceil)}"
-    if paired_changes.assess_gain([row]).outcome == "nothing":
+    if paired_changes.is_too_uncertain(row):
         return MeasuredAnswer(
             None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
         )
     rates = f"The primary alone served {format_number(row.before)} reads a second"
-    rates += "" if row.interleaved else f", the replicas {format_number(row.value)}"
+    rates += f", the replicas {format_number(row.value)}{': about the same' if row.is_about_the_same else ''}"
     return MeasuredAnswer(1 + row.change, f"{rates}. The true factor is probably {between}.")
 
 
@@ -80,6 +81,13 @@ def build_speedup_chart(run: Run, *, show_linear: bool = True) -> Chart:
     rows, replicas = _read_throughput_changes(run), sum(node.role != "primary" for node in run.record.nodes)
     axis_max = max(replicas if show_linear else 1, *(1 + (row.high or row.change or 0.0) for row in rows))
     return StackedCharts([_build_bars(row, replicas, axis_max, show_linear) for row in rows])
+
+
+def _build_throughput_and_latency_chart(run: Run) -> Chart:
+    """Chart the replicas' throughput against the primary's, and below it the changes of p50 and p99."""
+    rows = paired_changes.build_throughput_and_latency_rows(run, REPLICAS, PRIMARY_ONLY)
+    latencies = ChangeChart([*rows["p50_ms"], *rows["p99_ms"]], (arm_label(PRIMARY_ONLY), arm_label(REPLICAS)))
+    return StackedCharts([build_speedup_chart(run), latencies])
 
 
 def _build_bars(row: KeyFigure, replicas: int, axis_max: float, show_linear: bool) -> BarChart:
@@ -130,6 +138,6 @@ LESSON = Lesson(
         "repeat_disturbed": 0,
         "interventions_s": 0,
     },
-    build_chart=build_speedup_chart,
+    build_chart=_build_throughput_and_latency_chart,
     sample="bda1f1",
 )

@@ -32,12 +32,12 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
 
 def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, "requests_per_s")[0]
-    if row.change is None or paired_changes.assess_gain([row]).outcome == "nothing":
+    if row.change is None or paired_changes.is_too_uncertain(row):
         return MeasuredAnswer(None, "The rounds vary too much.")
     before, after = formatting.format_number(row.before), formatting.format_number(row.value)
     text = f"The primary alone served {before} requests a second, the replicas {after}"
     caveat = " Every request still passes through the same single service process." * (
-        row.significant_direction != "better"
+        row.substantial_direction != "better"
     )
     return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{caveat}")
 

@@ -38,14 +38,12 @@ def _describe_speedup(row: KeyFigure, if_gain: str, if_no_gain: str) -> Measured
     if row.change is None or row.low is None or row.high is None:
         return MeasuredAnswer(None, paired_changes.explain_no_interval(len(row.rounds)))
     between = f"between {format_number(1 + row.low, 2, math.floor)} and {format_number(1 + row.high, 2, math.ceil)}"
-    if paired_changes.assess_gain([row]).outcome == "nothing":
+    if paired_changes.is_too_uncertain(row):
         return MeasuredAnswer(
             None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
         )
     rates = f"From {format_number(row.before)} to {format_number(row.value)} reads a second"
-    if row.interleaved:
-        rates = f"The primary alone served {format_number(row.before)} reads a second"
-    explanation = if_gain if row.significant_direction == "better" else if_no_gain
+    explanation = if_gain if row.substantial_direction == "better" else if_no_gain
     return MeasuredAnswer(1 + row.change, f"{rates}; the true factor is probably {between}. {explanation}")
 
 
@@ -112,10 +110,9 @@ LESSON = Lesson(
         "arms": f"{PRIMARY_ONLY},{REPLICAS}",
         "vus": 200,
         "connections": 16,
-        "duration_s": 3,
+        "duration_s": 4,
         "rounds": 1,
         "comparison": "turns",
-        "turns_s": 5,
         "warmup_s": 0.2,
         "repeat_disturbed": 0,
         "interventions_s": 0,

@@ -22,10 +22,10 @@ def _answer_relative_throughput(run: Run) -> MeasuredAnswer:
     if frames.is_open(run):
         return MeasuredAnswer(None, "At a fixed rate both arms have the same throughput: compare their latencies.")
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
-    if row.change is None or paired_changes.assess_gain([row]).outcome == "nothing":
+    if row.change is None or paired_changes.is_too_uncertain(row):
         return MeasuredAnswer(None, "The rounds vary too much.")
     rates = f"The primary alone served {formatting.format_number(row.before)} requests a second, the replicas"
-    rates += "" if row.interleaved else f" {formatting.format_number(row.value)}"
+    rates += f" {formatting.format_number(row.value)}"
     change = f"{formatting.format_relative_change(row.change)} (95 % CI: {formatting.format_row_interval(row)} %)"
     return MeasuredAnswer(100 * (1 + row.change), f"{rates}: {change}.")
 

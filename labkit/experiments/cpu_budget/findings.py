@@ -29,13 +29,15 @@ def compute_speedups(run: Run) -> pd.DataFrame:
         workload, arm: str.
         node_cpus: each node's CPU quota, NaN on shared CPU.
         nodes: the number of nodes that serve reads.
-        requests_per_s: the throughput over all rounds.
+        requests_per_s: the throughput from which the ratio is computed.
         ratio, low, high: requests/s as a multiple of the primary alone, with its 95 % CI (see `compare.arms`). They
             are NaN with fewer than three rounds. The primary itself has ratio 1 and no interval.
         rounds: int, the number of rounds behind the interval.
     """
     blocks = {(block.workload, block.arm): block for block in list_result_blocks(run)}
     comparisons = {(row.workload, row.arm): row for row in iter_rows(compare.arms(run, ["requests_per_s"]))}
+    compared_rates = {(row.workload, row.against): row.baseline for row in comparisons.values()}
+    compared_rates |= {key: row.other for key, row in comparisons.items()}
     rows = []
     for row in iter_rows(frames.headline(run)):
         block, difference = blocks[row.workload, row.arm], comparisons.get((row.workload, row.arm))
@@ -46,7 +48,7 @@ def compute_speedups(run: Run) -> pd.DataFrame:
                 "node_cpus": np.nan if cpus is None else cpus,
                 "arm": row.arm,
                 "nodes": len(block.nodes),
-                "requests_per_s": row.requests_per_s,
+                "requests_per_s": compared_rates.get((row.workload, row.arm), row.requests_per_s),
                 "ratio": 1.0 + difference.relative if difference else 1.0 if row.arm == names.PRIMARY_ONLY else np.nan,
                 "low": 1.0 + difference.relative_low if difference else np.nan,
                 "high": 1.0 + difference.relative_high if difference else np.nan,

@@ -135,12 +135,13 @@ def _format_ratio(row: KeyFigure) -> str:
 
 def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
     change = case.row.change or 0.0
-    if case.row.significant_direction == "better":
+    if case.row.substantial_direction == "better":
         predicate = f"served {_format_ratio(case.row)} times as many {reads}"
-    elif case.row.significant_direction == "worse":
+    elif case.row.substantial_direction == "worse":
         predicate = f"served {formatting.format_abs_percent(change)} % fewer {reads}"
-    elif paired_changes.assess_gain([case.row]).outcome == "no gain":
-        predicate = f"showed no significant gain {f'in {reads}' if reads else ''}"
+    elif case.row.is_about_the_same:
+        predicate = f"served about {f'the same number of {reads}' if reads else 'the same'}"
+        predicate += f" ({formatting.format_relative_change(change)})"
     else:
         return f"With {case.budget}, the result is inconclusive."
     return f"With {case.budget}, {subject} {predicate.strip()}."
@@ -148,14 +149,14 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
 
 def _describe_confidence_bound(case: _BudgetComparison) -> str:
     """Describe a bound on the throughput gain from its confidence interval, such as "The gain is at least 40 %"."""
-    if case.row.significant_direction == "better":
+    if case.row.substantial_direction == "better":
         return f"The gain is at least {formatting.format_abs_percent(case.row.low or 0.0, math.floor)} %."
     return paired_changes.assess_gain([case.row]).detail
 
 
 def _describe_result_briefly(case: _BudgetComparison, first: _BudgetComparison) -> str:
     result = paired_changes.assess_gain([case.row]).short.partition(" (")[0]
-    if case.row.significant_direction != "nothing":
+    if case.row.substantial_direction != "nothing":
         result = f"{_format_ratio(case.row)} ×"
     return f"{result} with {case.budget}" + (
         "" if case.nodes == first.nodes else f" ({format_quantity(case.nodes, 'node')})"

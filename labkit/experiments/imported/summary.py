@@ -10,7 +10,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
-from labkit.analysis.frames.row_helpers import filter_rows, group_by, iter_rows
+from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import caveats, client_bound_throughput, formatting, paired_changes, read_load_summary
 from labkit.analysis.thresholds import measurements, parser
@@ -111,22 +111,14 @@ def _build_load_label(run: Run, workload: str, side: str, *, min_sides: int = 2)
 
 def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
     """Yield each variant's change from the baseline, per metric and workload, as (variant name, summary row)."""
-    rounds = frames.rounds(run)
     for metric, (measure, better) in _MEASURES.items():
-        for comparison in iter_rows(compare.arms(run, [metric])):
-            pairs = paired_changes.pair_values_by_round(
-                filter_rows(rounds, workload=comparison.workload), comparison.arm, comparison.against, metric
-            )
-            row = paired_changes.build_paired_row(
-                _build_load_label(run, comparison.workload, comparison.arm, min_sides=3), measure, better, *pairs
-            )
-            low, high = comparison.relative_low, comparison.relative_high
-            if low < -0.9 and high > 9:  # A CI from 0.1 to 10 times the baseline is too wide to be useful.
-                low = high = math.nan
-            yield (
-                comparison.arm,
-                row.with_changes(low=formatting.finite_or_none(low), high=formatting.finite_or_none(high)),
-            )
+        for pair in iter_rows(compare.arms(run, [metric])):
+            change = compare.compare_arm_pair(run, pair.workload, pair.arm, pair.against)[metric]
+            label = _build_load_label(run, pair.workload, pair.arm, min_sides=3)
+            row = paired_changes.build_change_row(label, measure, better, change)
+            # A CI from 0.1 to 10 times the baseline is too wide to be useful.
+            is_useless = change.relative_low < -0.9 and change.relative_high > 9
+            yield pair.arm, row.with_changes(low=None, high=None) if is_useless else row
 
 
 def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
@@ -214,8 +206,11 @@ def _describe_differences(
 
 def _is_significant_after_correction(row: KeyFigure, comparisons: int) -> bool:
     """Return whether the change stays significant after a Bonferroni correction for `comparisons` tests."""
-    estimate, high = math.log1p(row.change or 0), math.log1p(row.high or 0)
-    return abs(estimate) > (high - estimate) * intervals.bonferroni_factor(comparisons, len(row.rounds))
+    estimate = math.log1p(row.change or 0)
+    limit_nearer_to_zero = math.log1p((row.low if estimate > 0 else row.high) or 0)
+    return abs(estimate) > abs(estimate - limit_nearer_to_zero) * intervals.bonferroni_factor(
+        comparisons, len(row.rounds)
+    )
 
 
 def _describe_change(row: KeyFigure, *, with_label: bool = True) -> str:

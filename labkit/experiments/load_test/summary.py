@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import ChangeChart, Chart
@@ -27,7 +29,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     Return None for a single target: there is nothing to compare, and its results are plotted over time instead.
     """
     summary = summarize_run(run)
-    return ChangeChart(paired_changes.select_rows_to_plot(summary.rows), summary.sides) if summary.sides[0] else None
+    return ChangeChart(summary.rows, summary.sides) if summary.sides[0] else None
 
 
 def _summarize_single_target(run: Run) -> Answer:
@@ -59,10 +61,13 @@ def _summarize_target_comparison(run: Run) -> Answer:
     pairs = compare.comparisons(run)
     # At a fixed rate the throughput equals the offered load, so compare the latency instead.
     metric, noun = ("p99_ms", "p99 latency") if frames.is_open(run) else ("requests_per_s", "throughput")
-    rows, results = [], []
+    rows, results = dict[str, list[KeyFigure]](), []
     for pair in pairs:
-        for row in paired_changes.build_arm_comparison_rows(run, pair.arm, pair.against, metric):
-            rows.append(row.with_changes(label=arm_label(pair.arm)) if len(pairs) > 1 else row)
+        by_metric = paired_changes.build_throughput_and_latency_rows(run, pair.arm, pair.against)
+        for name, metric_rows in by_metric.items():
+            label = {"label": arm_label(pair.arm)} if len(pairs) > 1 else {}
+            rows.setdefault(name, []).extend(row.with_changes(**label) for row in metric_rows)
+        for row in by_metric[metric]:
             results.append(f"{arm_label(pair.arm)} against {arm_label(pair.against)}: {_describe_change(row, noun)}")
     says, *adds = [f"{capitalize_first(result)}." for result in results] or ["Nothing was compared."]
     return Answer(
@@ -71,7 +76,7 @@ def _summarize_target_comparison(run: Run) -> Answer:
         adds=" ".join(adds),
         short=results[0] if results else "nothing compared",
         setup=read_load_summary.describe_load(run),
-        rows=tuple(rows[: paired_changes.MAX_SUMMARY_ROWS]),
+        rows=tuple(itertools.chain(rows.pop(metric, ()), *rows.values())),
         sides=(arm_label(pairs[0].against), arm_label(pairs[0].arm) if len(pairs) == 1 else "other"),
         doubts=(*caveats.warn_about_confounded_arms(run), *caveats.collect_load_warnings(run)),
         notes=tuple(read_load_summary.explain_skipped_interleaving(run)),
@@ -81,5 +86,5 @@ def _summarize_target_comparison(run: Run) -> Answer:
 def _describe_change(row: KeyFigure, noun: str) -> str:
     if row.low is None:
         return f"inconclusive, as there is no confidence interval for the {noun}"
-    change = f"{formatting.format_relative_change(row.change)} {noun} (95 % CI {formatting.format_row_interval(row)} %)"
-    return change if row.significant_direction != "nothing" else f"{change}, no significant difference"
+    size = f"{formatting.format_relative_change(row.change)}, 95 % CI {formatting.format_row_interval(row)}"
+    return f"{noun} {paired_changes.choose_verb_for_change(row)} ({size})"

@@ -9,7 +9,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import ChangeChart, Chart
 from labkit.analysis.formatting import arm_label, format_arm_with_article
-from labkit.analysis.frames import interleaved_time_slices, search_hit_ratio
+from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
@@ -22,8 +22,7 @@ from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
 _LARGE_CHANGE = 0.15
-"""A relative change of this size counts as large. A result is inconclusive if its CI spans both 0 and this size."""
-_NO_CHANGE_PHRASE = "did not change significantly"
+"""A change of throughput leads the conclusion if its whole confidence interval is beyond this size."""
 _MIN_BUSY_PERCENT = 5.0
 _WHEN_REPLICAS_HELP = FollowUp(
     question="When do replicas help?",
@@ -48,11 +47,9 @@ def _build_summary(run: Run) -> Answer:
     if pair is None:
         return _summarize_without_comparison(run)
     # At a fixed request rate all arms have the same throughput, so compare only their latency.
-    metrics = ["p99_ms"] if frames.is_open(run) else ["requests_per_s", "p99_ms"]
-    main_rows, *others = (
-        paired_changes.build_arm_comparison_rows(run, pair.arm, pair.against, metric) for metric in metrics
-    )
-    all_rows = [*main_rows, *(row for rows in others for row in rows)]
+    main_metric = "p99_ms" if frames.is_open(run) else "requests_per_s"
+    rows_by_metric = paired_changes.build_throughput_and_latency_rows(run, pair.arm, pair.against)
+    main_rows, all_rows = rows_by_metric[main_metric], [row for rows in rows_by_metric.values() for row in rows]
     where = "on these servers" if run.parameters.get("provider") == "attach" else "on this machine"
     gain = paired_changes.assess_gain(main_rows, "p99 latency" if frames.is_open(run) else "reads", where)
     arm, against = arm_label(pair.arm), format_arm_with_article(pair.against)
@@ -80,11 +77,11 @@ def _build_summary(run: Run) -> Answer:
             *_warn_of_cpu_limit(run),
             *caveats.collect_load_warnings(run),
         ),
-        next=_add_speed_difference_follow_up(run, pair, all_rows, follow_ups),
+        next=_add_speed_difference_follow_up(run, pair, [*main_rows, *rows_by_metric["p99_ms"]], follow_ups),
         notes=(
             *read_load_summary.explain_early_stopping(run),
             *read_load_summary.explain_skipped_interleaving(run),
-            *_build_more_connections_notes(run, pair, metrics[0]),
+            *_build_more_connections_notes(run, pair, main_metric),
             *_build_script_latency_notes(run),
             *(
                 f"EXPLAIN of {explanation.measured.statement}: {explanation}"
@@ -133,7 +130,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     summary = summarize_run(run)
     if not summary.sides[0]:
         return read_load_summary.build_throughput_bar_chart(summary.rows)
-    return ChangeChart(paired_changes.select_rows_to_plot(summary.rows), summary.sides)
+    return ChangeChart(summary.rows, summary.sides)
 
 
 def _add_speed_difference_follow_up(
@@ -141,11 +138,11 @@ def _add_speed_difference_follow_up(
 ) -> tuple[FollowUp, ...]:
     """Return `follow_ups` plus one more question: why the replicas were slower or faster, or else when replicas help.
 
-    If the speed difference is significant, put the new question first, because the terminal shows only the first one.
+    If the speed difference is substantial, put the new question first, because the terminal shows only the first one.
     """
     primaries = {node.name for node in run.record.nodes if node.role == "primary"}
     is_primary_only = {block.arm: set(block.nodes) <= primaries for block in list_result_blocks(run)}
-    direction = next((row.significant_direction for row in rows if row.significant_direction != "nothing"), None)
+    direction = next((row.substantial_direction for row in rows if row.substantial_direction != "nothing"), None)
     if (
         direction
         and is_primary_only[pair.arm] != is_primary_only[pair.against]
@@ -254,27 +251,25 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
     if all(row.low is None for row in rows):
         return paired_changes.assess_gain(rows).detail
     parts, is_named, rows = [], len(rows) > 1, [row for row in rows if row.low is not None]
-    verbs = [_choose_verb_for_change(row) for row in rows]
+    verbs = [paired_changes.choose_verb_for_change(row) for row in rows]
     for number, row in enumerate(rows):
         name = row.label.partition(",")[0] if is_named else ""
         verb = "" if number and verbs[number] == verbs[number - 1] else verbs[number]
         label = "95 % CI" if not number else "CI"
         size = f"({formatting.format_relative_change(row.change)}, {label} {formatting.format_row_interval(row)})"
         parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
-    joined = " or " if set(verbs) == {_NO_CHANGE_PHRASE} else " and "
-    return f"{_describe_cpu_conditions(run)} throughput {joined.join(parts)}."
+    return f"{_describe_cpu_conditions(run)} throughput {' and '.join(parts)}."
 
 
 def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
     """Return the summary row that compares replicas and primary under a CPU quota; None if that was not measured."""
     result = _find_cpu_quota_comparison(run)
-    rates = result and interleaved_time_slices.get_paired_throughputs(run, result.workload, REPLICAS, PRIMARY_ONLY)
-    if not result or not rates:
+    changes = compare.compare_arm_pair(run, result.workload, REPLICAS, PRIMARY_ONLY) if result else {}
+    if not result or not changes:
         return None
     label = search_hit_ratio.workload_label(run, result.workload)
-    return paired_changes.build_paired_row(
-        label, *paired_changes.METRIC_LABELS_AND_DIRECTIONS["requests_per_s"], *rates
-    ).with_changes(interleaved=True)
+    row = paired_changes.build_change_row(label, "requests/s", "more", changes["requests_per_s"])
+    return row.with_changes(separate=False)  # no other result of the run was measured under the quota
 
 
 def _describe_cpu_quota_result(run: Run) -> str:
@@ -285,9 +280,9 @@ def _describe_cpu_quota_result(run: Run) -> str:
     replicas = format_quantity(len(result.arms[REPLICAS].nodes), "replica")
     is_named = len({block.workload for block in list_result_blocks(run)}) > 1
     start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
-    if row.significant_direction == "nothing" or not _is_large_change(row):
+    if not _is_large_change(row):
         size = f"{formatting.format_relative_change(row.change)}, CI {formatting.format_row_interval(row)}"
-        return f"{start} {name}throughput {_choose_verb_for_change(row)} ({size})."
+        return f"{start} {name}throughput {paired_changes.choose_verb_for_change(row)} ({size})."
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
 
 
@@ -336,13 +331,6 @@ def _describe_cpu_conditions(run: Run) -> str:
         return "On these servers"
     cpus = _get_main_comparison_cpu_limit(run)
     return f"With {cpus:g} CPU per node" if cpus else "On shared cores"
-
-
-def _choose_verb_for_change(row: KeyFigure) -> str:
-    if row.significant_direction != "nothing":
-        return "rose" if row.significant_direction == "better" else "fell"
-    largest_possible_change = max(-(row.low or 0.0), row.high or 0.0)
-    return _NO_CHANGE_PHRASE if largest_possible_change <= _LARGE_CHANGE else "gave an inconclusive result"
 
 
 def _format_percent(value: float) -> str:

@@ -10,6 +10,13 @@ from labkit.results.schema.base import StoredModel
 BetterDirection = Literal["more", "less"]
 MAX_SHORT_LENGTH = 80
 """The maximum length of a run's conclusion in the list of runs."""
+MIN_SUBSTANTIAL_CHANGE = 0.1
+"""A smaller relative change is never called a rise or a fall, even if it is significant.
+
+The ratio between two arms drifts by several percent within minutes, which the interval of one run cannot show.
+"""
+ABOUT_THE_SAME_LIMIT = 0.15
+"""Two figures are about the same only if the confidence interval of their change is within ± this share."""
 NO_FSYNC_TAG = "fsync off"
 """The tag of the warning that commits were measured without fsync."""
 
@@ -21,15 +28,13 @@ class KeyFigure(StoredModel):
     measure: str  # the metric and its unit: `requests/s`, `p99, ms`
     value: int | float | None
     before: int | float | None = None  # the baseline's value
-    # The relative change, value / before - 1. Both values are geometric means over the rounds, or over compared runs.
-    change: float | None = None
+    change: float | None = None  # the relative change, value / before - 1
     low: float | None = None  # `low` and `high` bound the 95 % CI of `change`, or of `value` if there is no `before`.
     high: float | None = None
     better: BetterDirection | None = None
-    rounds: tuple[float, ...] = ()  # the change in each round
-    # If true, `change` and `rounds` come from a separate measurement that alternated between the arms in short time
-    # slices. `value` and `before` still come from the ordinary rounds.
-    interleaved: bool = False
+    rounds: tuple[float, ...] = ()  # the change in each round, or in each batch of turns
+    interleaved: bool = False  # whether the row was measured in turns
+    separate: bool = False  # whether these turns followed the continuous load that the run's charts show
     remark: str = ""  # a short note, such as `0 of 5 trials`
 
     @property
@@ -40,6 +45,18 @@ class KeyFigure(StoredModel):
         if self.low <= 0 <= self.high:
             return "nothing"
         return "better" if (self.low > 0) == (self.better == "more") else "worse"
+
+    @property
+    def substantial_direction(self) -> Literal["better", "worse", "nothing"]:
+        """The `significant_direction` if the change is at least 10 %, else `nothing`. Conclusions use this."""
+        return self.significant_direction if abs(self.change or 0.0) >= MIN_SUBSTANTIAL_CHANGE else "nothing"
+
+    @property
+    def is_about_the_same(self) -> bool:
+        """Whether the change is under 10 %, and its confidence interval rules out a large one."""
+        if self.change is None or self.low is None or self.high is None:
+            return False
+        return abs(self.change) < MIN_SUBSTANTIAL_CHANGE and max(-self.low, self.high) <= ABOUT_THE_SAME_LIMIT
 
 
 class Caveat(StoredModel):

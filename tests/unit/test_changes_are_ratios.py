@@ -1,0 +1,76 @@
+"""A change is the ratio of the two figures beside it, and those are the figures of the data."""
+
+from __future__ import annotations
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import labkit
+from labkit._internal import paths
+from labkit.analysis.statistics import intervals
+from labkit.analysis.summaries import paired_changes
+from labkit.experiments import catalogue
+from labkit.results.schema.answer import KeyFigure
+
+SAMPLES = sorted((paths.project_folder() / "data" / "sample").glob("*/2*"))
+
+
+@pytest.mark.parametrize("path", SAMPLES, ids=lambda path: f"{path.parent.name}-{path.name[-6:]}")
+def test_every_change_of_a_sample_run_is_the_ratio_of_its_figures(path):
+    summary = catalogue.build_summary(labkit.open_run(path))
+    assert summary.answer is not None
+    changes = [(row.before, row.value, row.change) for row in summary.answer.rows]
+    changes += [(row.get("baseline"), row.get("other"), row.get("relative")) for row in summary.differences]
+    for before, after, change in changes:
+        assert change is None or change == pytest.approx(after / before - 1)
+
+
+def record_a_minute(side, stall_ms=0.0):
+    """Return 6,000 requests of about 25 ms. With a stall, 3 % of them take `stall_ms`, all within two seconds."""
+    rng = np.random.default_rng(len(side))
+    start, latency_ms = np.arange(6000) / 100, rng.normal(25, 2, 6000)
+    latency_ms[3100:3280] += stall_ms
+    return pd.DataFrame({"time": start + 100 * bool(stall_ms), "latency_ms": latency_ms, "side": side, "ok": True})
+
+
+@pytest.mark.usefixtures("lab_data")
+def test_two_sided_import_shows_the_percentiles_of_each_log():
+    before, after = record_a_minute("before"), record_a_minute("after", stall_ms=1100)
+    run = labkit.from_requests(pd.concat([before, after]))
+    rows = {row.measure: row for row in run.answer.rows}
+    for measure, percent in [("p50, ms", 50), ("p99, ms", 99)]:
+        truth = [np.percentile(side["latency_ms"], percent) for side in (before, after)]
+        assert [rows[measure].before, rows[measure].value] == pytest.approx(truth, rel=0.001)
+        assert rows[measure].change == pytest.approx(truth[1] / truth[0] - 1, rel=0.001, abs=0.001)
+    (decision,) = labkit.expect(run, "p99 < +100 %").results_worst_first
+    assert decision.value == pytest.approx(rows["p99, ms"].change)
+    assert decision.verdict != "held"
+
+
+def test_interval_of_a_pooled_ratio_contains_the_ratio_and_the_interval_of_the_rounds():
+    before, after = [10, 11, 9, 10], [10.5, 11, 9.5, 40]
+    _, rounds_low, rounds_high = intervals.paired_ratio(before, after)
+    for pooled in (2.0, 12.0, 400.0):
+        ratio, low, high = intervals.pooled_ratio(before, after, [10.0, pooled])
+        assert ratio == pooled / 10
+        assert low <= min(ratio, rounds_low) < max(ratio, rounds_high) <= high
+
+
+@pytest.mark.parametrize(
+    ("change", "low", "high", "verb"),
+    [
+        (0.06, 0.02, 0.10, "was about the same"),
+        (-0.03, -0.08, 0.02, "was about the same"),
+        (0.10, 0.05, 0.15, "rose"),
+        (-0.12, -0.20, -0.01, "fell"),
+        (0.12, -0.01, 0.14, "gave an inconclusive result"),
+        (0.09, 0.01, 0.18, "gave an inconclusive result"),
+        (-0.05, -0.25, 0.03, "gave an inconclusive result"),
+    ],
+)
+def test_only_a_significant_change_of_ten_percent_is_a_rise_or_a_fall(change, low, high, verb):
+    row = KeyFigure(
+        label="", measure="", before=1.0, value=1 + change, change=change, low=low, high=high, better="more"
+    )
+    assert paired_changes.choose_verb_for_change(row) == verb
