@@ -27,6 +27,7 @@ from typing import Any
 import psutil
 
 from labkit._internal import files
+from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.system import processes, procfs, shared_memory
 from labkit.clusters.system.owner_access import retry_as_owner
 from labkit.clusters.system.server_account import ServerAccount
@@ -110,7 +111,9 @@ class BackgroundAgent:
 
     def kill(self, deadline_s: float = 10.0) -> None:
         """Send SIGKILL to the agent and its children, if it is running. Servers that it started keep running."""
-        processes.signal_all(self.process_tree()[:1], signal.SIGSTOP)  # keep the agent from forking more children
+        parent = self.process_tree()[:1]
+        mark_effect()
+        processes.signal_all(parent, signal.SIGSTOP)  # keep the agent from forking more children
         members = self.process_tree()
         processes.signal_all(members, signal.SIGKILL)
         processes.wait_for_exit(members, deadline_s, self.name)
@@ -135,7 +138,9 @@ class BackgroundAgent:
 
     def pause(self) -> None:
         """Send SIGSTOP to the agent and its children, except PostgreSQL servers."""
-        processes.signal_all(self.process_tree(), signal.SIGSTOP)
+        members = self.process_tree()
+        mark_effect()
+        processes.signal_all(members, signal.SIGSTOP)
 
     def resume(self) -> None:
         processes.signal_all(self.process_tree()[::-1], signal.SIGCONT)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import time
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -18,6 +17,7 @@ from labkit.clusters import sql
 from labkit.clusters.capabilities import Killable, SignalTiming, SupportsNetworkFaults
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.operation_events import time_effect
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
@@ -256,25 +256,26 @@ class ManagedCluster(Cluster):
             raise BadInput(reason, remedy=make_text_remedy("bring the cluster up with `links`"))
         assert isinstance(node.control, Killable)
         agent = self.agents.get(node.name) if kind.agent else None
-        signalled = SignalTiming(time.monotonic_ns())
-        if agent and (kind.server or kind.agent == "pause"):
-            agent.pause()  # pause the agent first, so that it cannot react to its server's failure
-        if kind.server:
-            signalled = node.control.kill() if kind.server == "kill" else node.control.pause()
-        if agent and kind.agent == "kill":
-            agent.kill()
-        if kind.store:
-            for store in self.stores:
-                store.pause()
-            for store in self.stores:
-                store.kill()
-        if links and kind.links == "cut":
-            links.partition(node.name)
-        elif links and kind.links == "slow":
-            links.delay(node.name, fault.amount)
-        elif links and kind.links == "lossy":
-            links.drop_connections(node.name, fault.amount / 100)
-        return signalled
+        signalled = None
+        with time_effect() as effect:
+            if agent and (kind.server or kind.agent == "pause"):
+                agent.pause()  # pause the agent first, so that it cannot react to its server's failure
+            if kind.server:
+                signalled = node.control.kill() if kind.server == "kill" else node.control.pause()
+            if agent and kind.agent == "kill":
+                agent.kill()
+            if kind.store:
+                for store in self.stores:
+                    store.pause()
+                for store in self.stores:
+                    store.kill()
+            if links and kind.links == "cut":
+                links.partition(node.name)
+            elif links and kind.links == "slow":
+                links.delay(node.name, fault.amount)
+            elif links and kind.links == "lossy":
+                links.drop_connections(node.name, fault.amount / 100)
+        return signalled or SignalTiming(effect.at_ns)
 
     def heal(self, fault: ManagedFault | Node | str | None = None, node: Node | str | None = None) -> None:  # type: ignore[override]
         """Undo an injected fault on `node`: resume processes, heal the network, or restart the manager's programs.
