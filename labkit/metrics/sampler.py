@@ -34,6 +34,7 @@ from labkit.metrics.host_probes import (
     find_docker_proxies,
     is_local_host,
 )
+from labkit.metrics.lag_tracker import LagTracker
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 from labkit.metrics.server_probe import (
     DiskUsageProbe,
@@ -157,10 +158,11 @@ class Sampler:
             not isinstance(n.control, SupportsUsageMetrics) and is_local_host(n.host) for n in nodes
         )
         self._disk_probes: list[Probe] = []
+        lags = LagTracker()
         for node in nodes:
             if not cpu_only:
                 others = [other for other in nodes if other is not node]
-                self._every_tick.append(ServerStatisticsProbe(node, others))
+                self._every_tick.append(ServerStatisticsProbe(node, others, lags=lags))
             if isinstance(node.control, SupportsUsageMetrics):
                 self._every_tick.append(ResourceUsageProbe(node.name, node.control, fresh=not cpu_only))
                 self._disk_probes += [] if cpu_only else [DiskUsageProbe(node.name, node.control)]
