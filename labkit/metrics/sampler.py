@@ -162,7 +162,8 @@ class Sampler:
         for node in nodes:
             if not cpu_only:
                 others = [other for other in nodes if other is not node]
-                self._every_tick.append(ServerStatisticsProbe(node, others, lags=lags))
+                on_settings = self.setting_log.add_readings
+                self._every_tick.append(ServerStatisticsProbe(node, others, lags=lags, on_settings=on_settings))
             if isinstance(node.control, SupportsUsageMetrics):
                 self._every_tick.append(ResourceUsageProbe(node.name, node.control, fresh=not cpu_only))
                 self._disk_probes += [] if cpu_only else [DiskUsageProbe(node.name, node.control)]

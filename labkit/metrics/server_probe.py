@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import psycopg
@@ -17,8 +17,10 @@ from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics, SupportsU
 from labkit.clusters.node import Node
 from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
+from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
 
 APPLICATION_NAME = "labkit-sampler"
+_CURRENT_SETTINGS = ", ".join(f"current_setting('{name}')" for name in DECISIVE_SETTINGS)
 
 # Lag is read only on the primary. pg_current_wal_lsn() fails during recovery, and on a replica pg_stat_replication
 # shows how far its cascading replicas lag behind that replica, not behind the primary.
@@ -35,6 +37,7 @@ SELECT count(*) AS clients,
        count(*) FILTER (WHERE state = 'active') AS active,
        count(*) FILTER (WHERE state = 'idle') AS idle,
        count(*) FILTER (WHERE state LIKE 'idle in transaction%') AS idle_in_transaction,
+       ARRAY[{_CURRENT_SETTINGS}] AS settings,
        (pg_last_wal_replay_lsn() - '0/0')::bigint AS replay_lsn,
        CASE WHEN NOT pg_is_in_recovery() THEN json_build_object(
            'feedback', (SELECT json_agg(feedback) FROM feedback),
@@ -117,12 +120,21 @@ class ServerStatisticsProbe(Probe):
     lag_s is pg_stat_replication.replay_lag on the primary, or the age of the oldest WAL that the replica lacks if that
     is higher; see `LagTracker`, which the probes of one cluster share. The common alternative,
     now() - pg_last_xact_replay_timestamp() on the replica, would keep growing while the primary is idle.
+
+    `on_settings` is called at each reading with the node's name, its role and its decisive settings.
     """
 
     name = "server"
 
-    def __init__(self, node: Node, others: Collection[Node], *, lags: LagTracker | None = None) -> None:
-        self.node, self._lags = node.name, lags or LagTracker()
+    def __init__(
+        self,
+        node: Node,
+        others: Collection[Node],
+        *,
+        lags: LagTracker | None = None,
+        on_settings: Callable[[str, str, Mapping[str, str]], None] = lambda *_: None,
+    ) -> None:
+        self.node, self._lags, self._on_settings = node.name, lags or LagTracker(), on_settings
         self._replicas = {other.application_name: other.name for other in others if other.application_name}
         # Set client-side timeouts, because statement_timeout has no effect if the server is frozen.
         self._conninfo = node.own_conninfo(
@@ -136,7 +148,9 @@ class ServerStatisticsProbe(Probe):
         except psycopg.errors.IdleSessionTimeout:
             row = await self._query_statistics()
         assert row is not None
-        clients, *counts, replay_lsn, primary_state = row
+        clients, *counts, settings, replay_lsn, primary_state = row
+        role = "replica" if primary_state is None else "primary"
+        self._on_settings(self.node, role, dict(zip(DECISIVE_SETTINGS, settings, strict=True)))
         readings: list[Reading] = [
             (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
         ]

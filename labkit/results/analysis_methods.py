@@ -26,6 +26,16 @@ class AnalysisMixin:
         return analysis_hook.load_analysis_api().build_answer(self)
 
     @property
+    def warnings(self) -> list[str]:
+        """All of the run's warnings as sentences, the most serious first. Reasons why it is not valid come first."""
+        return analysis_hook.load_analysis_api().list_warnings(self)
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """The server settings that decide the result, such as fsync. A change during the load reads `off → on`."""
+        return dict(self.answer.settings)
+
+    @property
     def passed(self) -> bool:
         """Whether the run is complete and valid, and no acknowledged row was lost. If not, `problem` says why.
 
@@ -122,7 +132,8 @@ class AnalysisMixin:
         return analysis_hook.load_analysis_api().tabulate_main_results(self)
 
     def __repr__(self: Any) -> str:
-        return f"<Run {self.id}{f' {self.label!r}' * bool(self.label)}: {self.state}>"
+        label = f" {self.label!r}" if self.label else ""
+        return f"<Run {self.id}{label}: {self.state}{', a sample' if self.is_sample else ''}>"
 
     def __str__(self) -> str:
         return analysis_hook.load_analysis_api().format_as_text(self)
