@@ -14,10 +14,11 @@ from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
-from labkit.analysis.summaries import client_bound_throughput, formatting, paired_changes
+from labkit.analysis.summaries import caveats, client_bound_throughput, formatting, paired_changes
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.analysis.thresholds.estimates import MIN_RUN_NOISE
 from labkit.analysis.thresholds.results import ThresholdReport
+from labkit.results.checkers import server_settings
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
 from labkit.results.schema import IMPORTED, ImportedBlock
 from labkit.results.schema.answer import Answer, BetterDirection, Caveat, FollowUp, KeyFigure
@@ -105,7 +106,9 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         setup=f"{format_quantity(len(a), 'run')} of {baseline_name} and {len(b)} of {candidate_name}",
         rows=tuple(shown_rows),
         sides=group_names,
+        settings=server_settings.describe_compared_settings(compare.pair_display_names_with_runs(a, b)),
         doubts=(
+            *caveats.warn_about_disabled_fsync(*a, *b),
             *errors,
             *[client_bound_throughput.DIFFERENT_LOADS_WARNING] * bool(offered.different_rates),
             *_warn_about_confounders(a, b),
