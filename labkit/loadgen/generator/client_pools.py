@@ -72,6 +72,8 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
             passes, spec.clients.lifetime_s, in_order=spec.clients.target_session_attrs == "primary"
         )
     slots = transport.create_connections(Target(spec.clients.name, "", spec.clients.connections), hosts)
+    if spec.clients.target_session_attrs != "prefer-standby" and not spec.clients.balancer_conninfo:
+        return [PrimaryClientPool(spec.clients, slots, poller, [target.name for target in spec.targets])]
     return [MultiHostClientPool(spec.clients, slots, poller)]
 
 
@@ -167,3 +169,29 @@ class MultiHostClientPool(NodeConnectionPool):
         self._retry_at_ns[slot] = time.monotonic_ns() + random.randint(*_RETRY_DELAY_NS)
         self.close_connection(slot, by_fd)
         return False
+
+
+class PrimaryClientPool(MultiHostClientPool):
+    """Clients that search for the primary.
+
+    A request that gets no connection is recorded for the last node that was primary, not for the replica that a client
+    happened to try last.
+    """
+
+    def __init__(
+        self, clients: MultiHostClientSpec, slots: Sequence[ConnectionSlot], poller: Poller, nodes: Sequence[str]
+    ) -> None:
+        super().__init__(clients, slots, poller)
+        self._nodes, self._primary_index = nodes, self.index
+
+    def handle_event(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> bool | None:
+        if is_ready := super().handle_event(slot, by_fd):
+            self.index = self._primary_index = slot.node
+            if self.name in self._nodes:
+                self.name = self._nodes[slot.node]
+        return is_ready
+
+    def _on_connect_failure(self, slot: ConnectionSlot, problem: str, by_fd: dict[int, ConnectionSlot]) -> bool:
+        result = super()._on_connect_failure(slot, problem, by_fd)
+        self.index = self._primary_index
+        return result
