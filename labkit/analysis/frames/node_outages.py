@@ -6,33 +6,35 @@ a few requests.
 An outage is therefore detected when the metrics sampler fails to query the node. The outage lasts as long as the gap in
 the node's responses to the load. If requests do not record their node (an HTTP service, k6), the sampler's timestamps
 give the duration.
+
+If a load follows a failover, the old primary's outage ends with the first response of the new primary, which is the
+node under load from then on.
 """
 
 from __future__ import annotations
 
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-import numpy as np
-
+from labkit._internal.names import INSERT
+from labkit.analysis.frames.operation_effects import RECONNECT_NS, list_operation_effects
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.frames.service_periods import MIN_GAP_NS, Gap, Tenure, list_tenures, read_block_service
+from labkit.analysis.summaries.formatting import format_duration
 from labkit.results.schema import LoadBlock, RouteBlock
 from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered, ServerStalled, UserOperation
 from labkit.results.store import Run
 
 _PROBE_TIMEOUT_NS = 2_000_000_000
 """How long the sampler waits for a response. A gap of this length is an outage even if no request failed."""
-_BIN_NS = 10_000_000
-_MIN_GAP_NS = 50_000_000  # A shorter gap between responses is too short for a server restart.
 _ERRORS_OF_LIVE_SERVER = re.compile(
     "permission denied|too many|slots are reserved|authentication|canceling|conflict with recovery"
 )
 _TIMED_OUT = re.compile("no answer within|timeout expired")
-_NODE_OPERATIONS = ("kill", "stop", "freeze", "configure", "partition", "rejoin", "repoint")
-_CLUSTER_OPERATIONS = ("failover", "switchover")
 
 
 @dataclass(frozen=True)
@@ -47,8 +49,13 @@ class NodeOutage:
     down_s: float
     load_s: float
     is_injected: bool  # True if the cause was a recorded operation, such as `node.kill()`
+    successor: str = ""  # the new primary, if the outage ended because the load moved there
+    is_write_load: bool = False
 
     def __str__(self) -> str:
+        if self.successor:
+            stopped, duration = "Writes" if self.is_write_load else "Responses", format_duration(1e3 * self.down_s)
+            return f"{stopped} stopped for {duration} until {self.successor} took over from {self.node}"
         if not self.load_s:
             return f"{self.node} was down during the interleaved turns"
         return f"{self.node} was down for {self.down_s:.1f} s of the {self.load_s:.1f} s of its load"
@@ -65,26 +72,38 @@ class _UnreachableSpan:
     timed_out: bool
 
 
+@dataclass(frozen=True)
+class _Downtime:
+    """The time that one unreachable span took from one block."""
+
+    node: str
+    down_ns: int
+    is_injected: bool
+
+
 @cache_per_run
 def find_outages(run: Run) -> list[NodeOutage]:
     """List the outages of nodes under load, except injected server stalls and the `routing` experiment's faults."""
     loads = [block for block in run.blocks if isinstance(block, LoadBlock)]
     blocks = [block for block in loads if not (isinstance(block, RouteBlock) and block.trouble)]
-    interleaved_nodes = {
-        node for result in run.record.interleaved for arm in result.arms.values() for node in arm.nodes
-    }
-    node_outages = []
-    all_spans = _find_unreachable_spans(run) if blocks else ()
-    for (node, is_injected), spans in group_by(all_spans, lambda s: (s.node, _is_injected_outage(run, s))).items():
-        node_blocks = [block for block in blocks if node in block.nodes]
-        if down_ns := sum(_measure_downtime_ns(run, block, span) for block in node_blocks for span in spans):
-            load_ns = sum(block.to_ns - block.from_ns for block in node_blocks)
-            node_outages.append(NodeOutage(node, min(down_ns, load_ns) / 1e9, load_ns / 1e9, is_injected))
-        elif node in interleaved_nodes and any(
-            _is_between_blocks(blocks, span) and not span.timed_out for span in spans
-        ):
-            node_outages.append(NodeOutage(node, 0.0, 0.0, is_injected))
-    return node_outages
+    spans = list(_find_unreachable_spans(run)) if blocks else []
+    if not spans and not run.events_of(UserOperation):
+        return []
+    outages: list[NodeOutage] = []
+    downtimes: list[_Downtime] = []
+    load_ns = Counter[str]()
+    for block in blocks:
+        for tenure in _list_times_under_load(run, block):
+            load_ns[tenure.node] += tenure.to_ns - tenure.from_ns
+            node_spans = [span for span in spans if span.node == tenure.node]
+            downtimes += filter(None, (_measure_downtime(run, block, tenure, span) for span in node_spans))
+            if tenure.successor and (handover := _measure_handover(run, block, tenure, node_spans)):
+                outages.append(handover)
+    downtimes += _find_downtimes_between_blocks(run, blocks, spans)
+    for (node, is_injected), parts in group_by(downtimes, lambda part: (part.node, part.is_injected)).items():
+        down_ns = min(sum(part.down_ns for part in parts), load_ns[node])
+        outages.append(NodeOutage(node, down_ns / 1e9, load_ns[node] / 1e9 if down_ns else 0.0, is_injected))
+    return outages
 
 
 def describe_unplanned_outages(run: Run) -> list[str]:
@@ -113,38 +132,86 @@ def _find_unreachable_spans(run: Run) -> Iterator[_UnreachableSpan]:
             yield _UnreachableSpan(event.node, earliest_ns, event.t_ns, to_ns, timed_out)
 
 
-def _is_injected_outage(run: Run, span: _UnreachableSpan) -> bool:
+def _list_times_under_load(run: Run, block: LoadBlock) -> list[Tenure]:
+    """List the nodes that should have served a block, each with the time in which it should have."""
+    tenures = list_tenures(run, block)
+    if not tenures:
+        return [Tenure(node, block.from_ns, block.to_ns, block.to_ns) for node in block.nodes]
+    last = tenures[-1]
     for operation in run.events_of(UserOperation):
-        verb, *objects = operation.what.split()
-        can_stop = verb in _CLUSTER_OPERATIONS or (verb in _NODE_OPERATIONS and span.node in objects)
-        if can_stop and operation.at_ns <= span.noticed_ns and span.earliest_ns - _PROBE_TIMEOUT_NS <= operation.t_ns:
-            return True
-    return False
+        if operation.what in ("failover", "switchover") and last.last_response_ns < operation.t_ns < block.to_ns:
+            # The new primary never responded, so the requests do not show which node it is.
+            others = (node.name for node in run.record.nodes if node.name != last.node)
+            return [*tenures, *(Tenure(node, operation.t_ns, operation.t_ns, block.to_ns) for node in others)]
+    return tenures
 
 
-def _is_between_blocks(blocks: Sequence[LoadBlock], span: _UnreachableSpan) -> bool:
-    """Return whether a node was found unreachable while no block was running, at some time after the first block."""
-    during = any(block.from_ns <= span.noticed_ns <= block.to_ns for block in blocks)
-    return not during and span.noticed_ns > blocks[0].to_ns
+def _measure_handover(
+    run: Run, block: LoadBlock, tenure: Tenure, spans: Sequence[_UnreachableSpan]
+) -> NodeOutage | None:
+    """Return the outage from the last response of a primary to the first response of its successor."""
+    gap = Gap(tenure.last_response_ns, tenure.to_ns)
+    span = next((s for s in spans if s.earliest_ns <= gap.to_ns and gap.from_ns < s.to_ns), None)
+    # A switchover can be over before the sampler notices it.
+    noticed_ns = min(span.noticed_ns, gap.to_ns) if span else gap.to_ns
+    is_injected = _is_injected(run, tenure.node, gap.from_ns, noticed_ns)
+    if gap.length_ns < MIN_GAP_NS or not (span or is_injected):
+        return None  # Two primaries are serving the load at the same time.
+    down_s, load_s = gap.length_ns / 1e9, (tenure.to_ns - tenure.from_ns) / 1e9
+    return NodeOutage(tenure.node, down_s, load_s, is_injected, tenure.successor, block.workload == INSERT)
 
 
-def _measure_downtime_ns(run: Run, block: LoadBlock, span: _UnreachableSpan) -> int:
-    """Return how long the node was down during a block; 0 if it kept serving while the sampler could not query it."""
-    from_ns, to_ns = max(block.from_ns, span.earliest_ns), min(block.to_ns, span.to_ns)
-    if from_ns >= to_ns:
-        return 0
+def _measure_downtime(run: Run, block: LoadBlock, tenure: Tenure, span: _UnreachableSpan) -> _Downtime | None:
+    """Return how long a node was down while under load; None if it kept serving although the sampler failed."""
+    from_ns, to_ns = max(tenure.from_ns, span.earliest_ns), min(tenure.to_ns, span.to_ns)
+    is_handover = tenure.successor and span.to_ns > tenure.last_response_ns
+    is_before_promotion = tenure.from_ns > block.from_ns and span.noticed_ns < tenure.from_ns
+    if from_ns >= to_ns or is_handover or is_before_promotion:
+        return None
+    down_since_ns = span.earliest_ns - _PROBE_TIMEOUT_NS
     if block.pools or block.reported is not None:
-        return max(0, to_ns - max(from_ns, (span.earliest_ns + span.noticed_ns) // 2))
-    bins, has_failed, has_served = [np.array([from_ns, to_ns]) // _BIN_NS], False, span.node in block.connections
-    for rows in run.iter_table_batches("ops", ["node", "start_ns", "latency_ns", "outcome"], block.block):
-        node_rows = rows[rows["node"] == span.node]
-        done_ns = (node_rows["start_ns"] + node_rows["latency_ns"]).to_numpy()
-        ok = (node_rows["outcome"] == "ok").to_numpy()
-        in_span = (done_ns >= from_ns) & (done_ns <= to_ns)
-        bins.append(np.unique(done_ns[ok & in_span] // _BIN_NS))
-        has_failed, has_served = has_failed or bool((in_span & ~ok).any()), has_served or bool(ok.any())
-    gap_ns = int(np.diff(np.sort(np.concatenate(bins))).max()) * _BIN_NS
+        down_ns = to_ns - max(from_ns, (span.earliest_ns + span.noticed_ns) // 2)
+        is_injected = _is_injected(run, span.node, down_since_ns, span.noticed_ns)
+        return _Downtime(span.node, down_ns, is_injected) if down_ns > 0 else None
+    service = read_block_service(run, block)
+    gap = service.find_longest_gap(span.node, from_ns, to_ns)
+    should_serve = span.node in {*block.connections, *service.successes} or span.node not in block.nodes
     # Decide whether the node was certainly down, not just slow: the sampler's query failed without a timeout, and
     # either a request failed too or the node stayed unreachable beyond the end of the block.
-    is_certain = not span.timed_out and (has_failed or span.noticed_ns <= block.to_ns < span.to_ns - _PROBE_TIMEOUT_NS)
-    return gap_ns if has_served and gap_ns >= (_MIN_GAP_NS if is_certain else _PROBE_TIMEOUT_NS) else 0
+    outlasts_block = span.noticed_ns <= block.to_ns < span.to_ns - _PROBE_TIMEOUT_NS
+    is_certain = not span.timed_out and (outlasts_block or service.has_failure(span.node, from_ns, to_ns))
+    if not should_serve or gap.length_ns < (MIN_GAP_NS if is_certain else _PROBE_TIMEOUT_NS):
+        return None
+    # A short gap without errors may be the normal pause between two requests, so it does not date the outage.
+    is_dated = gap.length_ns >= _PROBE_TIMEOUT_NS or service.has_failure(span.node, gap.from_ns, gap.to_ns)
+    if is_dated and gap.from_ns > from_ns:
+        down_since_ns = gap.from_ns
+    still_down_ns = block.to_ns if outlasts_block and gap.to_ns >= block.to_ns else 0
+    is_injected = _is_injected(run, span.node, down_since_ns, span.noticed_ns, still_down_ns)
+    return _Downtime(span.node, gap.length_ns, is_injected)
+
+
+def _find_downtimes_between_blocks(
+    run: Run, blocks: Sequence[LoadBlock], spans: Sequence[_UnreachableSpan]
+) -> Iterator[_Downtime]:
+    """Yield a downtime of length 0 for each node that went down during the interleaved turns after a block."""
+    nodes = {node for result in run.record.interleaved for arm in result.arms.values() for node in arm.nodes}
+    for span in spans:
+        in_block = any(block.from_ns <= span.noticed_ns <= block.to_ns for block in blocks)
+        if span.node in nodes and not span.timed_out and not in_block and span.noticed_ns > blocks[0].to_ns:
+            down_since_ns = span.earliest_ns - _PROBE_TIMEOUT_NS
+            yield _Downtime(span.node, 0, _is_injected(run, span.node, down_since_ns, span.noticed_ns))
+
+
+def _is_injected(run: Run, node: str, down_since_ns: int, noticed_ns: int, still_down_ns: int = 0) -> bool:
+    """Return whether an operation can have stopped a node at some time between `down_since_ns` and `noticed_ns`.
+
+    `still_down_ns` is the end of the load, if the node never came back. A restart does not explain such an outage.
+    """
+    return any(
+        effect.stops_nodes
+        and node in effect.nodes
+        and effect.from_ns <= noticed_ns
+        and max(down_since_ns, still_down_ns - RECONNECT_NS) <= effect.to_ns
+        for effect in list_operation_effects(run)
+    )

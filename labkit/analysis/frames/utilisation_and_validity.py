@@ -14,6 +14,7 @@ from labkit.analysis.formatting import format_percent_one_decimal
 from labkit.analysis.frames import interleaved_time_slices, node_outages
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage, split_cpu_usage_by_consumer
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, list_result_blocks
+from labkit.analysis.frames.operation_effects import count_explained_errors
 from labkit.analysis.frames.request_stats import errors, headline
 from labkit.analysis.frames.resource_samples import resources
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
@@ -191,7 +192,7 @@ def validity(run: Run) -> list[str]:
     """List the problems that invalidate the measurement, one sentence each; empty if it is valid.
 
     The problems are: a node outage, missing or damaged files, a wrong response, an error rate above 1 %, and an arm on
-    which a workload got no successful response.
+    which a workload got no successful response. Outages and errors that a recorded operation can cause do not count.
     """
     problems, error_rate_problems = validity_problems(run), find_error_rate_problems(run)
     for row in iter_rows(headline(run)):
@@ -215,17 +216,25 @@ def find_error_rate_problems(run: Run) -> dict[tuple[str, str], str]:
     """Map each (workload, arm) with an error rate above 1 % to the sentence that `validity` reports for it."""
     problems = {}
     for row in iter_rows(headline(run)):
-        if row.requests and (share := row.errors / row.requests) > MAX_ERROR_SHARE:
-            key, percent = (row.workload, row.arm), format_percent_one_decimal(share, signed=False)
-            blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == key]
+        key = row.workload, row.arm
+        blocks = [block for block in list_result_blocks(run) if (block.workload, block.arm) == key]
+        explained = sum((count_explained_errors(run, block) for block in blocks), Counter[str]())
+        errors_left, requests_left = row.errors - explained.total(), row.requests - explained.total()
+        if errors_left > MAX_ERROR_SHARE * requests_left:
+            percent = format_percent_one_decimal(errors_left / requests_left, signed=False)
             problem = f"{percent} of the requests were errors, more than {100 * MAX_ERROR_SHARE:g} %"
-            problems[key] = f"{row.workload}, {row.arm}: {problem}{describe_most_common_error(blocks)}"
+            if explained:
+                problem += f", not counting the {explained.total():,} that operations on the cluster explain"
+            problems[key] = f"{row.workload}, {row.arm}: {problem}{describe_most_common_error(blocks, explained)}"
     return problems
 
 
-def describe_most_common_error(blocks: Sequence[LoadBlock]) -> str:
-    """Return a suffix for a sentence, `; on pg2: …`, that quotes the most common error; empty if none was recorded."""
-    states = sum((Counter(block.sqlstates) for block in blocks), Counter[str]())
+def describe_most_common_error(blocks: Sequence[LoadBlock], ignored: Counter[str] | None = None) -> str:
+    """Return a suffix for a sentence, `; on pg2: …`, that quotes the most common error; empty if none was recorded.
+
+    `ignored` holds the numbers of errors to leave out, by SQLSTATE.
+    """
+    states = sum((Counter(block.sqlstates) for block in blocks), Counter[str]()) - Counter(ignored)
     messages = (
         block.problems[state] for state, _ in states.most_common(1) for block in blocks if state in block.problems
     )

@@ -12,13 +12,13 @@ from labkit.analysis.formatting import (
     build_placeholder_table,
     format_measurement,
 )
-from labkit.analysis.frames.utilisation_and_validity import find_error_rate_problems
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
 
 tabulate_main_metrics = frames.headline
 tabulate_differences = compare.arms
+find_validity_problems = frames.validity
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:
@@ -36,12 +36,6 @@ def tabulate_cluster_operations(run: Run) -> pd.DataFrame:
         {"operation": faults["what"].to_numpy()},
         index=pd.Index(faults["second"].map(format_measurement), name="second"),
     )
-
-
-def find_validity_problems(run: Run) -> list[str]:
-    """List the problems that invalidate the run. Ignore request errors if a fault was injected."""
-    expected = () if frames.faults(run).empty else find_error_rate_problems(run).values()
-    return [problem for problem in frames.validity(run) if problem not in expected]
 
 
 deprecation.support_legacy_names(__name__)

@@ -8,6 +8,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import ChangeChart, Chart
 from labkit.analysis.formatting import arm_label, capitalize_first, format_arm_with_article
+from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
@@ -42,16 +43,19 @@ def _summarize_single_target(run: Run) -> Answer:
     operations = [f"{row.what} at {row.second:.1f} s" for row in iter_rows(frames.faults(run))]
     more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
     operations_text = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
+    rows = [
+        KeyFigure(label=load.workload, measure=measure, value=formatting.finite_or_none(getattr(load, metric)))
+        for metric, (measure, _) in paired_changes.METRIC_LABELS_AND_DIRECTIONS.items()
+    ]
+    if failovers_s := [outage.down_s for outage in find_outages(run) if outage.successor]:
+        rows.append(KeyFigure(label=load.workload, measure="failover outage, ms", value=1e3 * max(failovers_s)))
     return Answer(
         question=f"How does {load.workload} perform on {format_arm_with_article(load.arm)}?",
         says=says if load.requests > load.errors else "No request succeeded.",
         adds=f"{operations_text} {errors_text}".strip(),
         short=f"{load.workload} on {arm_label(load.arm)}: {rate}, p99 {p99}",
         setup=read_load_summary.describe_load(run),
-        rows=tuple(
-            KeyFigure(label=load.workload, measure=measure, value=formatting.finite_or_none(getattr(load, metric)))
-            for metric, (measure, _) in paired_changes.METRIC_LABELS_AND_DIRECTIONS.items()
-        ),
+        rows=tuple(rows),
         # After a cluster operation, such as a kill, omit the warnings that assume a steady state.
         doubts=tuple(caveats.warn_about_busy_generator(run) if operations else caveats.collect_load_warnings(run)),
     )

@@ -1,0 +1,112 @@
+"""When each node served a load, and when a load on the primary moved to a new primary, according to its requests."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from labkit._internal.names import PRIMARY_ONLY
+from labkit.analysis.frames.per_run_cache import cache_per_run
+from labkit.results.schema import LoadBlock
+from labkit.results.store import Run
+
+MIN_GAP_NS = 50_000_000
+"""A shorter gap between responses is too short for a server restart."""
+
+Periods = npt.NDArray[np.int64]
+"""An array with one row per period, (first time, last time), in chronological order and in ns since the run's epoch."""
+_NO_PERIODS: Periods = np.empty((0, 2), np.int64)
+
+
+@dataclass(frozen=True)
+class Gap:
+    """A time in which a node sent no successful response."""
+
+    from_ns: int
+    to_ns: int
+
+    @property
+    def length_ns(self) -> int:
+        return self.to_ns - self.from_ns
+
+
+@dataclass(frozen=True)
+class Tenure:
+    """The time in which a node was the target of a load on the primary.
+
+    A tenure ends with the successor's first successful response, or with the block.
+    """
+
+    node: str
+    from_ns: int
+    last_response_ns: int
+    to_ns: int
+    successor: str = ""
+
+
+@dataclass(frozen=True)
+class BlockService:
+    """The periods in which each node's requests succeeded, and those in which they failed, during one block."""
+
+    successes: dict[str, Periods]
+    failures: dict[str, Periods]
+
+    def find_longest_gap(self, node: str, from_ns: int, to_ns: int) -> Gap:
+        """Return the longest time between `from_ns` and `to_ns` without a successful response from `node`."""
+        periods = self.successes.get(node, _NO_PERIODS).clip(from_ns, to_ns)
+        starts, ends = np.append(from_ns, periods[:, 1]), np.append(periods[:, 0], to_ns)
+        longest = (ends - starts).argmax()
+        return Gap(int(starts[longest]), int(ends[longest]))
+
+    def has_failure(self, node: str, from_ns: int, to_ns: int) -> bool:
+        """Return whether a request to `node` failed between `from_ns` and `to_ns`."""
+        periods = self.failures.get(node, _NO_PERIODS)
+        return bool(((periods[:, 0] <= to_ns) & (periods[:, 1] >= from_ns)).any())
+
+
+def read_block_service(run: Run, block: LoadBlock) -> BlockService:
+    """Condense the response times of a block into periods. Each block of a finished run is read only once."""
+    cache = _get_service_cache(run)
+    if block.block not in cache:
+        batches = {ok: defaultdict[str, list[Periods]](list) for ok in (True, False)}
+        for rows in run.iter_table_batches("ops", ["node", "start_ns", "latency_ns", "outcome"], block.block):
+            done_ns = rows["start_ns"] + rows["latency_ns"]
+            for (node, ok), times in done_ns.groupby([rows["node"], rows["outcome"] == "ok"], observed=True):
+                batches[bool(ok)][str(node)].append(_merge_periods(np.column_stack([times, times])))
+        successes, failures = (
+            {node: _merge_periods(np.concatenate(parts)) for node, parts in batches[ok].items()} for ok in (True, False)
+        )
+        cache[block.block] = BlockService(successes, failures)
+    return cache[block.block]
+
+
+@cache_per_run
+def _get_service_cache(run: Run) -> dict[int, BlockService]:
+    del run
+    return {}
+
+
+def _merge_periods(periods: Periods) -> Periods:
+    """Sort periods, and join those that overlap or are less than `MIN_GAP_NS` apart."""
+    ordered = periods[periods[:, 0].argsort()]
+    starts, ends = ordered[:, 0], np.maximum.accumulate(ordered[:, 1])
+    is_gap = starts[1:] - ends[:-1] >= MIN_GAP_NS
+    return np.column_stack([starts[np.append(True, is_gap)], ends[np.append(is_gap, True)]])
+
+
+def list_tenures(run: Run, block: LoadBlock) -> list[Tenure]:
+    """List the nodes that served a load test on the primary, in chronological order; empty for any other load."""
+    is_on_primary = run.experiment == "load-test" and block.arm == PRIMARY_ONLY and len(block.nodes) == 1
+    if not is_on_primary or not run.has_table("ops", block.block):
+        return []
+    successes = read_block_service(run, block).successes
+    tenures, node, from_ns, last_ns = [], block.nodes[0], block.from_ns, block.from_ns
+    for first_ns, end_ns, responder in sorted((*period, n) for n in successes for period in successes[n].tolist()):
+        if responder != node:
+            tenures.append(Tenure(node, from_ns, min(last_ns, first_ns), first_ns, responder))
+            node, from_ns = responder, first_ns
+        last_ns = max(last_ns, end_ns)
+    return [*tenures, Tenure(node, from_ns, last_ns, max(from_ns, block.to_ns))]
