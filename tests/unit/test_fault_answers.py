@@ -83,12 +83,12 @@ def test_one_trial_has_no_median() -> None:
     assert (row["outage p50, ms"], row["p99, ms"], row["longest, ms"]) == ("–", "–", "70")
 
 
-def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings() -> None:
+def test_trials_with_cpu_interference_count_for_data_loss_and_outage_but_not_for_commit_latency() -> None:
     slow = BUSY | LOSES | {"rto_ms": 900.0, "commit_p50_ms": 55.0}
     run = matrix({"rto_ms": 70.0}, slow)
     assert "lost rows in 1 of 2" in run.answer.says
-    assert durability.tabulate_outages(run).iloc[0][["timed", "longest, ms"]].tolist() == ["1", "70"]
-    assert durability.tabulate_outages(matrix(slow))["longest, ms"].tolist() == ["–"]
+    assert durability.tabulate_outages(run).iloc[0][["timed", "longest, ms"]].tolist() == ["2", "900"]
+    assert durability.tabulate_results(run)["longest, ms"].tolist() == ["900"]
     assert "55 ms" not in answer_text(matrix(slow))
 
 

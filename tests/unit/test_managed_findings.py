@@ -14,6 +14,7 @@ from fix_runs import MakeRun
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+import labkit
 from labkit.analysis.summaries import plain_text
 from labkit.experiments.managed_failover import figures, findings, summary, tables
 from labkit.results.schema import ManagedFailoverBlock, PhaseReached, ReportedPrimaryPeriod, SkippedCase
@@ -93,18 +94,25 @@ def test_outage_is_unknown_without_a_write_before_the_fault(managed_run: MakeRun
     assert set(tables.tabulate_failover_phases(run).iloc[0]) == {"–"}
 
 
-def test_trials_with_cpu_interference_count_for_data_loss_but_not_for_timings(managed_run: MakeRun) -> None:
+def test_summary_tables_charts_and_thresholds_give_one_outage(managed_run: MakeRun) -> None:
+    """The writers' delay and a disturbed trial count everywhere. The other replication mode is kept apart."""
     busy = a_host_cpu(others=1.0, generator=0.0, idle=0.0)
-    run = managed_run([a_managed(20.0, host_cpu=busy), a_managed(22.0, **lost(1)), a_managed(22.0, host_cpu=busy)])
+    trials = [a_managed(12.0, host_cpu=busy, claims=takes_writes(pg2=7)), a_managed(3.0, mode="async")]
+    run = managed_run(trials)
     assert run.answer.short_warning == "shared CPU"
-    assert outages(run) == {"Patroni": 22.0}
-    assert "lost in 1 of 3 trials" in run.answer.adds
-    assert tables.tabulate_outages(run)["timed"].tolist() == ["1"]
-    all_busy = managed_run([a_managed(20.0, host_cpu=busy)])
-    assert tables.tabulate_outages(all_busy)["outage median, s"].tolist() == ["disturbed"]
-    assert "unknown" in all_busy.answer.says
-    assert outages(all_busy) == {"Patroni": None}
-    alive = [a_managed(0.1, **preset, fault="agent-killed", host_cpu=busy) for preset in (SLOW, FAST)]
+    assert "12 s (Patroni)" in run.answer.says
+    assert outages(run) == {"Patroni": 12.0}
+    assert "12 s" in picture_html(run)
+    for table in (findings.tabulate_results(run), tables.tabulate_outages(run)):
+        assert table["outage median, s"].tolist() == table["longest, s"].tolist() == ["12", "3"]
+    sheet = figures.plot_outages(findings.tabulate_managed_trials(run), findings.summarize_by_manager_and_fault(run))
+    assert [text.get_text() for text in sheet.axes[0].texts] == ["3 s", "12 s"]
+    assert labkit.expect(run, "ANY 1: outage < 12.1 s")
+    assert not labkit.expect(run, "ANY 1: outage < 11.9 s")
+
+
+def test_outage_is_unknown_if_no_trial_acknowledged_a_row(managed_run: MakeRun) -> None:
+    alive = [a_managed(None, **preset, fault="agent-killed", last_before_ns=None) for preset in (SLOW, FAST)]
     unknown = managed_run(alive, BOTH)
     assert set(tables.tabulate_failover_phases(unknown).iloc[0]) == {"–"}
     assert (
@@ -186,7 +194,7 @@ def takes_writes(**after_s: float) -> list[ReportedPrimaryPeriod]:
     ]
 
 
-def test_writer_timeout_is_not_counted_in_the_outage_of_the_manager(managed_run: MakeRun) -> None:
+def test_writer_timeout_counts_in_the_outage_but_not_in_the_ranking_of_managers(managed_run: MakeRun) -> None:
     quick = timed(FAST, *[10] * 6, claims=takes_writes(pg2=6))
     slow = timed(SLOW, *[10] * 6, claims=takes_writes(pg2=9))
     run = managed_run([*slow, *quick], [watched(**SLOW), watched(**FAST, promises={"node-killed": (5, 7)})])
@@ -197,9 +205,9 @@ def test_writer_timeout_is_not_counted_in_the_outage_of_the_manager(managed_run:
         "none",
     ]
     assert tables.tabulate_recommendations(run)["take"]["Shortest outage"] == "Patroni fastest"
-    assert outages(run) == {"Patroni fastest": 6.0, "Patroni default": 9.0}
-    assert "6 s (Patroni fastest), 9 s (Patroni default)" in run.answer.says
-    assert "up to 4 s more" in run.answer.main_warning
+    assert outages(run) == {"Patroni fastest": 10.0, "Patroni default": 10.0}
+    assert "10 s (Patroni fastest)" in run.answer.says
+    assert "up to 4 s" in run.answer.main_warning
 
 
 def test_summary_mentions_an_outage_that_occurred_in_only_some_trials(managed_run: MakeRun) -> None:

@@ -22,7 +22,7 @@ _YES, _NO = "yes", "no"
 def _list_measured_outages(run: Run) -> list[Any]:
     """Return the results with a measured outage, with the lesson's example (Patroni, node-killed, ANY 1) first."""
     results = summarize_by_manager_and_fault(run)
-    rows = [row for row in iter_rows(results) if row.timed and math.isfinite(row.net_p50_ms)]
+    rows = [row for row in iter_rows(results) if row.timed and math.isfinite(row.rto_p50_ms)]
     return sorted(rows, key=lambda row: (row.manager != "patroni", row.fault != "node-killed", row.mode != "ANY 1"))
 
 
@@ -37,7 +37,7 @@ def _explain_missing_outage(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(None, "No manager was tried. `labkit doctor` says how to install one.")
     if managers["timed"].any():
         return MeasuredAnswer(None, "Writes did not resume.")
-    return MeasuredAnswer(None, "Other programs disturbed every trial of a manager, so none was timed.")
+    return MeasuredAnswer(None, "No trial of a manager acknowledged a row before the fault, so none was timed.")
 
 
 def _answer_outage_duration(run: Run) -> MeasuredAnswer:
@@ -47,8 +47,8 @@ def _answer_outage_duration(run: Run) -> MeasuredAnswer:
     text = f"Measured with {_format_manager_label(row)} after `{row.fault}`, in {format_quantity(row.timed, 'trial')}."
     for builtin in rows:
         if (builtin.manager, builtin.fault, builtin.mode) == (BUILTIN_MANAGER, row.fault, row.mode):
-            text += f" The built-in failover, which waits for no lease, took {format_duration(builtin.net_p50_ms)}."
-    return MeasuredAnswer(row.net_p50_ms / 1e3, text)
+            text += f" The built-in failover, which waits for no lease, took {format_duration(builtin.rto_p50_ms)}."
+    return MeasuredAnswer(row.rto_p50_ms / 1e3, text)
 
 
 def _answer_longest_failover_phase(run: Run) -> MeasuredAnswer:

@@ -69,23 +69,18 @@ def tabulate_results(run: Run) -> pd.DataFrame:
 
 
 def tabulate_outages(run: Run) -> pd.DataFrame:
-    """Tabulate outages by fault and by sync or async commit, skipping trials in which other programs used the CPU."""
-    all_trials, undisturbed_blocks = (
-        tabulate_durability_trials(run),
-        set(select_trials_without_cpu_interference(run)["block"]),
-    )
-    rows = {}
+    """Tabulate outages by fault and by sync or async commit."""
+    all_trials, rows = tabulate_durability_trials(run), {}
     all_trials = all_trials.assign(waited=is_synchronous(all_trials))
     for (fault, waited), group in all_trials.groupby(["fault", "waited"], sort=False):
-        timed = group[group["block"].isin(undisturbed_blocks)]
-        rto = timed["rto_ms"].dropna().astype(float)
+        rto = group["rto_ms"].dropna().astype(float)
         rows[fault, WAITING_LABELS[bool(waited)]] = {
             "trials": f"{len(group)}",
             "timed": f"{len(rto)}",
             "outage p50, ms": format_measurement(percentile(rto, 50)) if len(rto) > 1 else UNKNOWN,
             "p99, ms": format_measurement(percentile(rto, 99)) if len(rto) >= _MIN_TRIALS_FOR_P99 else UNKNOWN,
             "longest, ms": format_measurement(float(rto.max())),
-            "a whole trial, p50, s": format_measurement(percentile(timed["took_s"].dropna(), 50)),
+            "a whole trial, p50, s": format_measurement(percentile(group["took_s"].dropna(), 50)),
         }
     return TextTable(pd.DataFrame.from_dict(rows, orient="index"))
 

@@ -35,6 +35,9 @@ def summarize_run(run: Run) -> Answer:
     loss_sentence, loss_phrase = _describe_loss(audited)
     outage = formatting.format_duration(trial.rto_ms)
     has_outage = trial.rto_ms is not None
+    no_outage = (
+        "How long writes stopped was not measured." if trial.last_before_ns is None else "Writes did not resume."
+    )
     # Include synchronous_commit: `ANY 1` alone would suggest durability that `local` and `off` do not provide.
     setting = trial.mode if trial.level == "on" else f"{trial.mode}/{trial.level}"
     phase_times = ", ".join(
@@ -49,7 +52,7 @@ def summarize_run(run: Run) -> Answer:
     return Answer(
         question=QUESTION,
         says=loss_sentence,
-        adds=f"Writes stopped for {outage}." if has_outage else "How long writes stopped was not measured.",
+        adds=f"Writes stopped for {outage}." if has_outage else no_outage,
         short=f"{setting}: {loss_phrase}" + f", {outage} without writes" * has_outage,
         setup=f"{trial.mode}, synchronous_commit = {trial.level}, {trial.fault}",
         rows=rows,

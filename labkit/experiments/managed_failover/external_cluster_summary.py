@@ -1,7 +1,6 @@
 """The summary of a run on the user's own cluster, with their `fault_command` or their proxy (`through`).
 
-Unlike the standard summary, it includes in the outage the time that writers need to find the new primary, and it
-recommends no manager.
+Unlike the standard summary, it recommends no manager.
 """
 
 from __future__ import annotations
@@ -51,24 +50,14 @@ def adapt_summary_to_external_cluster(run: Run, general_summary: Answer) -> Answ
         says=heading,
         short=f"no writes for {outage}" if math.isfinite(result.rto_p50_ms) else "outage unknown",
         setup=f"{result.mode}/{result.level}" + f", through {through}" * bool(through),
-        rows=[
-            row.with_changes(label="your cluster", **_get_median_outage_with_ci(result)) for row in general_summary.rows
-        ],
+        rows=[row.with_changes(label="your cluster") for row in general_summary.rows],
         doubts=[
             *_build_summary_warnings(run, result),
             *(warning for warning in general_summary.doubts if warning.tag in ("no end", "no writes")),
         ],
         next=(lost, split_brain, _build_longest_outage_follow_up(result)),
-        notes=[f"Times exclude the {format_quantity(result.disturbed, 'trial')} that other programs disturbed."]
-        * bool(result.disturbed),
+        notes=(),
     )
-
-
-def _get_median_outage_with_ci(result: Any) -> dict[str, float | None]:
-    value, low, high = (
-        formatting.finite_or_none(ms / 1e3) for ms in (result.rto_p50_ms, result.rto_low_ms, result.rto_high_ms)
-    )
-    return {"value": value, "low": None if high is None else low, "high": high}
 
 
 def _build_summary_warnings(run: Run, result: Any) -> list[Caveat]:
@@ -112,7 +101,7 @@ def _build_longest_outage_follow_up(result: Any) -> FollowUp:
 def build_outage_per_trial_chart(run: Run) -> Chart | None:
     """Chart each trial's outage, shortest first. If there are many trials, show an evenly spaced selection."""
     all_trials = tabulate_managed_trials(run)
-    is_timed = ~all_trials["disturbed"] & np.isfinite(all_trials["rto_ms"])
+    is_timed = np.isfinite(all_trials["rto_ms"])
     timed = list(iter_rows(all_trials[is_timed].sort_values("rto_ms")))
     if not timed:
         return None

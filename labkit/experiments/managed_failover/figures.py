@@ -50,15 +50,19 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
     left it running but still stopped writes.
 
     Bars are median outages, split into the phases that the manager logged. Dots are single trials, and brackets show
-    the range that the manager's documentation predicts. Trials in which the manager restarted the old primary get their
-    own bars. labkit's built-in failover is last.
+    the range that the manager's documentation predicts. Each replication mode gets its own bars, and so do the trials
+    in which the manager restarted the old primary. labkit's built-in failover is last.
     """
     shown = cells[(cells["fatal"] == fatal) & cells["stopped"] & (cells["timed"] > 0)]
-    timed = trials[~trials["disturbed"] & trials["rto_ms"].notna()]
+    timed = trials[trials["rto_ms"].notna()]
     timed = shown[["arm", "fault", "mode", "level"]].merge(timed)
     timed["note"] = np.where(timed["restarted"], [f" ({outcome})" for outcome in classify_recovery_actions(timed)], "")
+    timed["setting"] = [f", {row.mode}/{row.level}" for row in iter_rows(timed)]
+    if timed["setting"].nunique() == 1:
+        timed["setting"] = ""
+    bar_keys = ["arm", "setting", "note"]
     panels = {
-        str(fault): sorted((lane for _, lane in group.groupby(["arm", "note"], sort=False)), key=_rank_by_median_outage)
+        str(fault): sorted((lane for _, lane in group.groupby(bar_keys, sort=False)), key=_rank_by_median_outage)
         for fault, group in timed.groupby("fault", sort=False)
     }
     if not panels:
@@ -96,8 +100,7 @@ def _format_arm_label(row: Any) -> str:
 
 
 def _rank_by_median_outage(trials: pd.DataFrame) -> tuple[bool, float]:
-    net_ms = trials["rto_ms"] - trials["client_ms"].fillna(0)
-    return trials["manager"].iloc[0] == BUILTIN_MANAGER, float(net_ms.median())
+    return trials["manager"].iloc[0] == BUILTIN_MANAGER, float(trials["rto_ms"].median())
 
 
 def _compute_axis_end_s(timed: pd.DataFrame) -> float:
@@ -122,7 +125,7 @@ def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
         label_x_s = end_s if (~ended).any() else float(rto_s.max())
         text = format_seconds_with_unit(float(np.median(rto_s)) * 1e3) + trials["note"].iloc[0]
         _draw_bar_label(ax, text, label_x_s, position, gap_pt=5)
-    ax.set_yticks(range(len(arms)), [_format_arm_label(trials.iloc[0]) for trials in arms])
+    ax.set_yticks(range(len(arms)), [_format_arm_label(trials.iloc[0]) + trials["setting"].iloc[0] for trials in arms])
     ax.set_ylim(len(arms) - 0.4, -0.6)
     ax.grid(visible=False, axis="y")
 
@@ -146,9 +149,9 @@ def _compute_phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
 
 def _draw_documented_outage_bounds(ax: Axes, arms: list[pd.DataFrame], cells: pd.DataFrame, end_s: float) -> None:
     """Mark the outage range that each manager's documentation predicts: a bracket, or an arrow if it is too long."""
-    positions = {trials["arm"].iloc[0]: position for position, trials in enumerate(arms)}
-    for row in iter_rows(cells[cells["promised_high_s"].notna()].drop_duplicates("arm")):
-        y = positions[row.arm] + 0.4
+    positions = {tuple(trials[["arm", "mode", "level"]].iloc[0]): position for position, trials in enumerate(arms)}
+    for row in iter_rows(cells[cells["promised_high_s"].notna()]):
+        y = positions[row.arm, row.mode, row.level] + 0.4
         low, high = row.promised_low_s, row.promised_high_s
         ax.plot([low], [y], "|", color=BLACK, markersize=5)
         if high > end_s * 1.2:
@@ -158,10 +161,11 @@ def _draw_documented_outage_bounds(ax: Axes, arms: list[pd.DataFrame], cells: pd
 
 
 def plot_failover_tradeoffs(arms: pd.DataFrame) -> FigureWithAltText:
-    """Plot three results per manager and preset: the outage, and the shares of needless failovers and lossy trials.
+    """Plot three results per manager and preset: failover time, and the shares of needless and lossy failovers.
 
+    The failover time is the outage without the time that writers need to find the new primary.
     A failover is needless if the old primary could still serve. A trial is lossy if it lost acknowledged rows. Pass
-    `findings.summarize_by_manager_preset(run)` as `arms`. The shortest outage is at the top.
+    `findings.summarize_by_manager_preset(run)` as `arms`. The shortest failover time is at the top.
     """
     is_builtin = arms["manager"] == BUILTIN_MANAGER
     ordered = arms.assign(is_builtin=is_builtin).sort_values(["is_builtin", "net_p50_ms"], ignore_index=True)
@@ -169,7 +173,7 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> FigureWithAltText:
     with new_figure(_ROW_HEIGHT_IN * len(ordered) + 1.35) as sheet:
         outage_ax, needless_ax, loss_ax = sheet.subplots(1, 3, sharey=True, width_ratios=[1.1, 1, 1])
         for position, row in enumerate(iter_rows(ordered)):
-            _draw_median_outage(outage_ax, position, row)
+            _draw_median_failover_time(outage_ax, position, row)
             _draw_proportion_bar(needless_ax, position, row.false_failovers, row.watched_over, GREY)
             if row.judged:
                 _draw_proportion_bar(loss_ax, position - 0.2, row.losing, row.judged, async_colour, 0.36)
@@ -180,7 +184,7 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> FigureWithAltText:
         outage_ax.set_xlim(0, None)
         if not np.isfinite(ordered["net_p50_ms"]).any():
             outage_ax.set_xticks([])
-        titles = {outage_ax: "median\noutage, s", needless_ax: "needless\nfailover", loss_ax: "lost rows"}
+        titles = {outage_ax: "median failover\ntime, s", needless_ax: "needless\nfailover", loss_ax: "lost rows"}
         for ax, title in titles.items():
             ax.set_title(title, loc="left")
             ax.grid(visible=False, axis="y")
@@ -190,11 +194,11 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> FigureWithAltText:
         colours = {"commits waited for no replica": async_colour, "for a replica": sync_colour}
         handles = [Patch(color=colour, label=label) for label, colour in colours.items()]
         sheet.legend(handles=handles, loc="outside lower right", ncols=2, handlelength=1.0)
-    sheet.alt = "Median outage, needless failovers and trials that lost rows, by manager and preset"
+    sheet.alt = "Median failover time, needless failovers and trials that lost rows, by manager and preset"
     return sheet
 
 
-def _draw_median_outage(ax: Axes, position: int, row: Any) -> None:
+def _draw_median_failover_time(ax: Axes, position: int, row: Any) -> None:
     if np.isfinite(row.net_p50_ms):
         ax.barh(position, row.net_p50_ms / 1e3, 0.62, color=BLUE)
     label_x_s = row.net_p50_ms / 1e3 if np.isfinite(row.net_p50_ms) else 0

@@ -77,7 +77,7 @@ def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
 
     Trial counts:
         disturbed: trials in which other programs competed for the CPU.
-        timed: trials with a measured outage and without competition for the CPU.
+        timed: trials with a measured outage, disturbed or not. Thresholds judge the same trials.
         endless: timed trials in which writes never resumed.
         divided: trials in which two nodes acknowledged rows at the same time (split brain).
         claimed_by_two / claims: trials in which two nodes reported themselves as primary at once / trials with data on
@@ -92,10 +92,10 @@ def summarize_by_manager_and_fault(run: Run) -> pd.DataFrame:
         rto_p50_ms, rto_min_ms, rto_max_ms: the median, shortest and longest outage.
         rto_low_ms, rto_high_ms: the median's 95 % confidence interval, NaN with fewer than six trials.
         client_ms: the median time that writers needed to find the new primary.
-        net_p50_ms, net_low_ms, net_high_ms, net_min_ms, net_max_ms: like rto_…, but without the time to find the new
-            primary. If writers used a proxy (`through`), that time is included, because the proxy is under test.
+        net_p50_ms, net_low_ms, net_high_ms, net_min_ms, net_max_ms: the failover time, which is the outage without the
+            time to find the new primary. With a proxy (`through`), that time is included, as the proxy is under test.
         promised_low_s, promised_high_s: the outage range that the manager documents, NaN if there is none.
-        shorter, longer: the numbers of trials whose outage (as in net_…) was below and above the documented range.
+        shorter, longer: the numbers of trials whose failover time was below and above the documented range.
 
     Median times since the fault, NaN if unknown. If some trials failed over without a restart, only those are used:
         silent_ms: writes stopped.
@@ -139,7 +139,7 @@ def _compute_trial_counts(group: pd.DataFrame) -> dict[str, Any]:
 
 def _compute_timing_columns(group: pd.DataFrame, managers: dict[tuple[str, str], ManagerPreset]) -> dict[str, Any]:
     declaration = managers.get((group["manager"].iloc[0], group["preset"].iloc[0]))
-    timed = group[~group["disturbed"] & group["rto_ms"].notna()]
+    timed = group[group["rto_ms"].notna()]
     rto = timed["rto_ms"].to_numpy(dtype=float)
     documented_ranges = declaration.promises if declaration else {}
     documented_min_s, documented_max_s = documented_ranges.get(str(group["fault"].iloc[0]), (np.nan, np.nan))
@@ -173,7 +173,7 @@ def summarize_by_manager_preset(run: Run) -> pd.DataFrame:
     Columns:
         manager, arm: the manager, and the display name of the manager and preset.
         fault, mode, level: the worst case, which is the fault, replication mode and synchronous_commit level with the
-            longest median outage (net_p50_ms). To keep the comparison fair, only faults that take the primary down and
+            longest median failover time (net_p50_ms). For a fair comparison, only faults that take the primary down and
             that were tested with every manager and preset are considered.
         timed, rto_p50_ms, rto_low_ms, rto_high_ms, net_p50_ms, net_low_ms, net_high_ms: the outage in that worst case,
             as in `summarize_by_manager_and_fault`. If the managers share no fatal fault, all are "", 0 or NaN.
@@ -242,14 +242,13 @@ def summarize_primary_restarts(run: Run) -> pd.DataFrame:
         outcome: what the manager did, such as `restart` or `promotion`. Each outcome has its own row.
         trials, judged, losing: the number of all trials, of those with a conclusive audit, and of those that lost rows.
         lost_max: the most rows lost in one trial.
-        rto_min_ms, rto_max_ms: the shortest and longest outage of the trials that no other program disturbed.
+        rto_min_ms, rto_max_ms: the shortest and longest outage.
     """
     all_trials = tabulate_managed_trials(run)
     all_trials = all_trials.assign(
         outcome=classify_recovery_actions(all_trials),
         judged=all_trials["verdict"] != "unknown",
         losing=all_trials["lost"] > 0,
-        rto_ms=all_trials["rto_ms"].mask(all_trials["disturbed"]),
     )
     with_restarts = all_trials[all_trials.groupby(["arm", "fault"])["restarted"].transform("any")]
     return with_restarts.groupby(["arm", "fault", "outcome"], as_index=False).agg(
@@ -320,8 +319,8 @@ def format_outage(ms: float) -> str:
 
 
 def format_median_outage(row: Any) -> str:
-    """Format a row's median outage in seconds, or as `disturbed` if other programs took CPU from all its trials."""
-    return "disturbed" if row.disturbed == row.trials else format_seconds(row.rto_p50_ms)
+    """Format a row's median outage in seconds."""
+    return format_seconds(row.rto_p50_ms)
 
 
 def format_count_of_total(hits: int, total: int) -> str:
@@ -369,18 +368,18 @@ def recommend_managers(arms: pd.DataFrame) -> list[ManagerRecommendation]:
 
 
 def _recommend_fastest(candidates: pd.DataFrame) -> list[ManagerRecommendation]:
-    """Recommend the managers and presets with the shortest outage, judging each by its own worst fault."""
+    """Recommend the managers and presets with the shortest failover time, judging each by its own worst fault."""
     timed = list(iter_rows(candidates[candidates["timed"] > 0].sort_values("net_p50_ms", kind="stable")))
     if len(timed) < 2:
         return []
     best, worst = timed[0], timed[-1]
     tied = [row for row in timed if not best.net_high_ms < row.net_low_ms]
     evidence = (
-        f"median outage after its worst fault: {format_seconds_with_unit(best.net_p50_ms)} with {best.arm} "
+        f"median failover time after its worst fault: {format_seconds_with_unit(best.net_p50_ms)} with {best.arm} "
         f"({best.fault}), {format_seconds_with_unit(worst.net_p50_ms)} with {worst.arm} ({worst.fault})"
     )
     if any(row.rto_p50_ms - row.net_p50_ms >= _NOTABLE_DELAY_MS for row in (best, worst)):
-        evidence += ", without the time that writers took to find the new primary"
+        evidence += "; the outage also includes the time that writers took to find the new primary"
     return [ManagerRecommendation(SHORTEST_OUTAGE_GOAL, _name_best_arms(tied, timed, candidates), evidence)]
 
 

@@ -1,7 +1,7 @@
 """The summary of a `managed-failover` run: how long writes stop with each manager, and which rows are lost.
 
-Managers are compared by the time until a primary accepts writes again, which excludes the time that writers need to
-find it. The built-in failover is listed last, as a lower bound.
+Every outage here is `rto_ms`, as in the tables and in thresholds. Only the ranking of managers uses the failover time,
+which excludes the time that writers need to find the new primary. The built-in failover is last, as a lower bound.
 """
 
 from __future__ import annotations
@@ -47,10 +47,7 @@ _MAX_NAMED_ARMS, _MAX_ROWS = 3, 6
 
 
 def summarize_run(run: Run) -> Answer:
-    """Summarize the outage and the lost rows for the fault and replication mode that cover the most managers.
-
-    Lost rows are counted in all trials. Outage times exclude the trials in which other programs competed for the CPU.
-    """
+    """Summarize the outage and the lost rows for the fault and replication mode that cover the most managers."""
     results = _apply_display_names(run, summarize_by_manager_and_fault(run))
     shown = _select_rows_of_main_fault(results)[0]
     first, managers = shown.iloc[0], _exclude_builtin_failover(shown)
@@ -120,7 +117,7 @@ def _select_rows_of_main_fault(results: pd.DataFrame) -> list[pd.DataFrame]:
         )
         return timed, len(managers) > 0, *map(int, tie_breakers)
 
-    ordered = results.assign(is_builtin=is_builtin).sort_values(["is_builtin", "net_p50_ms"], kind="stable")
+    ordered = results.assign(is_builtin=is_builtin).sort_values(["is_builtin", "rto_p50_ms"], kind="stable")
     groups = [group for _, group in ordered.groupby(["fault", "mode", "level"])]
     groups.sort(key=rank_fault_and_mode, reverse=True)
     return [group for group in groups if group["fault"].iloc[0] == groups[0]["fault"].iloc[0]]
@@ -136,13 +133,13 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
         longest = float(timed["rto_max_ms"].max())
         continued = "writes mostly continued" if longest > _MAX_PAUSE_MS else "writes continued"
         return continued + f" (longest stop: {format_outage(longest)})" * (longest > _MAX_PAUSE_MS), continued
-    ended, endless = timed[np.isfinite(timed["net_p50_ms"])], timed[np.isinf(timed["net_p50_ms"])]
+    ended, endless = timed[np.isfinite(timed["rto_p50_ms"])], timed[np.isinf(timed["rto_p50_ms"])]
     clauses, phrases = [], []
     if len(ended):
         groups = _group_by_display_name(run, ended)
-        outages = (f"{_format_duration_range(group['net_p50_ms'])} ({name})" for name, group in groups)
+        outages = (f"{_format_duration_range(group['rto_p50_ms'])} ({name})" for name, group in groups)
         clauses.append(f"stopped for {', '.join(outages)}")
-        phrases.append(f"no writes for {_format_duration_range(pd.concat(group for _, group in groups)['net_p50_ms'])}")
+        phrases.append(f"no writes for {_format_duration_range(pd.concat(group for _, group in groups)['rto_p50_ms'])}")
     if len(endless):
         no_recovery = f"did not {'always ' * bool((endless['endless'] < endless['timed']).any())}come back"
         clauses.append(f"{no_recovery} with {', '.join(endless['arm'])}")
@@ -199,8 +196,10 @@ def _format_arm_label(row: Any) -> str:
 
 
 def _build_outage_row(row: Any) -> KeyFigure:
-    value, low, high = (formatting.finite_or_none(ms / 1e3) for ms in (row.net_p50_ms, row.net_low_ms, row.net_high_ms))
+    value, low, high = (formatting.finite_or_none(ms / 1e3) for ms in (row.rto_p50_ms, row.rto_low_ms, row.rto_high_ms))
     remarks = [f"{row.timed} of {format_quantity(row.trials, 'trial')} timed"]
+    if row.timed > 1 and math.isfinite(row.rto_max_ms):
+        remarks.append(f"longest {format_outage(row.rto_max_ms)}")
     remarks += [f"{row.endless} without an end"] * bool(row.endless)
     remarks += [f"{row.losing} with lost rows"] * bool(row.losing)
     low = None if high is None else low
@@ -222,9 +221,9 @@ def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
         warnings.append(Caveat(phrase=phrase, tag="with timeouts"))
     if (timed["client_ms"] >= _CLIENT_DELAY_MS).any():
         delay = formatting.format_duration(float(timed["client_ms"].max()))
-        phrase = f"Writers needed up to {delay} more to find the new primary: these times exclude that"
+        phrase = f"These times include up to {delay} that writers needed to find the new primary"
         warnings.append(Caveat(phrase=phrase, tag="writers later"))
-    if timed["net_low_ms"].isna().any():
+    if timed["rto_low_ms"].isna().any():
         trial_count = format_quantity(int(timed["timed"].min()), "timed trial")
         phrase = f"Only {trial_count} per manager: a confidence interval needs 6"
         warnings.append(Caveat(phrase=phrase, tag="few trials"))
@@ -295,22 +294,20 @@ def _build_fastest_manager_follow_up(run: Run) -> FollowUp:
     if fastest[0].recommended == INCONCLUSIVE:
         timed = _exclude_builtin_failover(all_arms[all_arms["timed"] > 0])
         extremes = timed.sort_values("net_p50_ms").iloc[[0, -1]]
-        outage_range = " to ".join(f"{format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(extremes))
+        time_range = " to ".join(f"{format_outage(row.net_p50_ms)} ({row.arm})" for row in iter_rows(extremes))
         lacks_intervals = timed["net_low_ms"].isna().any()
         reason = "there are too few trials to rank them" if lacks_intervals else "their confidence intervals overlap"
-        text = f"No clear winner: {reason}. Their worst faults stopped writes for {outage_range}."
+        text = f"No clear winner: {reason}. After their worst faults, the failover took {time_range}."
     return FollowUp(question=question, answer=text, section="Which one to choose?")
 
 
 def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -> list[str]:
     notes = []
-    if disturbed := int(results["disturbed"].sum()):
-        notes.append(f"Times exclude the {format_quantity(disturbed, 'trial')} that other programs disturbed.")
     # Add a note if writers were slow to find the new primary. Skip the note if they were slow after the fault that the
     # summary reports (`shown`), because a warning already covers that case.
     if results["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS:
         delay = formatting.format_duration(float(results["client_ms"].max()))
-        notes.append(f"Writers found the new primary up to {delay} later (a median). The times here exclude that.")
+        notes.append(f"Writers found the new primary up to {delay} later (a median). The outages include that.")
     could_serve = results[results["able"]]
     if needless := int(could_serve["false_failovers"].sum()):
         trial_count = format_quantity(int(could_serve["watched_over"].sum()), "trial")
@@ -333,7 +330,7 @@ def build_summary_chart(run: Run) -> Chart | None:
         return external_cluster_summary.build_outage_per_trial_chart(run)
     results = _apply_display_names(run, summarize_by_manager_and_fault(run))
     panels = [list(iter_rows(panel)) for panel in _select_rows_of_main_fault(results)[:2]]
-    times = [ms for rows in panels for row in rows for ms in (row.net_p50_ms, row.net_high_ms) if np.isfinite(ms)]
+    times = [ms for rows in panels for row in rows for ms in (row.rto_p50_ms, row.rto_high_ms) if np.isfinite(ms)]
     if not times:
         return None
     return SideBySideCharts([_build_outage_bar_chart(rows, max(times), _find_shared_preset(run)) for rows in panels])
@@ -343,34 +340,38 @@ def _build_outage_bar_chart(rows: Sequence[Any], axis_max_ms: float, preset: str
     # Split the bars into detection and promotion only if every trial was a failover with a logged detection time.
     # A trial in which the manager restarted the old primary has different phases.
     split_bars = all(
-        row.fatal and row.failovers == row.trials and np.isfinite([row.detected_ms, row.net_p50_ms]).all()
+        row.fatal and row.failovers == row.trials and np.isfinite([row.detected_ms, row.rto_p50_ms]).all()
         for row in rows
         if row.manager != BUILTIN_MANAGER
     )
     bars = [
         Bar(
             _format_arm_label(row),
-            row.net_p50_ms,
-            format_outage(row.net_p50_ms),
-            low=row.net_low_ms,
-            high=row.net_high_ms,
+            row.rto_p50_ms,
+            format_outage(row.rto_p50_ms),
+            low=row.rto_low_ms,
+            high=row.rto_high_ms,
             tone="grey" if row.manager == BUILTIN_MANAGER else "blue",
-            parts=_split_bar_at_failure_detection(row) if split_bars and row.manager != BUILTIN_MANAGER else (),
+            parts=_split_bar_into_phases(row) if split_bars and row.manager != BUILTIN_MANAGER else (),
         )
         for row in rows
     ]
     awaited = "a replica" if is_synchronous(pd.DataFrame(rows))[0] else "no replica"
     timed = [int(row.timed) for row in rows if row.timed] or [0]
     trial_count = f"{formatting.format_min_to_max(timed)} {'trial' if max(timed) == 1 else 'trials'}"
-    hint = f"time until a primary takes writes, median of {trial_count}; {rows[0].mode}"
+    hint = f"time without an acknowledged row, median of {trial_count}; {rows[0].mode}"
     hint += f"; preset {preset}" if preset else ""
     return BarChart(f"Commits wait for {awaited}", bars, hint, axis_max_ms)
 
 
-def _split_bar_at_failure_detection(row: Any) -> list[Segment]:
-    detection_ms = float(np.clip(row.detected_ms - row.silent_ms, 0, row.net_p50_ms))
-    promotion_ms = row.net_p50_ms - detection_ms
-    return [
+def _split_bar_into_phases(row: Any) -> list[Segment]:
+    client_ms = float(np.clip(np.nan_to_num(row.client_ms), 0, row.rto_p50_ms))
+    detection_ms = float(np.clip(row.detected_ms - row.silent_ms, 0, row.rto_p50_ms - client_ms))
+    promotion_ms = row.rto_p50_ms - client_ms - detection_ms
+    segments = [
         Segment("until failure is detected", detection_ms, formatting.format_duration(detection_ms), "blue"),
         Segment("until a new primary takes writes", promotion_ms, formatting.format_duration(promotion_ms), "sky"),
     ]
+    if client_ms:
+        segments.append(Segment("until writers reach it", client_ms, formatting.format_duration(client_ms), "grey"))
+    return segments
