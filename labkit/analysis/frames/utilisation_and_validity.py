@@ -235,6 +235,9 @@ def describe_most_common_error(blocks: Sequence[LoadBlock], ignored: Counter[str
     `ignored` holds the numbers of errors to leave out, by SQLSTATE.
     """
     states = sum((Counter(block.sqlstates) for block in blocks), Counter[str]()) - Counter(ignored)
+    for state, _ in states.most_common(1):
+        if ignored and state in ignored:  # Only the first message is recorded, and it may belong to an ignored error.
+            return f"; the most common SQLSTATE was {state}"
     messages = (
         block.problems[state] for state, _ in states.most_common(1) for block in blocks if state in block.problems
     )
