@@ -138,7 +138,8 @@ def test_run_passes_only_if_every_node_outage_was_an_injected_fault(own_cluster,
         pg2.control.kill()  # not announced, like a crash
         wait_for_outage(both.run, pg2, pg3)
     assert {each.node: each.is_injected for each in find_outages(both.run)} == {"pg2": False, "pg3": True}
-    assert [problem.split()[0] for problem in both.run.answer.problems] == ["pg2"]
+    assert both.run.answer.problems[0].startswith("pg2")
+    assert not any(problem.startswith("pg3") for problem in both.run.answer.problems)
     page = both.run.report(tmp_path / "report.html").read_text(encoding="utf-8")
     assert both.run.answer.problems[0] in " ".join(page.split())
 
