@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 from fix_records import a_load, a_server
 from fix_runs import NODES, SECOND, requests
 
 from labkit.analysis import frames
 from labkit.analysis.frames.node_outages import find_outages
+from labkit.analysis.frames.node_roles import label_nodes
 from labkit.results import layout
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered, UserOperation
 from labkit.results.store import Run, RunStore
@@ -145,3 +147,10 @@ def test_each_switchover_has_its_own_outage_even_if_the_sampler_missed_it(tmp_pa
     outages = [(outage.node, outage.successor, round(outage.down_s, 2)) for outage in find_outages(run)]
     assert outages == [("pg1", "pg2", 0.51), ("pg2", "pg1", 1.01)]
     assert frames.validity(run) == []
+
+
+def test_roles_of_two_runs_are_not_shown_as_one_sequence() -> None:
+    steady = pd.DataFrame({"node": "pg2", "role": ["replica", "replica"]})
+    promoted = pd.DataFrame({"node": "pg2", "role": ["replica", "primary", "primary"]})
+    assert label_nodes([promoted, promoted]) == {"pg2": "pg2 (replica → primary)"}
+    assert label_nodes([promoted, steady]) == {"pg2": "pg2 (replica → primary; replica)"}
