@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 from collections.abc import Iterator
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +15,10 @@ import pytest
 from fix_load import DATA, with_connections
 from steady_generator import merge_despite_delay
 
+import labkit
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
+from labkit.errors import LoadError
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.read_scaling.runner import read_scaling
 from labkit.loadgen.generator.arrivals import ClosedLoop
@@ -71,6 +77,63 @@ def test_shards_on_two_dask_workers_merge_into_one_run(
     assert [len(block.shards) for block in run.blocks] == [2, 2]
     assert [sum(block.connections.values()) for block in run.blocks] == [4, 4]
     assert len(run.table("ops")) == sum(block.requests for block in run.blocks)
+
+
+@pytest.mark.long
+def test_load_of_a_dead_dask_worker_is_not_sent_again(own_cluster: Cluster, tmp_path: Path) -> None:
+    distributed = pytest.importorskip("distributed")
+    primary = own_cluster.primary()
+    primary.sql("CREATE TABLE sent (backend int)")
+    network = {"host": "127.0.0.1", "dashboard_address": "127.0.0.1:0", "scheduler_kwargs": {"dashboard": False}}
+    workers = {"threads_per_worker": 1, "memory_limit": None, "local_directory": str(tmp_path)}
+    with (
+        # By default, the cluster gives up a worker that takes more than 15 s to restart.
+        pytest.importorskip("dask.config").set({"distributed.deploy.lost-worker-timeout": "300s"}),
+        distributed.LocalCluster(n_workers=1, **network, **workers) as local,
+        distributed.Client(local, timeout=60, set_as_default=False) as client,
+        ThreadPoolExecutor(1) as background,
+    ):
+        (pid,) = client.run(os.getpid).values()
+
+        def kill_worker() -> None:
+            wait_until(lambda: len(primary.sql("TABLE sent")), 120, "the first request", interval_s=0.05)
+            os.kill(pid, signal.SIGKILL)  # Dask starts another worker, and gives it the task
+
+        killed = background.submit(kill_worker)
+        script, executor = "INSERT INTO sent VALUES (pg_backend_pid());", client.get_executor(retries=2)
+        with pytest.raises(LoadError, match="Dask worker died"):
+            labkit.load_test(own_cluster, script, vus=1, think_s=0.05, duration_s=30, warmup_s=0, executor=executor)
+        killed.result()
+    assert len(primary.sql("SELECT DISTINCT backend FROM sent")) == 1
+
+
+class RepeatingExecutor(ThreadPoolExecutor):
+    """An executor that loses the first result of each task, and runs the task again."""
+
+    def submit(self, fn, /, *args):
+        return super().submit(lambda: [fn(*args), fn(*args)][1])
+
+
+@pytest.mark.long
+def test_job_that_any_other_executor_repeats_runs_once(load: LoadSpec) -> None:
+    started: list[LoadSpec] = []
+    with (
+        RepeatingExecutor(1) as executor,
+        GeneratorPool(1, executor) as generators,
+        pytest.raises(LoadError, match="twice"),
+    ):
+        generators.run_job(started.append, load, lambda: None)
+    assert started == [load]
+
+
+def test_shard_that_no_worker_takes_is_cancelled(load: LoadSpec, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("labkit.loadgen.generator.generator_pool._REMOTE_RESULT_GRACE_S", -1e6)
+    pending: Future[None] = Future()
+    with ThreadPoolExecutor(1) as executor, GeneratorPool(1, executor) as generators:
+        monkeypatch.setattr(executor, "submit", lambda *_: pending)
+        with pytest.raises(LoadError, match="no result"):
+            generators.run_shards([load])
+    assert pending.cancelled()
 
 
 def test_remote_shard_timestamps_are_corrected_for_clock_offset(load: LoadSpec) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import concurrent.futures
 import platform
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +35,14 @@ class ClockOffset:
 def read_host_id() -> str:
     """Return an ID for this machine's monotonic clock: the kernel's boot ID, which its containers share."""
     return _BOOT_ID.read_text(encoding="ascii").strip() if _BOOT_ID.exists() else platform.node()
+
+
+def find_own_clock_offset(clocks: Mapping[str, ClockOffset]) -> ClockOffset:
+    """Return this machine's entry in `clocks`. Raises LoadError if its offset was not measured."""
+    if (clock := clocks.get(read_host_id())) is None:
+        reason = f"a shard was sent to a worker whose clock offset was not measured ({platform.node()})"
+        raise LoadError(reason, remedy=make_text_remedy("run the load again"))
+    return clock
 
 
 def read_clock(nonce: int) -> tuple[str, int]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import gc
+import math
 import multiprocessing
 import os
 import platform
@@ -20,10 +21,11 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor, Executor, Future
 from dataclasses import replace
+from functools import partial
 from multiprocessing.sharedctypes import Synchronized
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, NoReturn, Protocol, Self, TypeVar
 
 import numpy as np
 from psycopg import pq
@@ -32,8 +34,9 @@ from labkit._internal import files
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.system.worker_pool import MULTIPROCESSING_CONTEXT, WorkerPool
 from labkit.errors import LoadError
-from labkit.loadgen.generator.clock_offsets import ClockOffset, measure_clock_offsets, read_host_id
+from labkit.loadgen.generator.clock_offsets import ClockOffset, find_own_clock_offset, measure_clock_offsets
 from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.single_execution import get_start_delay_ns, list_worker_death_errors, submit_once
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import uses_http
 from labkit.loadgen.workloads.base import HttpWorkload, Workload
@@ -44,6 +47,8 @@ _STOP_TIMEOUT_S = 10.0
 _REMOTE_START_DELAY_NS = 800_000_000
 # A load on remote workers is also delayed by this much per connection, so that all workers have time to connect.
 _DELAY_PER_CONNECTION_NS = 4_000_000
+# How long remote workers may take to return their results, on top of twice the load's own time.
+_REMOTE_RESULT_GRACE_S = 60.0
 
 _MAX_SPARES = 2
 """How many idle load generator processes are kept: one for a background load and one for a foreground load."""
@@ -85,7 +90,8 @@ class GeneratorPool:
     Args:
         processes: the number of shards. Without an `executor`, this many workers are started on this machine.
         executor: runs the shards instead, possibly on other machines. Their records come back as bytes, and their
-            timestamps are converted to this machine's clock. `close` leaves the executor open.
+            timestamps are converted to this machine's clock. No load runs twice, even if the executor repeats the
+            task of a dead worker. `close` leaves the executor open.
         run: a function to use instead of labkit's own load generator. It runs the whole load in one local process, with
             an external generator such as k6.
         wait: if false, the constructor returns while the workers are still starting; call `wait_ready` later.
@@ -152,6 +158,7 @@ class GeneratorPool:
         if not self.is_local:
             # Remote workers cannot wait for each other at a barrier as local ones do, so give them a start time.
             lead_ns = _REMOTE_START_DELAY_NS + _DELAY_PER_CONNECTION_NS * spec.total_connections
+            lead_ns += get_start_delay_ns(self._executor)
             spec = replace(spec, start_ns=max(spec.start_ns, time.monotonic_ns() + lead_ns))
         return self.run_shards(spec.split(self.shards), while_waiting, on_start)
 
@@ -180,6 +187,7 @@ class GeneratorPool:
         and write their records, and then raises LoadInterrupted.
         """
         futures: list[Future[Any]]
+        deadline = math.inf
         uses_barrier = (
             self.is_local
             and not self.uses_external_generator
@@ -192,8 +200,10 @@ class GeneratorPool:
             futures = [self._executor.submit(run_shard, spec) for spec in specs]
         else:
             futures = [
-                self._executor.submit(run_remote_shard, _strip_local_paths(spec), self.clock_offsets) for spec in specs
+                self._submit_load(partial(run_remote_shard, _strip_local_paths(spec), self.clock_offsets))
+                for spec in specs
             ]
+            deadline = _compute_result_deadline(specs)
         try:
             if on_start and (uses_barrier or not self.is_local):
                 while (
@@ -206,9 +216,11 @@ class GeneratorPool:
                     on_start(start_ns)
             while concurrent.futures.wait(futures, timeout=0.25).not_done:
                 while_waiting()
+                if time.monotonic() > deadline:
+                    _abandon_overdue_shards(futures)
             _raise_root_cause(futures)
             return [_store_shard_result(future.result(), spec) for future, spec in zip(futures, specs, strict=True)]
-        except (BrokenExecutor, concurrent.futures.CancelledError) as error:
+        except list_worker_death_errors() as error:
             raise self._handle_worker_death() from error
         except KeyboardInterrupt as interrupt:
             for stop_file in {spec.stop_file for spec in specs}:
@@ -227,7 +239,7 @@ class GeneratorPool:
 
     def submit_job(self, run: Callable[[S], T], spec: S) -> Future[T]:
         """Start `run(spec)` on a worker in the background. The spec's stop file or `close` ends it."""
-        future = self._executor.submit(run, spec)
+        future = self._executor.submit(run, spec) if self.is_local else self._submit_load(partial(run, spec))
         self._background_jobs.append((future, spec))
         return future
 
@@ -238,7 +250,7 @@ class GeneratorPool:
             while concurrent.futures.wait([future], timeout=0.25).not_done:
                 while_waiting()
             return future.result()
-        except BrokenExecutor as error:
+        except list_worker_death_errors() as error:
             raise self._handle_worker_death() from error
         except KeyboardInterrupt:
             if spec.stop_file is not None:
@@ -246,6 +258,9 @@ class GeneratorPool:
                 if concurrent.futures.wait([future], timeout=_STOP_TIMEOUT_S).done:
                     spec.stop_file.unlink()
             raise
+
+    def _submit_load(self, task: Callable[[], T]) -> Future[T]:
+        return submit_once(self._executor, task, self.clock_offsets)
 
     def _handle_worker_death(self) -> LoadError:
         """Kill the remaining workers after one has died, and return the error to raise."""
@@ -333,16 +348,26 @@ def _raise_root_cause(futures: Sequence[Future[Any]]) -> None:
         raise error
 
 
+def _compute_result_deadline(specs: Sequence[LoadSpec]) -> float:
+    """Return the monotonic time after which a remote shard counts as lost. Dask waits forever for a new worker."""
+    start = max(time.monotonic(), *(spec.start_ns / 1e9 for spec in specs))
+    return start + 2 * max(spec.warmup_s + spec.duration_s + spec.timeout_s for spec in specs) + _REMOTE_RESULT_GRACE_S
+
+
+def _abandon_overdue_shards(futures: Sequence[Future[Any]]) -> NoReturn:
+    """Cancel the shards, so that a worker which joins later does not start them, and raise LoadError."""
+    for future in futures:
+        future.cancel()
+    reason = "no result came back long after the end of the load: a worker has died, and none has replaced it"
+    raise LoadError(reason, remedy=make_text_remedy("check that the executor's workers are running"))
+
+
 def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple[LoadStats, bytes]:
     """Run one shard on a machine without a shared file system. Return its result and its records as Parquet bytes.
 
     Raises LoadError if the load fails, or if `clocks` has no clock offset for this machine.
     """
-    host = read_host_id()
-    if host not in clocks:
-        reason = f"a shard was sent to a worker whose clock offset was not measured ({platform.node()})"
-        raise LoadError(reason, remedy=make_text_remedy("run the load again"))
-    clock = clocks[host]
+    clock = find_own_clock_offset(clocks)
     with tempfile.TemporaryDirectory(prefix="labkit-shard-") as folder:
         part = Path(folder) / spec.part.name
         local_spec = replace(
