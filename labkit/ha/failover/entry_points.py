@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql, sync_replication
-from labkit.clusters.capabilities import Isolatable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.errors import ClusterError
 from labkit.ha.failover import FailoverSteps, Policy, Refused, logical_slots, progress_journal, rejoining, switchover
+from labkit.ha.failover.partitioned_nodes import hide_partitioned_nodes
 from labkit.ha.failover.rules import format_commit_count
 from labkit.ha.managers.builtin.node_recovery import recover_node
 from labkit.results.event_types import build_event
@@ -26,42 +26,33 @@ def fail_over(
 
     `failed` names the failed primary; if it is empty, that node is identified automatically.
     """
-    with contextlib.ExitStack() as frozen:
-        frozen.enter_context(_freeze_partitioned_nodes(cluster))
-
-        def handle_promotion(new: Node) -> None:
-            # Unfreeze the partitioned nodes now. The failover will not contact them, because its remaining steps use
-            # only the nodes that responded before the promotion.
-            frozen.close()
-            if on_promoted is not None:
-                on_promoted(new)
-
-        if (
-            not failed
-            and progress_journal.read_failover_progress(cluster) is None
-            and "primary" in cluster.roles().values()
-        ):
-            remedies = [
-                make_text_remedy("kill, freeze or partition it first"),
-                make_text_remedy("`cluster.switchover()` replaces it"),
-            ]
-            serving = next(name for name, role in cluster.roles().items() if role == "primary")
+    reachable = hide_partitioned_nodes(cluster)
+    if (
+        not failed
+        and progress_journal.read_failover_progress(cluster) is None
+        and "primary" in reachable.roles().values()
+    ):
+        remedies = [
+            make_text_remedy("kill, freeze or partition it first"),
+            make_text_remedy("`cluster.switchover()` replaces it"),
+        ]
+        serving = next(name for name, role in reachable.roles().items() if role == "primary")
+        raise ClusterError(
+            "the node is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
+        )
+    if successor:
+        cluster.check_not_partitioned(cluster.node(successor), "no replica could follow it")
+        cluster.node(successor).role()  # raises if it does not respond
+    with contextlib.closing(FailoverSteps(reachable, failed or None, policy, log=_log_step)) as steps:
+        if steps.is_old_primary_serving_again():
+            steps.abort()
+            unresponsive = [cluster.node(name) for name, role in reachable.roles().items() if role is None]
+            reason = "the node is running as primary again: the failover is aborted"
+            reason += "".join(f"; {node.name} does not respond" for node in unresponsive)
             raise ClusterError(
-                "the node is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
+                reason, node=steps.old.name, remedy=[build_rejoin_remedy(cluster, n) for n in unresponsive]
             )
-        if successor:
-            cluster.check_not_partitioned(cluster.node(successor), "no replica could follow it")
-            cluster.node(successor).role()  # raises if it does not respond
-        with contextlib.closing(FailoverSteps(cluster, failed or None, policy, log=_log_step)) as steps:
-            if steps.is_old_primary_serving_again():
-                steps.abort()
-                unresponsive = [cluster.node(name) for name, role in cluster.roles().items() if role is None]
-                reason = "the node is running as primary again: the failover is aborted"
-                reason += "".join(f"; {node.name} does not respond" for node in unresponsive)
-                raise ClusterError(
-                    reason, node=steps.old.name, remedy=[build_rejoin_remedy(cluster, n) for n in unresponsive]
-                )
-            new = steps.run(handle_promotion)
+        new = steps.run(on_promoted)
     assert steps.decision is not None
     decision = steps.decision
     cluster.lost_commits = (
@@ -144,28 +135,6 @@ def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
             make_text_remedy("`cluster.synchronous()` can require fewer replicas"),
         ]
         raise ClusterError(reason, remedy=remedies)
-
-
-@contextlib.contextmanager
-def _freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
-    """Freeze the processes of partitioned nodes during the with-block, so that the failover cannot reach them.
-
-    This concerns partitions that are simulated by blocking labkit's TCP relays between the nodes. The failover's
-    connections bypass those relays, so it would otherwise reach nodes that no other node can reach.
-    """
-    partitioned = [
-        node for node in map(cluster.node, cluster.partitioned()) if not isinstance(node.control, Isolatable)
-    ]
-    frozen = [node for node in partitioned if node.control.running() and not node.is_frozen()]
-    try:
-        for node in frozen:
-            node.control.pause()
-        yield
-    finally:
-        for node in frozen:
-            # Ignore errors: the failover may have killed the frozen node to fence it.
-            with contextlib.suppress(ClusterError):
-                node.control.resume()
 
 
 def _log_step(kind: str, **details: object) -> None:

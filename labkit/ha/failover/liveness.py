@@ -14,6 +14,7 @@ import psycopg
 from labkit.clusters.node import Node
 from labkit.clusters.sql import Connection
 from labkit.errors import ClusterError, WaitTimeout
+from labkit.ha.failover.partitioned_nodes import PartitionedNode
 from labkit.loadgen.generator.query_cancellation import is_query_in_flight
 
 # The server replies to an SSLRequest with one byte, before it checks authentication or max_connections
@@ -28,6 +29,8 @@ STATEMENT_TIMEOUT_S = 5.0
 
 def is_responding(node: Node, timeout_s: float = _RESPONSE_TIMEOUT_S) -> bool:
     """Return whether a server responds, even if it refuses connections because it is starting or is full."""
+    if isinstance(node, PartitionedNode):
+        return False
     try:
         with socket.create_connection((node.host, node.port), timeout_s) as connection:
             connection.sendall(_SSL_REQUEST)
