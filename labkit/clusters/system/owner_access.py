@@ -24,7 +24,12 @@ _SETRESUID = {"x86_64": 117, "aarch64": 147}.get(os.uname().machine) if _IS_64_B
 _GET_DUMPABLE, _SET_DUMPABLE = 3, 4  # prctl(2)
 _UNCHANGED = -1
 _LIBC = ctypes.PyDLL(None)  # keeps the GIL, which takes longer to get back than these calls last
-_LOCK = threading.RLock()
+_LOCK = threading.Lock()
+_DUMPABLE_BY_THREAD: dict[int, int] = {}
+"""For each thread that runs as another user, the process's dumpable flag from before any thread changed its user.
+
+Changing the user clears that flag, which would hide this process's own files in /proc from other labkit processes.
+"""
 
 
 def can_change_user() -> bool:
@@ -36,19 +41,21 @@ def call_as_user(uid: int, gid: int, function: Callable[[], T]) -> T:
     """Call `function` with this thread's effective user set to `uid`; if that is not possible, as the current user."""
     if not can_change_user():
         return function()
+    thread, own_gid = threading.get_ident(), os.getegid()
     with _LOCK:
-        dumpable, own_gid = _LIBC.prctl(_GET_DUMPABLE), os.getegid()
-        try:
-            _LIBC.setfsgid(gid)
-            _LIBC.syscall(_SETRESUID, _UNCHANGED, uid, _UNCHANGED)
-            return function()
+        dumpable = _DUMPABLE_BY_THREAD[thread] = max([_LIBC.prctl(_GET_DUMPABLE), *_DUMPABLE_BY_THREAD.values()])
+    try:
+        _LIBC.setfsgid(gid)
+        _LIBC.syscall(_SETRESUID, _UNCHANGED, uid, _UNCHANGED)
+        return function()
+    finally:
+        try:  # Ctrl-C may be raised after any call
+            _LIBC.syscall(_SETRESUID, _UNCHANGED, 0, _UNCHANGED)
         finally:
-            try:  # Ctrl-C may be raised after any call
-                _LIBC.syscall(_SETRESUID, _UNCHANGED, 0, _UNCHANGED)
-            finally:
-                _LIBC.setfsgid(own_gid)
-                # Changing the user clears this flag, which would hide this process's own files in /proc from others.
+            _LIBC.setfsgid(own_gid)
+            with _LOCK:
                 _LIBC.prctl(_SET_DUMPABLE, ctypes.c_ulong(dumpable))
+                _DUMPABLE_BY_THREAD.pop(thread, None)
 
 
 def retry_as_owner(pid: int, read: Callable[[], T]) -> T:

@@ -11,10 +11,13 @@ each time a commit changes 8 kB of it.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import resource
+import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -46,7 +49,7 @@ _PSS_SHMEM = re.compile(rb"^Pss_Shmem: +(\d+) kB$", re.MULTILINE)
 _RSS_SHMEM = re.compile(rb"^RssShmem:\s+(\d+) kB$", re.MULTILINE)
 _LOGGER_TITLE = re.compile(rb"postgres: (.*: )?logger[ \0]*")
 _SCAN_PAUSE_FACTOR = 100
-"""Summing all backends' shared memory (Pss_Shmem) is slow. Wait this many times its duration before repeating it."""
+"""Summing all backends' shared memory (Pss_Shmem) is slow. Wait this many times its CPU time before repeating it."""
 
 
 class _ProcessCounters(NamedTuple):
@@ -76,14 +79,15 @@ class UsageMeter:
 
     def _read_from_proc(self) -> ResourceUsage:
         pid = self.process.pid
+        shared_bytes = self._measure_shared_memory(pid)
         with contextlib.suppress(OSError):  # I/O counters may be missing or forbidden while the server is alive
-            return retry_as_owner(pid, lambda: self._sum_counters(with_io=True))
+            return retry_as_owner(pid, lambda: self._sum_counters(shared_bytes, with_io=True))
         try:
-            return self._sum_counters(with_io=False)
+            return self._sum_counters(shared_bytes, with_io=False)
         except (FileNotFoundError, ProcessLookupError) as error:
             raise psutil.NoSuchProcess(pid) from error
 
-    def _sum_counters(self, *, with_io: bool) -> ResourceUsage:
+    def _sum_counters(self, shared_bytes: int, *, with_io: bool) -> ResourceUsage:
         """Add up the counters of the postmaster and its children. Raises OSError."""
         pid = self.process.pid
         postmaster = _read_postmaster_counters(pid, with_io=with_io)
@@ -100,7 +104,7 @@ class UsageMeter:
         self._written_bytes = max(self._written_bytes, written_bytes)
         return ResourceUsage(
             cpu_s=self._cpu_s,
-            memory_bytes=private_pages * _PAGE_BYTES + self._measure_shared_memory(pid),
+            memory_bytes=private_pages * _PAGE_BYTES + shared_bytes,
             read_bytes=self._read_bytes if with_io else None,
             written_bytes=self._written_bytes if with_io else None,
         )
@@ -109,26 +113,31 @@ class UsageMeter:
         """Return how many bytes of the server's shared memory are resident in RAM.
 
         With CAP_SYS_ADMIN, this number is read directly from /proc/PID/map_files. Otherwise this method adds up each
-        process's proportional share (Pss_Shmem), and returns the largest sum so far. The sum is updated only rarely,
-        because it takes half a millisecond per process.
+        process's proportional share (Pss_Shmem), and returns the largest sum so far. The sum takes up to milliseconds
+        per process, so it is updated only rarely, and in a thread that does not delay the sample.
         """
-        try:
+        with contextlib.suppress(OSError):
             segments = _SHARED_SEGMENT_PATTERN.findall(procfs.read_proc_list(f"/proc/{pid}/maps"))
             return sum(
                 Path(f"/proc/{pid}/map_files/{address_range.decode()}").stat().st_blocks * 512
                 for address_range in segments
             )
-        except OSError:
-            began_s = time.monotonic()
-        if began_s >= self._next_scan_s:
+        if not self._next_scan_s:
+            self._scan_shared_memory(pid)
+        elif time.monotonic() >= self._next_scan_s:
+            self._next_scan_s = math.inf
+            threading.Thread(target=self._scan_shared_memory, args=[pid], name="labkit-pss", daemon=True).start()
+        return self._shared_bytes
+
+    def _scan_shared_memory(self, pid: int) -> None:
+        began_s = time.thread_time()
+        with contextlib.suppress(OSError, psutil.NoSuchProcess):  # the postmaster has exited
             pids = [pid, *procfs.list_children(pid)]
             mapped = sum(_read_size_field(member, "smaps_rollup", _PSS_SHMEM) for member in pids)
             # If smaps_rollup cannot be read, the process that has touched the most shared memory gives a lower bound.
             mapped = mapped or max(_read_size_field(member, "status", _RSS_SHMEM) for member in pids)
             self._shared_bytes = max(self._shared_bytes, mapped)
-            now_s = time.monotonic()
-            self._next_scan_s = now_s + _SCAN_PAUSE_FACTOR * (now_s - began_s)
-        return self._shared_bytes
+        self._next_scan_s = time.monotonic() + _SCAN_PAUSE_FACTOR * (time.thread_time() - began_s)
 
     def _read_from_psutil(self) -> ResourceUsage:
         cpu_s_by_pid: dict[int, float] = {}
@@ -165,7 +174,7 @@ def explain_unmeasured_metrics(pid: int | None) -> dict[str, str]:
 def _read_size_field(pid: int, file: str, field: re.Pattern[bytes]) -> int:
     """Return a field of a process's /proc file in bytes; 0 if it cannot be read."""
     try:
-        match = field.search(procfs.read_proc_file(f"/proc/{pid}/{file}"))
+        match = field.search(retry_as_owner(pid, partial(procfs.read_proc_file, f"/proc/{pid}/{file}")))
     except OSError:
         return 0
     return int(match[1]) * 1024 if match else 0
