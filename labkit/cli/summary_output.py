@@ -52,15 +52,15 @@ def print_result_and_exit_on_failure(
 
 
 def print_summary(answer: Answer, footer: Mapping[str, str], verdicts: ThresholdReport | None = None) -> None:
-    """Print the short summary and its footer in MAX_SUMMARY_LINES lines, or in a full screen if its table needs it.
+    """Print the short summary and its footer in MAX_SUMMARY_LINES lines, or up to a screen if it compares p50 and p99.
 
     If a long path in the footer wraps, the summary gets fewer lines; the path is never truncated.
     """
     footer_lines = _format_footer(footer)
     room = MAX_SUMMARY_LINES - sum(math.ceil(len(line) / TERMINAL_WIDTH) for line in footer_lines)
-    summary = plain_text.render_summary(
-        answer, most=room - 1, bold=_make_bold, spare=1 + _SCREEN_LINES - MAX_SUMMARY_LINES
-    )
+    compares_latencies = {"p50, ms", "p99, ms"} <= {row.measure for row in answer.rows if row.before is not None}
+    spare = 1 + (_SCREEN_LINES - MAX_SUMMARY_LINES if compares_latencies else 0)
+    summary = plain_text.render_summary(answer, most=room - 1, bold=_make_bold, spare=spare)
     if verdicts is not None:
         summary += f"\n\n{verdicts}\n"
     elif summary.count("\n") + 1 < room:

@@ -166,14 +166,14 @@ def _divide_into_turns(duration_s: float, shortest_s: float, *, has_quota: bool)
 
 
 def _plan_turns(arms: Arms, rounds: int, turn_s: float, seed: int) -> list[ScheduledBlock[TargetProvider]]:
-    """Plan a turn of every arm in each round, in random order."""
+    """Plan a turn of every arm in each round, in random order. The first round sets the order in tables."""
     rng, batches = random.Random(seed), min(BATCHES, rounds)
     return [
         dataclasses.replace(
             arm, cell=arm.cell.with_changes(round=number, batch=number * batches // rounds), duration_s=turn_s
         )
         for number in range(rounds)
-        for arm in rng.sample(arms, len(arms))
+        for arm in (rng.sample(arms, len(arms)) if number else arms)
     ]
 
 

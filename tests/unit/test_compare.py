@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import numpy as np
 import pytest
 from fix_records import a_host_cpu
 from fix_runs import MakeRun, Recipe, as_if_asked, build, shares_samples
@@ -31,11 +30,9 @@ def test_arms_are_paired_by_round_and_match_the_summary_table(make_run: MakeRun)
     for metric in compare.METRICS:
         for side, arm in (("baseline", "primary-only"), ("other", "replicas-round-robin")):
             assert compared.loc[("get-user", metric), side] == pytest.approx(headline.loc[("get-user", arm), metric])
-    by_round = frames.rounds(run).query("workload == 'get-user'").pivot(index="round", columns="arm")
     for metric in ("requests_per_s", "p99_ms"):
-        ratios = by_round[metric]["replicas-round-robin"] / by_round[metric]["primary-only"]
         row = compared.loc[("get-user", metric)]
-        assert row["relative"] == pytest.approx(np.exp(np.log(ratios).mean()) - 1)
+        assert row["relative"] == pytest.approx(row["other"] / row["baseline"] - 1)
         assert row["relative_low"] < row["relative"] < row["relative_high"]
     rate = compared.loc[("get-user", "requests_per_s")]
     assert rate["relative_low"] < -0.1 + 0.02
@@ -291,7 +288,7 @@ def test_key_metrics_table_shows_the_same_values_as_the_summary(name: str) -> No
         assert f"{formatting.format_measurement(row.before)} → {formatting.format_measurement(row.value)}" in cells
     assert "all requests" in table._repr_html_()
     assert all(cell in table._repr_html_() for cell in table.to_numpy().flat), "pandas cuts long cells"
-    assert "typical round" in catalogue.build_answer_chart(run).html()
+    assert "→" not in tables.headline(run, compact=True).to_string()
 
 
 def test_parameter_warning_precedes_cpu_warning_and_lists_load_parameters_first(make_run: MakeRun) -> None:

@@ -45,11 +45,9 @@ def test_summary_claims_a_speedup_per_cpu_budget_only_if_its_interval_supports_i
         patch.setattr(paired_changes, "build_arm_comparison_rows", lambda *_: rows)
         said = summarize_run(sample)
     for sentence, row in zip((said.adds, said.says), rows, strict=True):
-        assert ("times as many" in sentence) == (row.significant_direction == "better")
-        assert ("fewer" in sentence) == (row.significant_direction == "worse")
-        assert "no significant gain" not in sentence or (
-            row.high is not None and row.high < paired_changes.INCONCLUSIVE_GAIN
-        )
+        assert ("times as many" in sentence) == (row.substantial_direction == "better")
+        assert ("fewer" in sentence) == (row.substantial_direction == "worse")
+        assert ("the same" in sentence) == row.is_about_the_same
 
 
 def test_two_rounds_give_no_speedup_estimate(make_run: MakeRun) -> None:

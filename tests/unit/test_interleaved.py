@@ -65,7 +65,7 @@ def test_row_of_separate_turns_shows_the_rates_of_those_turns(make_run, factor, 
     assert [row.before, row.value] == [table["baseline"], table["other"]] == pytest.approx([1000, 1000 * factor + 1.25])
     assert row.change == table["relative"] == pytest.approx(row.value / row.before - 1)
     assert table["low"] < table["difference"] < table["high"]
-    assert labkit.tables.headline(run)["compared"].iloc[0].startswith("1,000 → ")
+    assert labkit.tables.headline(run, compact=True)["compared"]["get-user", "requests/s"].startswith("1,000 → ")
     assert "separate turns" in plain_text.render_summary(run.answer, most=20)
     assert "separate turns" in build_overview_chart(run).html()
 

@@ -95,7 +95,7 @@ def test_false_gains_and_wrong_upper_bounds_occur_in_at_most_5_percent_of_runs()
         )
         claimed += same.outcome == "gain"
         bounded += better.outcome in ("no gain", "loss")
-        held += better.outcome == "no gain" and numbers(better.detail)[0] >= 5
+        held += better.outcome == "no gain" and numbers(better.detail)[-1] >= 5
     assert claimed <= 0.05 * 400
     assert bounded - held <= 0.05 * 400
 
@@ -161,7 +161,7 @@ def test_arms_without_a_common_round_are_not_compared(make_run):
 def test_loss_in_one_workload_is_reported_when_another_is_unchanged(make_run):
     answer = make_run(rates={("get-user", "replicas-round-robin"): 600}).answer
     assert re.search("40 % fewer.*get-user", answer.says)
-    assert "search-users: no significant gain" in answer.adds
+    assert "search-users: about the same" in answer.adds
 
 
 def test_open_loop_summary_asks_what_limited_the_throughput_of_the_primary_only_arm(make_run):

@@ -69,14 +69,14 @@ def by_arm(frame: pd.DataFrame, columns: Mapping[str, Any], *more: str) -> pd.Da
     return pd.DataFrame(columns).set_index(names).rename_axis([None] * len(names))
 
 
-def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
+def headline(run: Run, arms: Collection[str] = (), *, compact: bool = False) -> pd.DataFrame:
     """Tabulate every metric of every arm, and the differences between arms with their 95 % confidence intervals.
 
     There is a row per workload and metric. The columns are:
 
     - One column per arm, computed from all of the arm's requests.
-    - `compared`: the two figures that were compared, if they are not those in the arms' columns. That happens if
-      throughput was compared in separate turns, or if an arm lacks a round.
+    - `typical round`: the two figures that were compared. They are those in the arms' columns, unless throughput was
+      compared in separate turns or an arm lacks a round. With `compact`, they appear only then, as `compared`.
     - `paired difference` and `95 % interval`: the relative change between the compared figures.
     - `original: …`: the reference report's figures (see `frames.reference`), which have no confidence interval.
 
@@ -98,7 +98,7 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
             row = {arm_label(arm): format_measurement(value) for arm, value in by_arm_name[figure].items()}
             for comparison in iter_rows(filter_rows(compared, workload=workload, metric=figure)):
                 shown = [row[arm_label(arm)] for arm in (comparison.against, comparison.arm)]
-                row |= _format_difference_cells(comparison, shown, alone=is_only_comparison)
+                row |= _format_difference_cells(comparison, shown if compact else [], alone=is_only_comparison)
             if figure in original:
                 for arm, value in original[figure].items():
                     row[f"original: {arm_label(arm)}"] = format_measurement(value)
@@ -109,6 +109,8 @@ def headline(run: Run, arms: Collection[str] = ()) -> pd.DataFrame:
     table = pd.DataFrame.from_dict(rows, orient="index").fillna("")
     if "compared" in table and not table["compared"].any():
         table = table.drop(columns="compared")
+    if not compact:
+        table = table.rename(columns={"compared": "typical round"})
     original_last = sorted(table.columns, key=lambda name: str(name).startswith("original"))
     return UntruncatedTable(table[original_last].rename_axis(columns="arms: all requests"))
 
@@ -141,7 +143,7 @@ def _relative_change(before: float, after: float) -> float:
 def _format_difference_cells(comparison: Any, shown: list[str], *, alone: bool) -> dict[str, str]:
     """Return header -> cell for one pair of arms: three cells if no other pair is compared, else one combined cell.
 
-    `shown` holds the figures in the two arms' own columns.
+    The compared figures are omitted if they equal `shown`.
     """
     change = format_percent_one_decimal(comparison.relative)
     limits = format_percent_interval(comparison.relative_low, comparison.relative_high)
@@ -198,6 +200,7 @@ def two_runs(a: RunGroup, b: RunGroup) -> pd.DataFrame:
             row = {name: format_measurement(float(figures.loc[(group, *key), figure])) for group, name in names.items()}
             for change in iter_rows(filter_rows(compared, workload=key[0], arm=key[1], metric=figure)):
                 if figure == "errors":
+                    row |= dict.fromkeys(("difference", "95 % interval"), UNKNOWN)
                     continue
                 row = dict(zip(names.values(), map(format_measurement, (change.baseline, change.other)), strict=True))
                 row["difference"] = format_percent_one_decimal(change.relative)
