@@ -25,7 +25,8 @@ class ResourceUsage:
         cpu_s: CPU seconds, user and system.
         memory_bytes: private memory of all processes, plus shared memory counted once.
         cached_bytes: page cache charged to the node.
-        read_bytes, written_bytes: physical storage I/O.
+        read_bytes: bytes fetched from storage, without hits in the page cache.
+        written_bytes: bytes written to files by an embedded server, or to block devices by a container.
         received_bytes, sent_bytes: network traffic.
         throttled_s: time spent waiting because of the CPU limit.
         cpu_limit: CPUs that the node may use; all of the machine's if it has no limit.

@@ -20,6 +20,7 @@ from labkit.results.store import Run
 OTHER_RUN_PROCESSES = "beside"
 HOST_CPU_INTERVAL_S = 0.1
 """The interval between samples of the host's CPU usage. It is short, to measure periods of less than a second."""
+_DISK_WRITE_SOURCES = {"embedded": "wchar", "docker": "cgroup"}
 
 
 @contextlib.contextmanager
@@ -27,7 +28,9 @@ def sample_all_metrics(
     run: Run, cluster: Cluster, interval_s: float, generators: Sequence[int], beside: ExtraMetricSources | None = None
 ) -> Iterator[Sampler]:
     """Sample the servers, the host and the generators (given by pid). Record `pg_stat_replication` before and after."""
-    run.update(replication=_read_replication_status(cluster))
+    run.update(
+        replication=_read_replication_status(cluster), disk_write_source=_DISK_WRITE_SOURCES.get(cluster.provider)
+    )
     extra = beside or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
     sampler = Sampler(cluster.nodes, run, interval_s, pids=pids, probes=extra.probes)

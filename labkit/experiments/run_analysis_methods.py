@@ -14,7 +14,7 @@ from labkit._internal import paths
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import SentenceList, describe_validity_problems
-from labkit.analysis.frames import block_timeline, request_table
+from labkit.analysis.frames import block_timeline, disk_write_counter, request_table
 from labkit.analysis.frames.request_stats import tabulate_sweep_steps
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
 from labkit.experiments import catalogue
@@ -179,9 +179,11 @@ def tabulate_per_second(run: Run) -> pd.DataFrame:
 
 
 def tabulate_resources(run: Run) -> pd.DataFrame:
-    """Return each node's resource usage during the load. Warn if there are no samples."""
+    """Return each node's resource usage during the load. Warn if it is missing or overcounted."""
     if (frame := frames.by_node(run)).empty:
         warnings.warn(f"{run.id} has no samples of its nodes during a load", stacklevel=3)
+    elif disk_write_counter.has_notable_overcounted_writes(run):
+        warnings.warn(f"{run.id}: {disk_write_counter.OVERCOUNT_WARNING}", stacklevel=3)
     return frame
 
 

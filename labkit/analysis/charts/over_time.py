@@ -20,7 +20,13 @@ from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewC
 from labkit.analysis.charts.scales import Axis
 from labkit.analysis.charts.xy_plot import Plot, Series, Shape
 from labkit.analysis.formatting import arm_label
-from labkit.analysis.frames import http_service, interleaved_time_slices, measured_blocks, search_hit_ratio
+from labkit.analysis.frames import (
+    disk_write_counter,
+    http_service,
+    interleaved_time_slices,
+    measured_blocks,
+    search_hit_ratio,
+)
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries.formatting import SEPARATE_TURNS_NOTE
@@ -194,6 +200,13 @@ class _LoadTimeSeries:
         rows = _select_metric_rows(self._not_measured_frame, metric)
         return {str(why): list(dict.fromkeys(group["node"])) for why, group in rows.groupby("reason", sort=False)}
 
+    def warn_about_metric(self, metric: MetricDefinition) -> str:
+        """Return a warning about the metric's accuracy in these runs; empty if there is none."""
+        is_overcounted = disk_write_counter.WRITE_RATE in metric.columns and any(
+            map(disk_write_counter.may_overcount_disk_writes, (*self._a, *self._b))
+        )
+        return disk_write_counter.OVERCOUNT_WARNING if is_overcounted else ""
+
     def build_metric_lines(self, metric: MetricDefinition) -> LinesByPlot:
         """Return the lines of one metric as {(grid row, grid column): {line name: (x values, y values)}}."""
         lines: LinesByPlot = {}
@@ -284,6 +297,7 @@ def _build_panels(
         row: [build_plot(row, column) for column in load.columns if (row, column) in load.measured] for row in load.rows
     }
     hint = f"{metric.hint} {metric.postgres_hint * load.is_recorded_by_labkit}".rstrip()
+    note = "; ".join(filter(None, (load.warn_about_metric(metric), note)))
     return PlotRows(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
 
 

@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 from labkit._internal.number_formatting import MIB
 from labkit.analysis import frames
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
-from labkit.analysis.frames import request_table
+from labkit.analysis.frames import disk_write_counter, request_table
 from labkit.analysis.frames.node_time_series import HOST_METRICS, NODE_METRICS
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.plots.style import BLACK, GREY, FigureWithAltText, node_style, style_context, wrap_text
@@ -199,6 +199,11 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
         if not lines:
             reason = wrap_text(_explain_missing_metric(metric, column), 40 if len(columns) > 1 else 64)
             ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
+        elif disk_write_counter.WRITE_RATE in metric.columns and disk_write_counter.may_overcount_disk_writes(
+            column.run
+        ):
+            warning = wrap_text(disk_write_counter.OVERCOUNT_WARNING, 40 if len(columns) > 1 else 64)
+            ax.text(0.02, 0.97, warning, va="top", color=_FAULT_COLOUR, size=SMALL_FONT_PT, transform=ax.transAxes)
         ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
         _mark_faults(ax, column.faults, with_labels=is_first)
     for ax in row:

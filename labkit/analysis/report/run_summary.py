@@ -86,6 +86,7 @@ def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answ
             *(caveats.warn_about_unflushed_commits(run) if run.record.load_writes else ()),
             *caveats.warn_about_unknown_cpu_use(run),
             *(caveats.warn_about_noisy_machine(run) * has_timings),
+            *caveats.warn_about_overcounted_disk_writes(run),
         ],
         "settings": server_settings.describe_decisive_settings(run),
         "notes": [*answer.notes, *search_hit_ratio.describe_hit_ratio(run)],

@@ -260,6 +260,8 @@ class RunRecord(StoredModel, Generic[B]):
     replication: list[ReplicationStatRow] = []  # pg_stat_replication before the load
     replication_after: list[ReplicationStatRow] = []
     not_measured: dict[str, dict[str, str]] = {}  # node -> metric -> why there are no samples of it
+    # The counter behind `written_bytes_total`. None for embedded servers: `write_bytes`, which can be far too high.
+    disk_write_source: str | None = None
     sampler: SamplerOverhead | None = None
     found_per_s: float | None = None  # max-throughput only: the highest sustained rate; None if there was none
     demonstrations: list[StoppedReplicaCommit] = []  # quorum-commit only: commits with replicas stopped
@@ -308,6 +310,7 @@ class UpdatableRunFields(TypedDict, total=False):
     replication: Sequence[ReplicationStatRow]
     replication_after: Sequence[ReplicationStatRow]
     not_measured: Mapping[str, Mapping[str, str]]
+    disk_write_source: str | None
     sampler: SamplerOverhead
     found_per_s: float | None
     demonstrations: Sequence[StoppedReplicaCommit]

@@ -199,9 +199,7 @@ class ContainerServer:
 
     @property
     def unmeasured_metrics(self) -> Mapping[str, str]:
-        if self.running() and stats.sum_block_io_bytes(self._stats.newest_reading(), "write") is None:
-            return {"read_bytes": stats.NO_BLOCK_IO_REASON, "written_bytes": stats.NO_BLOCK_IO_REASON}
-        return {}
+        return stats.explain_unmeasured_metrics(self._stats.newest_reading()) if self.running() else {}
 
     def read_resource_usage(self) -> ResourceUsage:
         """Return the container's resource usage since its start. Raises ClusterError if it is not running."""

@@ -27,9 +27,11 @@ from labkit.clusters.system.binaries import has_program
 from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.clusters.system.processes import signal_simultaneously
 from labkit.clusters.system.server_account import ServerAccount
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 
 STOP_DEADLINE_S = 60.0
+_ORPHAN_EXIT_DEADLINE_S = 10.0
 _BACKUP_LABEL = "backup_label"
 """A file that exists only in a data directory copied from another server, by a base backup or pg_rewind.
 
@@ -54,7 +56,6 @@ class EmbeddedServer:
     SupportsFileDamage.
     """
 
-    unmeasured_metrics: Mapping[str, str] = resource_usage.UNMEASURED_METRIC_REASONS
     can_change_port = True
     """Whether `labkit up` may move the server to another port. False if an HA manager has stored the port."""
 
@@ -209,7 +210,16 @@ class EmbeddedServer:
         """Kill backends that outlived their postmaster; return whether there were any. Raises WaitTimeout."""
         data = self.state.data_directory
         shared_memory.release_server_segments(data)  # frees the memory if all backends have already exited
-        return not self.running() and shared_memory.is_segment_in_use(data) and processes.kill_processes_in_folder(data)
+        if self.running() or not shared_memory.is_segment_in_use(data):
+            return False
+        killed_any = processes.kill_processes_in_folder(data)
+        # A backend whose working directory cannot be read is not found, but it is still attached to shared memory.
+        wait_until(
+            lambda: shared_memory.count_attached_processes(data) == 0,
+            _ORPHAN_EXIT_DEADLINE_S,
+            f"the orphaned backends of {self.state.name} to exit; labkit may not inspect their processes",
+        )
+        return killed_any
 
     def pause(self) -> SignalTiming:
         """Send SIGSTOP to all server processes: connections stay open but get no response. Raises ClusterError."""
@@ -233,6 +243,10 @@ class EmbeddedServer:
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the server log; empty if there are none."""
         return files.read_tail(self.state.log_file, lines)
+
+    @property
+    def unmeasured_metrics(self) -> Mapping[str, str]:
+        return resource_usage.explain_unmeasured_metrics(self.pid())
 
     def read_resource_usage(self) -> ResourceUsage:
         """Return the resource usage of the server's processes so far. Raises ClusterError if it is not running."""
