@@ -8,6 +8,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import ChangeChart, Chart
 from labkit.analysis.formatting import arm_label, capitalize_first, format_arm_with_article
+from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
@@ -40,6 +41,10 @@ def _summarize_single_target(run: Run) -> Answer:
     errors_text = f"{format_quantity(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
     if load.dropped:
         errors_text += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` was reached."
+    blocks = read_measured_blocks(run)
+    if hanging := sum(block.hanging for block in blocks):
+        longest = formatting.format_duration(max(block.longest_hang_ms for block in blocks))
+        errors_text += f" {hanging:,} hung when the load ended; their wait of up to {longest} counts as latency."
     operations = [f"{row.what} at {row.second:.1f} s" for row in iter_rows(frames.faults(run))]
     more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
     operations_text = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
