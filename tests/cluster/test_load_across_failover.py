@@ -2,9 +2,11 @@
 
 import time
 
+import matplotlib.pyplot as plt
 import pytest
 
 import labkit
+from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.summaries.formatting import format_duration
 from labkit.clusters.waiting import wait_until
@@ -28,7 +30,7 @@ def test_load_reports_the_write_outage_of_a_failover_and_the_crash_of_the_new_pr
         time.sleep(1)  # the least length of the outage
         new = cluster.failover()
         wait_for_more_rows(new)
-        wait_for_more_rows(new)
+        time.sleep(2.5)  # so that a whole one-second bin shows the new role
         commit_gap_s = new.sql(COMMIT_TIMES).s.sort_values().diff().max()
         new.control.kill()  # not announced, like a crash
         wait_until(lambda: new.name in {event.node for event in load.run.events_of(ProbeFailed)}, 30, "the sampler")
@@ -52,3 +54,9 @@ def test_load_reports_the_write_outage_of_a_failover_and_the_crash_of_the_new_pr
     failed = requests[requests.outcome != "ok"]
     assert set(failed.node) == {old.name, new.name}
     assert set(failed[failed.second > resumed_s].node) == {new.name}
+
+    (ax,) = run.plot("connections").axes
+    (label,) = [text.get_text() for text in ax.get_legend().get_texts() if text.get_text().startswith(new.name)]
+    plt.close(ax.figure)
+    assert "primary" in label
+    assert label in build_overview_chart(run).html()

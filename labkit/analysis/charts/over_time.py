@@ -25,6 +25,7 @@ from labkit.analysis.frames import (
     http_service,
     interleaved_time_slices,
     measured_blocks,
+    node_roles,
     search_hit_ratio,
 )
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
@@ -105,7 +106,7 @@ def build_overview_chart(run: Run) -> Chart:
     Resource usage is drawn per server, even if it is always zero. A footnote lists each missing metric with the reason.
     """
     load = _LoadTimeSeries([run], [], ())
-    roles = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in run.record.nodes}
+    roles = node_roles.label_nodes_of_run(run)
     rows: dict[str, list[PlotRows]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
     for metric in OVERVIEW_METRICS:

@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 from labkit._internal.number_formatting import MIB
 from labkit.analysis import frames
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
-from labkit.analysis.frames import disk_write_counter, request_table
+from labkit.analysis.frames import disk_write_counter, node_roles, request_table
 from labkit.analysis.frames.node_time_series import HOST_METRICS, NODE_METRICS
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.plots.style import BLACK, GREY, FigureWithAltText, node_style, style_context, wrap_text
@@ -56,7 +56,7 @@ _DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
 _DASHES = ("-", "--", ":")
 _MARKERS, _MARKERS_PER_ROW = "osD^v", 15
 _FAULT_COLOUR = "#b00020"
-_MAX_LABELLED_FAULTS, _MAX_ROLES = 8, 4
+_MAX_LABELLED_FAULTS = 8
 
 
 def side_by_side(
@@ -184,7 +184,6 @@ def _create_axes_grid(rows: int, columns: int) -> Any:
 
 def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
     legend: dict[str, Any] = {}
-    roles: dict[str, list[str]] = {}
     top = 0.0
     for ax, column in zip(row, columns, strict=True):
         lines = _collect_metric_lines(metric, column)
@@ -192,10 +191,6 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
             sparse_style = {"marker": style.get("marker", "o"), "markevery": 1} if np.isfinite(y).sum() < 3 else {}
             (legend[name],) = ax.plot(x, y / metric.divisor, label=name, **style | sparse_style)
             top = max(top, np.nanmax(y) / metric.divisor)
-        if metric.columns[0] in NODE_METRICS:
-            for node, role in column.resources[["node", "role"]].itertuples(index=False):
-                if roles.setdefault(node, [role])[-1] != role:
-                    roles[node].append(role)
         if not lines:
             reason = wrap_text(_explain_missing_metric(metric, column), 40 if len(columns) > 1 else 64)
             ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
@@ -210,7 +205,9 @@ def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Seq
         ax.set_ylim(0, 1.1 * top or 1.0)
     row[0].set_ylabel(metric.label)
     if any(legend):
-        labels = [f"{name} ({' → '.join(roles[name][-_MAX_ROLES:])})" if name in roles else name for name in legend]
+        is_per_node = metric.columns[0] in NODE_METRICS
+        node_labels = node_roles.label_nodes(column.resources for column in columns) if is_per_node else {}
+        labels = [node_labels.get(name, name) for name in legend]
         row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
