@@ -29,7 +29,7 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
 
 def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate all metrics of each compared variant, and the differences between the variants."""
-    frame = tables.headline(run)
+    frame = tables.headline(run, compact=True)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
     frame = frame.drop(index=_list_unrecorded_columns(run), level=1, errors="ignore")
     return UntruncatedTable(frame.rename_axis(columns="sides: all requests"))

@@ -23,7 +23,7 @@ find_validity_problems = frames.validity
 
 def tabulate_results(run: Run) -> pd.DataFrame:
     """Tabulate all metrics of each target."""
-    frame = tables.headline(run)
+    frame = tables.headline(run, compact=True)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
     return UntruncatedTable(frame.rename_axis(columns="targets: all requests"))
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+
 import pandas as pd
 
 from labkit._internal import deprecation
@@ -18,7 +20,7 @@ from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
 tabulate_main_metrics = frames.headline
-tabulate_results = tables.headline
+tabulate_results = functools.partial(tables.headline, compact=True)
 tabulate_differences = compare.arms
 find_validity_problems = frames.validity
 
