@@ -153,6 +153,7 @@ class FaultScenario:
                 primary_lsn=detector.primary_lsn,
                 replication=detector.replication,
                 timeline=detector.timeline,
+                logging=detector.logging,
                 sessions=detector.take_replica_connections(),
             )
             with contextlib.closing(steps):
