@@ -68,7 +68,8 @@ def compare(
         n: int, the number of repetitions in the baseline or the candidate, whichever has fewer.
 
     If both have three or more runs, the unit is "run" and the limits are a 95 % confidence interval. With fewer, the
-    unit is "round" (a round or a trial), and a warning says that the limits exclude the noise between runs.
+    unit is "round" (a round, a batch of turns or a trial), and a warning says that the limits exclude the noise between
+    runs.
 
     The limits are -1 and inf, so that an assertion on them fails, in three cases: n is below three; a value is 0; or
     the unit is "round" and other programs used CPU during a run.
@@ -181,7 +182,7 @@ def _build_normalized_table(run: Run) -> pd.DataFrame:
 
 
 def _build_per_round_table(run: Run) -> pd.DataFrame:
-    """Return the metrics of `run.table()` separately for each round or trial, one row each."""
+    """Return the metrics of `run.table()` separately for each round, batch of turns or trial, one row each."""
     if not isinstance(run.blocks[0], LoadBlock):
         blocks = block_timeline.tabulate_block_times(run).assign(step=0.0)
         # A run can have several phases, such as the fault scenarios of read-consistency. Keep only the first phase, as
@@ -192,7 +193,7 @@ def _build_per_round_table(run: Run) -> pd.DataFrame:
         {"workload": workload, "arm": arm, "step": step} | compute_request_stats(round_blocks)
         for workload, arm, blocks in group_blocks_by_workload_and_arm(run)
         for (step, _), round_blocks in group_by(
-            blocks, lambda b: (b.facts.vus if is_sweep else 0.0, b.facts.round)
+            blocks, lambda b: (b.facts.vus if is_sweep else 0.0, b.facts.repetition)
         ).items()
         # Skip max-throughput runs: their trials each have a different rate, so they are not repetitions.
         if run.record.found_per_s is None

@@ -69,6 +69,16 @@ def test_bottleneck_is_the_resource_whose_change_raised_throughput(make_run: Mak
     assert "4 short rounds) raised throughput, with 1.95 of 2 cores (servers 1.30, " in reason
 
 
+def test_small_significant_gain_names_the_bottleneck_but_is_not_called_a_rise(make_run: MakeRun) -> None:
+    run = make_run(host_cpu=SATURATED, changes={**CROWDED, "connections doubled": 1.07})
+    limit, reason = primary_bottleneck(run)
+    assert limit == "pool"
+    assert "raised" not in reason
+    effects = interventions(run)
+    ratios = effects["after_per_s"] / effects["before_per_s"]
+    assert effects["relative"].tolist() == pytest.approx((ratios - 1).tolist(), abs=1e-12)
+
+
 def test_most_certain_of_several_throughput_gains_determines_the_bottleneck(make_run: MakeRun) -> None:
     limit, reason = primary_bottleneck(make_run(changes={"users halved": 1.2, "connections doubled": 1.6}))
     assert limit == "pool"

@@ -11,6 +11,10 @@ from labkit._internal import paths
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import paired_changes
 from labkit.experiments import catalogue
+from labkit.experiments.quorum_commit import findings as quorum
+from labkit.experiments.quorum_commit.summary import describe_sync_commit_cost
+from labkit.experiments.read_consistency.policy_stats import compute_policy_costs
+from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.results.schema.answer import KeyFigure
 
 SAMPLES = sorted((paths.project_folder() / "data" / "sample").glob("*/2*"))
@@ -46,6 +50,59 @@ def test_two_sided_import_shows_the_percentiles_of_each_log():
     (decision,) = labkit.expect(run, "p99 < +100 %").results_worst_first
     assert decision.value == pytest.approx(rows["p99, ms"].change)
     assert decision.verdict != "held"
+    assert "1.1 s instead of 30 ms" in run.answer.says
+    assert "1.1 s" in run.answer.short
+
+
+@pytest.mark.usefixtures("lab_data")
+@pytest.mark.parametrize(("factor", "heading"), [(1.05, "About the same."), (1.2, "Yes: 20 % higher median latency.")])
+def test_import_calls_only_a_change_of_ten_percent_a_difference(factor, heading):
+    before, after = record_a_minute("before"), record_a_minute("after")
+    answer = labkit.from_requests(pd.concat([before, after.assign(latency_ms=factor * after["latency_ms"])])).answer
+    assert next(row for row in answer.rows if row.measure == "p50, ms").significant_direction == "worse"
+    assert answer.says == heading
+
+
+def open_sample(experiment):
+    return labkit.open_run(next(path for path in SAMPLES if path.parent.name == experiment))
+
+
+def test_routing_summary_and_table_show_the_same_rates_and_changes():
+    run = open_sample("routing")
+    costs = cost_per_route(run).query("condition == 'alike'").set_index("route")
+    rates = costs["requests_per_s"]
+    assert len(run.answer.rows) == len(costs) - 1
+    for row in run.answer.rows:
+        assert [row.before, row.value] == pytest.approx([rates["round-robin"], rates[row.label]])
+        assert row.change == pytest.approx(costs["relative"][row.label])
+
+
+def test_commit_summary_chart_and_steps_use_the_latencies_of_the_table():
+    run = open_sample("quorum-commit")
+    p50 = quorum.load_round_results(run).groupby("label")["commit_p50_ms"].mean().to_dict()
+    assert quorum.summarize_commit_costs(run).set_index("label")["commit_p50_ms"].to_dict() == pytest.approx(p50)
+    assert {bar.label: bar.value for bar in catalogue.build_answer_chart(run).bars} == pytest.approx(p50)
+    for row in run.answer.rows:
+        assert [row.before, row.value] == pytest.approx([p50["async/local"], p50[row.label]])
+    for step in quorum.latency_cost_per_level(run).itertuples():
+        assert step.ratio == pytest.approx(p50[step.after] / p50[step.before])
+
+
+@pytest.mark.parametrize(
+    ("factor", "heading"),
+    [(1.05, "About the same."), (1.2, "A commit takes 20 % longer."), (0.8, "No cost was measured.")],
+)
+def test_waiting_for_a_replica_has_a_cost_only_from_ten_percent(factor, heading):
+    row = paired_changes.build_paired_row("", "", "less", [1, 1, 1], factor * np.array([0.99, 1, 1.01]))
+    assert row.significant_direction != "nothing"
+    assert describe_sync_commit_cost([row])[0] == heading
+
+
+def test_cost_of_a_read_policy_is_the_ratio_of_the_rates_in_its_table():
+    costs = compute_policy_costs(open_sample("read-consistency"))
+    primary = costs.query("policy == 'primary-only'").set_index("scenario")["reads_per_s"]
+    others = costs.query("policy != 'primary-only'")
+    assert others["ratio"].tolist() == pytest.approx((others["reads_per_s"] / others["scenario"].map(primary)).tolist())
 
 
 def test_interval_of_a_pooled_ratio_contains_the_ratio_and_the_interval_of_the_rounds():

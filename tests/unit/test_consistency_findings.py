@@ -295,7 +295,7 @@ def test_missed_writes_are_reported_per_commit_level_with_the_think_time(consist
     [
         (["on", "off"], "FIRST 2", (5, 6, 7), "remote-apply cannot be compared"),
         (["on"], "FIRST 2", (5, 6, 7), "were rarer"),
-        (["on"], "FIRST 2", (0, 60, 70), "not significantly rarer"),
+        (["on"], "FIRST 2", (0, 60, 70), "inconclusive whether"),
         (["on"], "ANY 2", (5, 6, 7), "; on → remote_apply)"),
         (["on"], "ANY 1", (5, 6, 7), "two things differ"),
     ],

@@ -116,12 +116,14 @@ def test_drifting_recording_is_split_into_rounds_and_gets_wider_intervals() -> N
 
 
 def test_one_marginal_difference_among_many_comparisons_is_reported_as_tentative() -> None:
-    factors = {"a": [1, 1, 1, 1], "b": [1.04, 1.06, 1.08, 1.12], "c": [0.99, 1.01, 0.98, 1.02], "d": [1, 1.01, 0.99, 1]}
+    factors = {"a": [1, 1, 1, 1], "b": [1.08, 1.12, 1.16, 1.25], "c": [0.99, 1.01, 0.98, 1.02], "d": [1, 1.01, 0.99, 1]}
     rounds = {
         side: pd.concat(table(5 * by, begins=n, seconds=0.3, side=side, round=n) for n, by in enumerate(each))
         for side, each in factors.items()
     }
-    assert labkit.from_requests(pd.concat(rounds.values())).answer.says.startswith("Perhaps: 7 % higher median latency")
+    assert labkit.from_requests(pd.concat(rounds.values())).answer.says.startswith(
+        "Perhaps: 14 % higher median latency"
+    )
 
 
 def test_heading_reports_throughput_only_when_latency_explains_the_change() -> None:
@@ -132,7 +134,7 @@ def test_heading_reports_throughput_only_when_latency_explains_the_change() -> N
     def stalling(a: pd.DataFrame) -> pd.DataFrame:
         return a.assign(time=1.5 * a["time"], latency_ms=a["latency_ms"].mask(a.index % 10 == 0, 400))
 
-    assert heading(lambda a: a.iloc[::2]).startswith("No significant difference")
+    assert heading(lambda a: a.iloc[::2]).startswith("Median latency: about the same")
     assert "throughput" not in heading(lambda a: a.assign(latency_ms=2 * a["latency_ms"]))
     assert re.match(r"Yes: 3\d % lower throughput", heading(stalling))
 

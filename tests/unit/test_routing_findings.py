@@ -113,12 +113,29 @@ def test_slower_balancer_is_reported_as_worse_with_its_cpu_cost(run_of: RunOf) -
     assert [str(each) for each in differs.differs] == [f"route: round-robin → {BALANCED}"]
 
 
+def test_small_significant_gain_is_about_the_same_and_no_reason_to_choose_a_route(run_of: RunOf) -> None:
+    run = run_of({"round-robin": 1000, BALANCED: 1050})
+    assert [row.significant_direction for row in run.answer.rows] == ["better"]
+    assert "about the same" in run.answer.says
+    assert set(findings.tabulate_recommended_routes(run)["take"]) == {"round-robin"}
+
+
+def test_route_that_stopped_early_is_shown_with_the_rate_of_round_robin_in_its_rounds(run_of: RunOf) -> None:
+    run = run_of({"round-robin": 1000, BALANCED: 800})
+    run.update(blocks=[*run.blocks, _normal(run, len(run.blocks), "round-robin", 4, 2000, 0.5)])
+    table = findings.tabulate_results(run).droplevel(0)
+    assert int(table["requests/s"]["round-robin"].replace(",", "")) == pytest.approx(1200, rel=0.01)
+    before, after, change = re.match(r"(\S+) → (\S+): (\S+)", table["against round-robin"][BALANCED]).groups()
+    assert [int(before.replace(",", "")), int(after)] == pytest.approx([1000, 800], rel=0.01)
+    assert change == "−20"
+
+
 @settings(max_examples=8, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.tuples(*[st.sampled_from([800, 1000, 1200])] * 3))
 def test_summary_claims_only_significant_differences_between_balancers(run_of: RunOf, rates: tuple[int, ...]) -> None:
     others = dict(zip((BALANCED, "envoy-leastconn", "libpq"), rates, strict=True))
     found = run_of({"round-robin": 1000} | others).answer
-    shows = {row.label: row.significant_direction for row in found.rows if row.label != "libpq"}
+    shows = {row.label: row.substantial_direction for row in found.rows if row.label != "libpq"}
     assert ("more reads" in found.says) == ("better" in shows.values())
     assert ("fewer reads" in found.says) == ("worse" in shows.values())
     if len(set(shows.values())) > 1:

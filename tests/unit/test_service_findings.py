@@ -22,7 +22,8 @@ from labkit.errors import BadInput
 from labkit.experiments.service import figures, findings, request_breakdown
 from labkit.experiments.service.parameters import ThroughAService
 from labkit.experiments.service.summary import build_summary_chart
-from labkit.results.store import Run
+from labkit.results.schema import ArmTimeSlices, InterleavedResult
+from labkit.results.store import Run, read_run
 
 
 @pytest.fixture(scope="session")
@@ -44,7 +45,7 @@ def make_service_run(tmp_path: Path) -> Callable[..., Run]:
 def test_summary_covers_replica_gain_latency_breakdown_and_pool_size(service_run: Run) -> None:
     found = service_run.answer
     assert found.rows[0].significant_direction != "better"
-    assert found.says.startswith("No")
+    assert found.says.startswith("About the same")
     assert re.search("50 %.*way to", found.adds)
     limit, connections = (asked.answer for asked in found.next)
     assert re.match(r"Unknown.* (4\.9|5) times as many", limit)
@@ -52,6 +53,21 @@ def test_summary_covers_replica_gain_latency_breakdown_and_pool_size(service_run
     drawn = build_summary_chart(service_run)
     assert drawn is not None
     assert all(f", {share} %" in drawn.html() for share in (50, 20, 15, 10, 5))
+
+
+def test_change_from_separate_turns_is_in_a_row_with_the_rates_of_those_turns(make_service_run: MakeRun) -> None:
+    run = make_service_run(pools=(), policies=())
+    workload = frames.headline(run)["workload"].iloc[0]
+    arms = {
+        arm: ArmTimeSlices(nodes=["pg1"], connections=4, responses=responses, seconds=[1.0] * 3)
+        for arm, responses in zip(compare.ARMS, ([500, 510, 490], [650, 640, 660]), strict=True)
+    }
+    run.update(interleaved=[InterleavedResult(workload=workload, turn_s=0.25, arms=arms)])
+    table = findings.tabulate_results(read_run(run.path)).loc[workload]
+    shown = table[["primary alone", "replicas", "paired difference"]]
+    assert shown.loc["requests/s in separate turns"].tolist() == ["500", "650", "+30.0 %"]
+    assert shown.loc["requests/s", "paired difference"] == ""
+    assert "compared" not in table
 
 
 def test_summary_reports_idle_connections_when_requests_wait_in_the_pool(make_service_run: MakeRun) -> None:

@@ -65,6 +65,12 @@ def test_only_measured_values_are_reported_when_the_scalability_law_does_not_fit
     assert not [line for line in drawn.lines if line.get_marker() == "*"]
 
 
+def test_decline_of_under_ten_percent_is_not_called_a_fall(measured: Callable[..., Run]) -> None:
+    run = measured({1: 3000, 2: 6000, 5: 10_000, 10: 10_000, 20: 9300})
+    assert any(law.has_declined for law in sweep.fit_usl_per_arm(run).values())
+    assert summarize_run(run).adds.startswith("It took 5 users")
+
+
 def test_throughput_peak_is_reported_and_plotted_when_the_scalability_law_fits(measured: Callable[..., Run]) -> None:
     run = measured(SMOOTH)
     knee = float(sweep.compute_usl_parameters(run)["knee"].iloc[0])

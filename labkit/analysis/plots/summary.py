@@ -39,7 +39,9 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
     top = 0.0
     for index, arm in enumerate(arms):
         rates = frame.loc[frame["arm"] == arm, "requests_per_s"]
-        mean, low, high = (float(limit) for limit in intervals.mean_with_interval(rates))
+        pooled = np.average(rates, weights=frame.loc[frame["arm"] == arm].get("measured_s"))
+        limits = intervals.move_estimate(intervals.mean_with_interval(rates), pooled)
+        mean, low, high = (float(limit) for limit in limits)
         (bar,) = ax.bar(index, mean, width=0.62, color=arm_colour(arm), label=arm_label(arm))
         interval = "" if np.isnan(low) else f" ({low:,.0f} … {high:,.0f})"
         set_tooltip(bar, f"{arm_label(arm)}: {mean:,.0f} requests/s{interval}")

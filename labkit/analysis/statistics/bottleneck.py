@@ -61,6 +61,7 @@ from labkit.analysis.statistics import compare, intervals
 from labkit.results.checkers import offered_load
 from labkit.results.checkers.arm_comparisons import CONNECTIONS
 from labkit.results.schema import SIGNIFICANT_CPU_SHARE, HostCpu, Intervention, LoadBlock
+from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE
 from labkit.results.store import Run
 
 UNKNOWN = "unknown"
@@ -94,8 +95,9 @@ def interventions(run: Run) -> pd.DataFrame:
     The changes are tried in short extra rounds. There is one row per workload, arm and change.
 
     - workload, arm, intervention (str): `intervention` names the change, such as `connections doubled`.
-    - before_per_s, after_per_s (float): successful responses per second without and with the change.
-    - relative, low, high (float): the relative change and its confidence interval, as fractions. The intervals of a
+    - before_per_s, after_per_s (float): successful responses per second without and with the change, in the rounds
+      that measured both.
+    - relative, low, high (float): after_per_s ÷ before_per_s − 1 and its confidence interval. The intervals of a
       workload and arm have 95 % simultaneous coverage; see `intervals.ratios_to_baseline`. NaN with fewer than three
       rounds, or if a block had no successful response.
     - n (int): the number of rounds that measured throughput both without and with the change.
@@ -113,10 +115,13 @@ def interventions(run: Run) -> pd.DataFrame:
         rates = [[_compute_throughput(by_change[name].get(number)) for name in names] for number in numbers]
         for change, *limits in zip(names[1:], *intervals.ratios_to_baseline(rates), strict=True):
             unchanged, changed = by_change["nothing"], by_change[change]
-            relative, low, high = (float(limit) - 1 for limit in limits)
-            before, after = _compute_throughput(*unchanged.values()), _compute_throughput(*changed.values())
-            n = len(unchanged.keys() & changed.keys())
-            rows.append((workload, arm, change, before, after, relative, low, high, n))
+            common = sorted(unchanged.keys() & changed.keys())
+            before, after = (_compute_throughput(*(side[n] for n in common)) for side in (unchanged, changed))
+            fitted, low, high = (float(limit) - 1 for limit in limits)
+            relative = np.nan if np.isnan(fitted) else after / before - 1
+            # The interval surrounds the model's estimate. Extend it if one unusual round puts the ratio outside.
+            low, high = float(np.minimum(low, relative)), float(np.maximum(high, relative))
+            rows.append((workload, arm, change, before, after, relative, low, high, len(common)))
     return pd.DataFrame(rows, columns=_COLUMNS)
 
 
@@ -290,7 +295,7 @@ def _identify_bottleneck(
     if gains := [change for change in changes if classify_gain(change.low, change.high) == "gain"]:
         gains.sort(key=lambda change: -change.low)
         busy = "" if usage is None else f", with {_describe_cpu_usage(usage)} busy"
-        return gains[0].limit, f"{join_with_and(change.gain_description for change in gains)} raised throughput{busy}"
+        return gains[0].limit, _describe_gains(gains) + busy
     if not has_short_rounds:
         return UNKNOWN, _explain_missing_interventions(run, "nothing but connections" if changes else "nothing")
     if not changes:
@@ -316,6 +321,21 @@ def _identify_bottleneck(
         servers_note = "" if usage.servers else ", the servers' CPU was not measured"
         return UNKNOWN, f"only {_describe_cpu_usage(usage)} were busy{servers_note}; {details}"
     return UNKNOWN if is_inconclusive else "host", f"{_describe_cpu_usage(usage)} were busy, and {details}"
+
+
+def _describe_gains(gains: Sequence[_InterventionEffect]) -> str:
+    """Describe significant gains. Only those of at least 10 % are said to have raised throughput."""
+    by_verb = group_by(
+        gains,
+        lambda gain: (
+            "raised throughput"
+            if gain.relative >= MIN_SUBSTANTIAL_CHANGE
+            else "gave a significant gain of under 10 %, which may not repeat"
+        ),
+    )
+    return "; ".join(
+        f"{join_with_and(gain.gain_description for gain in group)} {verb}" for verb, group in by_verb.items()
+    )
 
 
 def classify_gain(low: float, high: float) -> Literal["gain", "no gain", "nothing"]:

@@ -38,17 +38,23 @@ def build_paired_row(
     before: npt.ArrayLike,
     after: npt.ArrayLike,
     widened_by: float = 1.0,
+    *,
+    pooled: Sequence[float] = (),
 ) -> KeyFigure:
-    """Build a summary row from paired rounds. It shows geometric means, whose ratio equals the reported change."""
+    """Build a summary row from one value per arm and paired round. The change is the ratio of the row's two figures.
+
+    `pooled` holds these figures, as the run's tables show them. Without it, they are the rounds' geometric means.
+    """
     samples = [np.asarray(values, dtype=np.float64) for values in (before, after)]
-    limits = intervals.widen_interval(intervals.paired_ratio(*samples), widened_by)
+    figures = pooled or [intervals.geometric_mean(sample) for sample in samples]
+    limits = intervals.pooled_ratio(samples[0], samples[1], figures, widened_by)
     change, low, high = (formatting.finite_or_none(float(limit) - 1) for limit in limits)
     is_positive = (samples[0] > 0) & (samples[1] > 0)
     return KeyFigure(
         label=label,
         measure=measure,
-        before=geometric_mean(samples[0]),
-        value=geometric_mean(samples[1]),
+        before=formatting.finite_or_none(figures[0]),
+        value=formatting.finite_or_none(figures[1]),
         change=None if low is None else change,
         low=low,
         high=high,
@@ -108,6 +114,18 @@ def choose_verb_for_change(row: KeyFigure) -> str:
     if row.substantial_direction != "nothing":
         return "rose" if (row.change or 0.0) > 0 else "fell"
     return "was about the same" if row.is_about_the_same else "gave an inconclusive result"
+
+
+def classify_change(change: float, low: float, high: float) -> Literal["up", "down", "about the same", "inconclusive"]:
+    """Classify a relative change and its confidence limits (NaN if unknown) by the rule of `choose_verb_for_change`."""
+    if math.isnan(change) or math.isnan(low) or math.isnan(high):
+        return "inconclusive"
+    row = KeyFigure(
+        label="", measure="", before=1.0, value=1 + change, change=change, low=low, high=high, better="more"
+    )
+    if row.substantial_direction != "nothing":
+        return "up" if change > 0 else "down"
+    return "about the same" if row.is_about_the_same else "inconclusive"
 
 
 def format_rate(row: KeyFigure) -> str:

@@ -37,7 +37,7 @@ def _answer_users_at_plateau(run: Run) -> MeasuredAnswer:
     rates, plateau, max_users = levels["requests_per_s"], _find_users_at_plateau(levels), int(levels.index.max())
     if plateau == max_users:
         return MeasuredAnswer(
-            None, f"Throughput was still rising at {format_quantity(max_users, 'user')}, the most that were tried."
+            None, f"No plateau was found up to {format_quantity(max_users, 'user')}, the most that were tried."
         )
     served = [f"{format_number(float(rates.loc[users]))} requests a second" for users in (plateau, max_users)]
     return MeasuredAnswer(

@@ -22,15 +22,17 @@ def _answer_sync_latency_ratio(run: Run) -> MeasuredAnswer:
             None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode."
         )
     interval = formatting.format_value_interval(step.low, step.high)
-    if step.low <= 1 <= step.high:
+    verdict = paired_changes.classify_change(step.ratio - 1, step.low - 1, step.high - 1)
+    if verdict == "inconclusive":
         return MeasuredAnswer(None, f"The rounds vary too much: synchronous commits took {interval} times as long.")
     local_latency, sync_latency = (
-        formatting.format_duration(paired_changes.geometric_mean(findings.latency_by_round(run)[name]))
-        for name in (BASELINE_SETTING, step.after)
+        formatting.format_duration(findings.latency_by_setting(run)[name]) for name in (BASELINE_SETTING, step.after)
     )
+    remark = f", {verdict}" if verdict == "about the same" else ""
     return MeasuredAnswer(
         step.ratio,
-        f"Commit latency went from {local_latency} to {sync_latency} with `{step.after}` (95 % CI: {interval} times). "
+        f"Commit latency went from {local_latency} to {sync_latency} with `{step.after}`{remark} "
+        f"(95 % CI: {interval} times). "
         "A network would add its round-trip time.",
     )
 

@@ -36,6 +36,8 @@ def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(None, "The rounds vary too much.")
     before, after = formatting.format_number(row.before), formatting.format_number(row.value)
     text = f"The primary alone served {before} requests a second, the replicas {after}"
+    if row.substantial_direction == "nothing":
+        text += ": about the same" if row.is_about_the_same else ": inconclusive"
     caveat = " Every request still passes through the same single service process." * (
         row.substantial_direction != "better"
     )

@@ -56,9 +56,12 @@ def _answer_balancer_throughput(run: Run) -> MeasuredAnswer:
     if math.isnan(low) or (low < 0 < high and max(-low, high) > paired_changes.INCONCLUSIVE_GAIN):
         return MeasuredAnswer(None, "The rounds vary too much.")
     interval = formatting.format_change_interval(low, high)
-    change = formatting.format_relative_change(row.relative)
-    text = f"{row.route} changed the reads per second by {change} (95 % CI: {interval} %)."
-    cause = " Each request passes through one more program, which needs CPU too." * (high < 0)
+    change = f"{formatting.format_relative_change(row.relative)} (95 % CI: {interval} %)"
+    verdict = paired_changes.classify_change(row.relative, low, high)
+    if verdict not in ("up", "down"):
+        return MeasuredAnswer(100 * (1 + row.relative), f"{row.route} against round-robin: {change}, {verdict}.")
+    text = f"{row.route} changed the reads per second by {change}."
+    cause = " Each request passes through one more program, which needs CPU too." if verdict == "down" else ""
     return MeasuredAnswer(100 * (1 + row.relative), text + cause)
 
 

@@ -18,7 +18,7 @@ from labkit.analysis.statistics import intervals, scalability_law
 from labkit.analysis.summaries import caveats, formatting, read_load_summary
 from labkit.experiments.concurrency_sweep import findings
 from labkit.results.schema import LoadBlock
-from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
+from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE, Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 PLATEAU_SHARE = 0.9
@@ -151,7 +151,9 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
 
 
 def _has_throughput_fallen(run: Run, curve: _ThroughputCurve) -> bool:
-    """Return whether throughput fell significantly as users were added. This needs no fit of the scalability law."""
+    """Return whether throughput fell significantly, and to at least 10 % below its peak, as users were added."""
+    if (curve.value_at(curve.max_users, "requests_per_s") or 0.0) > (1 - MIN_SUBSTANTIAL_CHANGE) * curve.peak_per_s:
+        return False
     all_blocks = blocks(run)
     arm_blocks = all_blocks[all_blocks["arm"] == curve.arm]
     return scalability_law.has_throughput_decline(arm_blocks["vus"].tolist(), arm_blocks["requests_per_s"].tolist())

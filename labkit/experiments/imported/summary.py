@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart
+from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
@@ -28,6 +29,8 @@ _MEASURES: dict[str, tuple[str, BetterDirection]] = {
     "p99_ms": (_P99, "less"),
 }
 _NOUNS = {_RATE: "throughput", _MEAN: "mean latency", _P50: "median latency", _P99: "p99 latency"}
+_STALL_FACTOR = 2
+"""The conclusion gives the two p99 latencies if they differ by this factor, even if that is not significant."""
 _SummaryTexts = tuple[str, str, str]
 """The texts of a run's summary: its main sentence, a second sentence, and a short form for lists of runs."""
 
@@ -57,10 +60,17 @@ def _build_summary(run: Run) -> Answer:
         else _describe_single_variant(run)
     )
     rounds = len({block.round for block in all_blocks})
-    # The summary has room for only a few rows, so significant changes come first. Among equally significant rows, the
+    # The summary has room for only a few rows, so a stall and substantial changes come first. Among the other rows, the
     # median latency comes first and the mean latency last.
+    stall = _find_stall_row(rows)
     by_priority = sorted(
-        rows, key=lambda row: (row.significant_direction == "nothing", row.measure == _MEAN, row.measure != _P50)
+        rows,
+        key=lambda row: (
+            row is not stall,
+            row.substantial_direction == "nothing",
+            row.measure == _MEAN,
+            row.measure != _P50,
+        ),
     )
     kept = by_priority[: paired_changes.MAX_SUMMARY_ROWS]
     return Answer(
@@ -158,10 +168,12 @@ def _describe_differences(
     """Describe how the variants differ, judged by throughput or median latency, whichever changed more.
 
     Only these two metrics are tested for significance, because also testing the mean and p99 latency would give too
-    many false positives.
+    many false positives. A large change of p99 is also reported, so that a stall is not hidden.
     """
     if not rows:
         return "Inconclusive.", "The inputs have no workload and round in common.", "nothing compared"
+    stall = _find_stall_row(rows)
+    stall_text = _describe_stall(stall) if stall else ""
     with_interval = [row for row in rows if row.low is not None and row not in offered_rate_rows]
     latency_measure = _P50 if any(row.measure == _P50 for row in with_interval) else _MEAN
     tested_rows = [row for row in with_interval if row.measure in (_RATE, latency_measure)]
@@ -171,37 +183,64 @@ def _describe_differences(
             reason = paired_changes.explain_no_interval(rounds)
         else:
             reason = "The rounds vary too much, or not at all: there is no useful confidence interval."
-        return "Inconclusive.", reason, "inconclusive"
-    significant = sorted(
-        (row for row in tested_rows if row.significant_direction != "nothing"),
+        return "Inconclusive.", f"{reason} {stall_text}".strip(), "inconclusive"
+    substantial = sorted(
+        (row for row in tested_rows if row.substantial_direction != "nothing"),
         key=lambda row: -abs(math.log1p(row.change or 0)),
     )
-    if not significant:
+    p99_rows = [row for row in with_interval if row.measure == _P99 and row.substantial_direction != "nothing"]
+    if not substantial:
         reported = [row for row in tested_rows if row.measure == latency_measure] or tested_rows
-        max_change = max(max(abs(row.low or 0), abs(row.high or 0)) for row in reported)
-        where = f"in {_NOUNS[reported[0].measure]}"
-        says, adds, short = paired_changes.describe_no_significant_change(
-            "difference", reported, max_change, where, f" {where}"
-        )
-        p99_rows = [row for row in with_interval if row.measure == _P99 and row.significant_direction != "nothing"]
+        noun = _NOUNS[reported[0].measure]
+        says, adds, short = paired_changes.describe_small_change(reported, f" in {noun}")
+        limited_claim = f"{capitalize_first(noun)}: {short}."
+        if stall and stall not in p99_rows:
+            return stall_text, limited_claim, f"p99 {_format_both_latencies(stall)}"
         if other := next(iter([*p99_rows, *different_load_rows]), None):
-            short = f"only {_describe_change(other)}" if p99_rows else f"no significant difference {where}"
-            return f"No significant difference {where}.", f"But it has {_describe_change(other)}.", short
+            short = f"only {_describe_change(other)}" if p99_rows else f"{noun}: {short}"
+            return limited_claim, stall_text or f"But it has {_describe_change(other)}.", short
         return says, adds, short
     best = next(
-        (row for row in significant if _is_significant_after_correction(row, comparisons=len(tested_rows))), None
+        (row for row in substantial if _is_significant_after_correction(row, comparisons=len(tested_rows))), None
     )
     if best is None:
+        change = _describe_change(substantial[0])
         chance = f"That may be chance, as {len(tested_rows)} figures were compared."
-        return f"Perhaps: {_describe_change(significant[0])}.", chance, f"perhaps {_describe_change(significant[0])}"
-    p99_rows = [row for row in with_interval if row.measure == _P99]
-    related = [row for row in (*significant, *different_load_rows, *p99_rows) if row.label == best.label]
-    second = next((row for row in related if row.significant_direction != "nothing" and row is not best), None)
+        return f"Perhaps: {change}.", f"{chance} {stall_text}".strip(), f"perhaps {change}"
+    related = [row for row in (*substantial, *different_load_rows, *p99_rows) if row.label == best.label]
+    second = next((row for row in related if row.substantial_direction != "nothing" and row is not best), None)
+    also = f"It also has {_describe_change(second, with_label=False)}." if second else ""
     return (
         f"Yes: {_describe_change(best)}.",
-        f"It also has {_describe_change(second, with_label=False)}." if second else "",
+        also if second is stall else f"{also} {stall_text}".strip(),
         f"{_describe_change(best)} against {baseline}",
     )
+
+
+def _find_stall_row(rows: Sequence[KeyFigure]) -> KeyFigure | None:
+    """Return the p99 row whose two figures differ most, if they differ by `_STALL_FACTOR` or more.
+
+    A stall in a single round can determine the p99 of all requests without making the change significant.
+    """
+    factors = [
+        (max(row.value / row.before, row.before / row.value), row)
+        for row in rows
+        if row.measure == _P99 and row.before and row.value
+    ]
+    factor, row = max(factors, key=lambda pair: pair[0], default=(1.0, None))
+    return row if factor >= _STALL_FACTOR else None
+
+
+def _describe_stall(row: KeyFigure) -> str:
+    """Give both p99 latencies, and state whether the rounds support the difference."""
+    label = "" if row.label == DEFAULT_WORKLOAD else f" for {row.label}"
+    is_uneven = len(row.rounds) >= intervals.MIN_ROUNDS and row.significant_direction == "nothing"
+    remark = ", but the rounds disagree: look for a stall" if is_uneven else ""
+    return f"The p99 latency{label} was {_format_both_latencies(row)}{remark}."
+
+
+def _format_both_latencies(row: KeyFigure) -> str:
+    return f"{formatting.format_duration(row.value)} instead of {formatting.format_duration(row.before)}"
 
 
 def _is_significant_after_correction(row: KeyFigure, comparisons: int) -> bool:

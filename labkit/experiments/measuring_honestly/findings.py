@@ -137,8 +137,7 @@ def compare_server_with_itself(run: Run, metric: str = "requests_per_s") -> pd.D
 
     Columns:
         comparison: the number of the test. n: the number of paired rounds.
-        relative, relative_low, relative_high: the relative difference (0.05 means +5 %), with its 95 % CI. It is
-            computed from the geometric mean of the pairs' ratios.
+        relative, relative_low, relative_high: the relative difference (0.05 means +5 %), with its 95 % CI.
         differs: whether the CI excludes zero. That is a false positive, because the loads are identical.
     """
     blocks_by_arm = {arm: blocks for _, arm, blocks in group_blocks_by_workload_and_arm(run) if arm in SELF_COMPARISON}

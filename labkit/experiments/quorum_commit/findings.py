@@ -11,6 +11,7 @@ from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.analysis.formatting import TextTable, format_interval, format_measurement, format_quantity
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
+from labkit.analysis.summaries import paired_changes
 from labkit.errors import RunUnreadable
 from labkit.results.schema import QuorumCommitBlock
 from labkit.results.store import Run
@@ -66,7 +67,7 @@ def summarize_commit_costs(run: Run) -> pd.DataFrame:
         row = {"label": label, "mode": mode, "level": level, "rounds": len(group)}
         row |= {"commit_p99_ms": float(group["commit_p99_ms"].median())}
         for name in ("commit_p50_ms", "rate_per_s"):
-            middle, low, high = map(float, intervals.mean_with_interval(group[name]))
+            middle, low, high = map(float, intervals.mean_with_interval(group[name].dropna()))
             row |= {name: middle, f"{name}_low": low, f"{name}_high": high}
         rows.append(row)
     return pd.DataFrame(rows)
@@ -82,15 +83,21 @@ def latency_cost_per_level(run: Run) -> pd.DataFrame:
 
     Columns:
         before, after: the two settings, such as `ANY 1/on` and `ANY 1/remote_apply`.
-        ratio: the median commit latency of `after` divided by that of `before`, as a geometric mean over rounds.
+        ratio: commit_p50_ms of `after` divided by that of `before`, both as in `summarize_commit_costs`.
         low, high: the ratio's 95 % confidence interval. These and the ratio are NaN with fewer than three rounds.
     """
-    latencies, rows = latency_by_round(run), []
+    latencies, p50_ms, rows = latency_by_round(run), latency_by_setting(run), []
     for step in compare.comparisons(run):
         if step.against in latencies and step.arm in latencies:
-            ratio, low, high = map(float, intervals.paired_ratio(latencies[step.against], latencies[step.arm]))
+            pooled = p50_ms[step.against], p50_ms[step.arm]
+            ratio, low, high = map(float, intervals.pooled_ratio(latencies[step.against], latencies[step.arm], pooled))
             rows.append((step.against, step.arm, ratio if low > 0 else np.nan, low, high))
     return pd.DataFrame(rows, columns=["before", "after", "ratio", "low", "high"])
+
+
+def latency_by_setting(run: Run) -> dict[str, float]:
+    """Return each replication setting's commit_p50_ms, as in `summarize_commit_costs`."""
+    return {row.label: row.commit_p50_ms for row in iter_rows(summarize_commit_costs(run))}
 
 
 def latency_by_round(run: Run) -> pd.DataFrame:
@@ -105,7 +112,7 @@ def tabulate_latency_cost_per_level(run: Run) -> pd.DataFrame:
         (row.before, row.after): {
             "a commit takes, times": format_measurement(row.ratio),
             "95 % interval": format_interval(row.low, row.high),
-            "slower": _describe_slowdown(row.low, row.high),
+            "slower": _describe_slowdown(row.ratio, row.low, row.high),
         }
         for row in iter_rows(latency_cost_per_level(run))
     }
@@ -113,10 +120,11 @@ def tabulate_latency_cost_per_level(run: Run) -> pd.DataFrame:
     return TextTable(pd.DataFrame(rows.values(), index=index))
 
 
-def _describe_slowdown(low: float, high: float) -> str:
+def _describe_slowdown(ratio: float, low: float, high: float) -> str:
     if np.isnan(low):
         return "too few rounds"
-    return "yes" if low > 1 else "no, faster" if high < 1 else "not significant"
+    verdict = paired_changes.classify_change(ratio - 1, low - 1, high - 1)
+    return "yes" if verdict == "up" else "no, faster" if verdict == "down" else verdict
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:

@@ -17,7 +17,7 @@ from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.quorum_commit import findings
 from labkit.experiments.quorum_commit.findings import BASELINE_SETTING
-from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
+from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE, Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 QUESTION = "What does it cost to wait for a replica?"
@@ -32,8 +32,9 @@ _BENEFIT_FOLLOW_UP = FollowUp(
 def summarize_run(run: Run) -> Answer:
     """Compare each synchronous setting with `async/local`, paired by round."""
     latencies, waiting = findings.latency_by_round(run), _compare_sync_settings_with_async(run)
+    p50_ms = findings.latency_by_setting(run) if len(latencies) else {}
     rows = waiting or [
-        KeyFigure(label=name, measure=_MEASURE, value=paired_changes.geometric_mean(latencies[name]))
+        KeyFigure(label=name, measure=_MEASURE, value=formatting.finite_or_none(p50_ms.get(name)))
         for name in latencies.columns
     ]
     rows = sorted(rows, key=lambda row: row.value or 0.0)
@@ -55,10 +56,17 @@ def summarize_run(run: Run) -> Answer:
 
 
 def _compare_sync_settings_with_async(run: Run) -> list[KeyFigure]:
-    latencies = findings.latency_by_round(run)
+    latencies, p50_ms = findings.latency_by_round(run), findings.latency_by_setting(run)
     names = [name for name in latencies.columns if not name.startswith(ASYNC)] if BASELINE_SETTING in latencies else []
     return [
-        paired_changes.build_paired_row(name, _MEASURE, "less", latencies[BASELINE_SETTING], latencies[name])
+        paired_changes.build_paired_row(
+            name,
+            _MEASURE,
+            "less",
+            latencies[BASELINE_SETTING],
+            latencies[name],
+            pooled=(p50_ms[BASELINE_SETTING], p50_ms[name]),
+        )
         for name in names
     ]
 
@@ -66,22 +74,24 @@ def _compare_sync_settings_with_async(run: Run) -> list[KeyFigure]:
 def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
     """Describe how much longer synchronous commits take, as (first sentence, second sentence, one-line version).
 
-    The text gives a percentage only for the settings that are significantly slower.
+    The text calls a setting slower or faster only if its change is significant and at least 10 %.
     """
     if without_interval := [row for row in rows if row.low is None]:
         reason = paired_changes.explain_no_interval(len(without_interval[0].rounds))
         return "Inconclusive.", reason, "waiting for a replica: inconclusive"
-    if slower := [row for row in rows if row.significant_direction == "worse"]:
+    if slower := [row for row in rows if row.substantial_direction == "worse"]:
         percent = formatting.format_min_to_max((row.change or 0.0 for row in slower), formatting.format_abs_percent)
         adds = f"That is {_format_latencies(slower)} instead of {formatting.format_number(slower[0].before, 2)} ms."
         scope = ""
-        if insignificant_count := len(rows) - len(slower):
-            adds = f"The other {insignificant_count} show no significant cost."
+        if others := [row for row in rows if row.substantial_direction != "worse"]:
+            adds = f"For the other {len(others)}: {paired_changes.assess_gain(others, 'commit latency').short}."
             scope = f" in {len(slower)} of {len(rows)} settings"
         return f"A commit takes {percent} % longer{scope}.", adds, f"commits that wait take {percent} % longer{scope}"
-    max_cost = max(row.high or 0.0 for row in rows)
-    says, adds, short = paired_changes.describe_no_significant_change("cost", rows, max_cost, "here")
-    return says, adds if max_cost >= 0 else "Commits that waited were faster.", short
+    if faster := [row for row in rows if row.substantial_direction == "better"]:
+        detail = f"Commits that waited were faster in {len(faster)} of {format_quantity(len(rows), 'setting')}."
+        return "No cost was measured.", detail, "waiting for a replica: no cost measured"
+    says, adds, short = paired_changes.describe_small_change(rows, " in commit latency")
+    return says, adds, f"waiting for a replica: {short}"
 
 
 def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
@@ -109,8 +119,8 @@ def _select_summary_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
 
 def _build_costliest_level_follow_up(run: Run) -> FollowUp:
     steps = list(iter_rows(findings.latency_cost_per_level(run)))
-    text = "No step from one level to the next has a significant cost."
-    if costly := [step for step in steps if step.low > 1]:
+    text = "No step from one level to the next has a significant cost of at least 10 %."
+    if costly := [step for step in steps if step.low > 1 and step.ratio - 1 >= MIN_SUBSTANTIAL_CHANGE]:
         step = max(costly, key=lambda step: step.ratio)
         text = (
             f"From {step.before} to {step.after} a commit takes "
@@ -156,15 +166,15 @@ def _build_prediction_note(run: Run) -> tuple[str, ...]:
 
 
 def build_summary_chart(run: Run) -> Chart | None:
-    """Chart each setting's median commit latency (geometric mean over rounds), with its confidence interval."""
-    latencies = findings.latency_by_round(run)
+    """Chart each setting's median commit latency (mean over rounds), with its confidence interval."""
+    costs = findings.summarize_commit_costs(run).dropna(subset=["commit_p50_ms"])
     change_by_setting = {row.label: row for row in _compare_sync_settings_with_async(run)}
     bars = []
-    for name in latencies.columns if len(latencies) else ():
-        _, low, high = map(float, intervals.paired_ratio(np.ones(len(latencies)), latencies[name]))
-        ms, row = paired_changes.geometric_mean(latencies[name]), change_by_setting.get(name)
+    for cost in iter_rows(costs) if len(findings.latency_by_round(run)) else ():
+        name, ms, low, high = cost.label, cost.commit_p50_ms, cost.commit_p50_ms_low, cost.commit_p50_ms_high
+        row = change_by_setting.get(name)
         change_text = (
-            formatting.format_relative_change(row.change) if row and row.significant_direction != "nothing" else ""
+            formatting.format_relative_change(row.change) if row and row.substantial_direction != "nothing" else ""
         )
         tone: Tone = "grey" if name.startswith(ASYNC) else "blue"
         bars.append(Bar(name, ms, formatting.format_duration(ms), change_text, low, high, tone))

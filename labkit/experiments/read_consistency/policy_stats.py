@@ -157,9 +157,13 @@ def compute_anomaly_rate_ratio(
     Each pair holds one round's blocks of the first and the second policy. 0.5 is added to each count, so that a round
     without the anomaly also has a ratio.
     """
-    groups = (_collect_anomaly_counts_per_block(group, anomaly) for group in zip(*pairs, strict=True))
-    before, after = ([(summary.count + 0.5) / (summary.chances + 1) for summary in group] for group in groups)
-    return tuple(map(float, intervals.paired_ratio(before, after)))
+    groups = [_collect_anomaly_counts_per_block(group, anomaly) for group in zip(*pairs, strict=True)]
+    before, after = ([_estimate_rate([summary]) for summary in group] for group in groups)
+    return tuple(map(float, intervals.pooled_ratio(before, after, [_estimate_rate(group) for group in groups])))
+
+
+def _estimate_rate(summaries: Sequence[AnomalySummary]) -> float:
+    return (sum(summary.count for summary in summaries) + 0.5) / (sum(summary.chances for summary in summaries) + 1)
 
 
 def sum_anomaly_counts(group: Iterable[ConsistencyBlock], anomaly: Anomaly) -> AnomalySummary:
@@ -223,7 +227,8 @@ def compute_policy_costs(run: Run) -> pd.DataFrame:
         reads_per_s and the other throughput and latency metrics: the mean over rounds (for a p99, the median). The
             columns ending in `_low` and `_high` hold the 95 % confidence interval, NaN for fewer than three rounds.
         on_primary: the share of reads that the primary served.
-        ratio, ratio_low, ratio_high: reads per second relative to primary-only, over paired rounds.
+        ratio, ratio_low, ratio_high: reads_per_s divided by that of primary-only, with a 95 % confidence interval from
+            their paired rounds.
     """
     rows = []
     blocks_by_policy = _group_by_scenario_and_policy(run)
@@ -238,7 +243,9 @@ def compute_policy_costs(run: Run) -> pd.DataFrame:
         pairs = [(baseline[block.round], block.reads_per_s) for block in group if block.round in baseline]
         ratio, low, high = np.nan, np.nan, np.nan
         if pairs and policy != PRIMARY_ONLY:
-            ratio, low, high = map(float, intervals.paired_ratio(*zip(*pairs, strict=True)))
+            before, after = zip(*pairs, strict=True)
+            pooled = [float(np.mean(rates)) for rates in ([*baseline.values()], [block.reads_per_s for block in group])]
+            ratio, low, high = map(float, intervals.pooled_ratio(before, after, pooled))
         rows.append(row | {"ratio": ratio, "ratio_low": low, "ratio_high": high})
     return pd.DataFrame(rows)
 

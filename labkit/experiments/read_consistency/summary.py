@@ -40,6 +40,12 @@ from labkit.results.store import Run
 _STALE_OWN_WRITE: Anomaly = "stale-own-write"
 _LONG_FORK: Anomaly = "long-fork"
 _REMOTE_APPLY = "remote-apply"
+_LONG_FORK_VERDICTS = {
+    "up": "long forks were more frequent than with",
+    "down": "long forks were rarer than with",
+    "about the same": "long forks were about as frequent as with",
+    "inconclusive": "it is inconclusive whether long forks are rarer than with",
+}
 _SCENARIO_PHRASES = {
     "replica-behind": "While a replica lagged",
     "replay-held": "While a replica's replay was blocked",
@@ -208,7 +214,8 @@ def _build_best_policy_follow_up(run: Run, own_write_rows: Sequence[Any]) -> Fol
 def _describe_cost_ratio(cost: Any) -> str:
     if np.isnan(cost.ratio_low):
         return ""
-    return f": {formatting.format_change_interval(cost.ratio_low - 1, cost.ratio_high - 1)} % against the primary alone"
+    limits = formatting.format_change_interval(cost.ratio_low - 1, cost.ratio_high - 1)
+    return f": {formatting.format_relative_change(cost.ratio - 1)} ({limits}) against the primary alone"
 
 
 def _build_long_fork_follow_up(forks: Sequence[Any], observers: int) -> FollowUp:
@@ -301,10 +308,10 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     pairs = [(round_robin[r], remote_apply[r]) for r in remote_apply if r in round_robin]
     if not any(sum_anomaly_counts(pair, _LONG_FORK).count for pair in pairs):
         return []
-    _, low, high = compute_anomaly_rate_ratio(pairs, _LONG_FORK)
+    ratio, low, high = compute_anomaly_rate_ratio(pairs, _LONG_FORK)
     if np.isnan(low):
         return [f"{_REMOTE_APPLY} against {ROUND_ROBIN}: {paired_changes.explain_no_interval(len(pairs))}"]
-    verdict = "were rarer" if high < 1 else "were more frequent" if low > 1 else "were not significantly rarer"
+    verdict = _LONG_FORK_VERDICTS[paired_changes.classify_change(ratio - 1, low - 1, high - 1)]
     before, after = pairs[0]
     difference = f"{before.levels[0]} → {after.levels[0]}"
     # Compare only how many replicas a commit waits for (k). FIRST k and ANY k are the same if k covers all replicas.
@@ -312,7 +319,7 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
         difference = f"two things differ, {difference} and {before.mode} → {after.mode}"
     low_text, high_text = formatting.format_number(low, 2, math.floor), formatting.format_number(high, 2, math.ceil)
     times = f"{low_text} to {high_text} times as many"
-    return [f"With {_REMOTE_APPLY}, long forks {verdict} than with {ROUND_ROBIN} ({times}; {difference})."]
+    return [f"With {_REMOTE_APPLY}, {verdict} {ROUND_ROBIN} ({times}; {difference})."]
 
 
 def _build_sticky_replica_notes(rates: pd.DataFrame) -> list[str]:

@@ -18,6 +18,7 @@ from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.checkers.fault_impact import BIN_NS, HANG_THRESHOLD_NS
 from labkit.results.schema import RouteBlock
+from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE
 from labkit.results.schema.routing import WRITES_SUFFIX
 from labkit.results.store import Run
 
@@ -150,14 +151,14 @@ def recommend_routes(run: Run) -> list[RouteRecommendation]:
 
 
 def _recommend_fastest(route_costs: pd.DataFrame, condition: str, goal: str) -> RouteRecommendation | None:
-    """Recommend the route with the most requests/s on the first workload, if it significantly beats round-robin."""
+    """Recommend the route with the most requests/s on the first workload, if it clearly beats round-robin."""
     rows = route_costs[route_costs["condition"] == condition]
     rows = rows[rows["workload"] == rows["workload"].iloc[0]] if len(rows) else rows
     if not rows["relative_low"].notna().any():
         return None
-    better = rows[rows["relative_low"] > 0]
+    better = rows[(rows["relative_low"] > 0) & (rows["relative"] >= MIN_SUBSTANTIAL_CHANGE)]
     if better.empty:
-        return RouteRecommendation(goal, ROUND_ROBIN, "no significant gain on any other route")
+        return RouteRecommendation(goal, ROUND_ROBIN, "no other route has a significant gain of at least 10 %")
     best = next(iter_rows(better.sort_values("relative", ascending=False)))
     gain = formatting.format_relative_change(best.relative)
     return RouteRecommendation(goal, best.route, f"{gain} requests/s against {ROUND_ROBIN}")

@@ -27,10 +27,12 @@ find_validity_problems = frames.validity
 
 def tabulate_results(run: Run) -> pd.DataFrame:
     """Return the results in normal operation, formatted for display, with a row per workload and route."""
+    costs = cost_per_route(run)
+    baselines = {row.workload: row.requests_per_s for row in iter_rows(costs) if row.route == ROUND_ROBIN}
     rows = {
         (row.workload, row.route): {
             "requests/s": format_measurement(row.requests_per_s),
-            f"against {ROUND_ROBIN}": "" if row.route == ROUND_ROBIN else format_change_with_ci(row),
+            f"against {ROUND_ROBIN}": "" if row.route == ROUND_ROBIN else _format_change(run, row, baselines),
             "rounds": str(row.rounds),
             "p50, ms": format_measurement(row.p50_ms),
             "p99, ms": format_measurement(row.p99_ms),
@@ -42,9 +44,22 @@ def tabulate_results(run: Run) -> pd.DataFrame:
             "fairness": format_measurement(row.fairness),
             "connections": format_measurement(row.held),
         }
-        for row in iter_rows(cost_per_route(run))
+        for row in iter_rows(costs)
     }
     return pd.DataFrame.from_dict(rows, orient="index")
+
+
+def _format_change(run: Run, row: Any, baselines: dict[str, float]) -> str:
+    """Format a route's change in requests/s, preceded by the two compared rates if the table shows other ones.
+
+    That happens if the route's measurement stopped early, because round-robin is measured until the last route stops.
+    """
+    text = format_change_with_ci(row)
+    if change := compare.compare_arm_pair(run, row.workload, row.route, ROUND_ROBIN).get("requests_per_s"):
+        compared = [format_measurement(change.baseline), format_measurement(change.other)]
+        if compared != [format_measurement(baselines[row.workload]), format_measurement(row.requests_per_s)]:
+            return f"{' → '.join(compared)}: {text}"
+    return text
 
 
 def tabulate_failure_trials(run: Run) -> pd.DataFrame:

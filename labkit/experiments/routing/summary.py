@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import pandas as pd
 
 from labkit._internal.number_formatting import format_names_or_count, format_quantity
-from labkit.analysis import frames
 from labkit.analysis.charts import Axis, ChangeChart, Chart, Plot, Series, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
 from labkit.experiments.routing.failure_stats import (
     is_write_trial,
@@ -92,26 +92,20 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 def _compare_routes_with_round_robin(run: Run, condition: str) -> list[KeyFigure]:
     """Compare each route with round-robin in the same rounds, under the first workload."""
-    route_stats, rounds = cost_per_route(run), frames.rounds(run)
+    route_stats = cost_per_route(run)
     first_workload = route_stats.loc[route_stats["condition"] == condition, "workload"].head(1)
-    selected = rounds[rounds["workload"].isin(first_workload)]
-    rates = {
-        str(arm): arm_rounds.groupby("round")["requests_per_s"].first()
-        for arm, arm_rounds in selected.groupby("arm", sort=False)
-    }
-    if (before := rates.pop(ROUND_ROBIN, None)) is None:
-        return []
+    others = route_stats[route_stats["workload"].isin(first_workload) & (route_stats["route"] != ROUND_ROBIN)]
     return [
-        paired_changes.build_paired_row(route, "requests/s", "more", before[common_rounds], after[common_rounds])
-        for route, after in rates.items()
-        if len(common_rounds := before.index.intersection(after.index))
+        paired_changes.build_change_row(row.route, "requests/s", "more", changes["requests_per_s"])
+        for row in iter_rows(others)
+        if (changes := compare.compare_arm_pair(run, row.workload, row.route, ROUND_ROBIN))
     ]
 
 
 def _describe_throughput(rows: Sequence[KeyFigure]) -> str:
-    """Describe the significant changes in throughput, such as `16 % fewer reads`."""
+    """Describe the significant changes in throughput of at least 10 %, such as `16 % fewer reads`."""
     groups = [
-        group for shows in ("better", "worse") if (group := [row for row in rows if row.significant_direction == shows])
+        group for shows in ("better", "worse") if (group := [row for row in rows if row.substantial_direction == shows])
     ]
     if not groups or len(groups[0]) == len(rows):
         return paired_changes.assess_gain(rows).short
@@ -171,8 +165,8 @@ def _warn_of_few_trials(run: Run) -> list[Caveat]:
 def _build_slow_replica_follow_up(run: Run) -> list[FollowUp]:
     if not (rows := _compare_routes_with_round_robin(run, "slowed")):
         return []
-    text = f"No significant gain over {ROUND_ROBIN} on any route."
-    if better := [row for row in rows if row.significant_direction == "better"]:
+    text = f"No route was shown to serve at least 10 % more reads than {ROUND_ROBIN}."
+    if better := [row for row in rows if row.substantial_direction == "better"]:
         best = max(better, key=lambda row: row.change or 0.0)
         gain = paired_changes.assess_gain([best]).short
         text = f"{best.label} serves {gain} than {ROUND_ROBIN} ({formatting.format_row_interval(best)} %)."

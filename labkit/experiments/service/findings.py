@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pandas as pd
 
 from labkit._internal import deprecation
 from labkit._internal.names import multiprocess_arm_name
 from labkit.analysis import frames
-from labkit.analysis.formatting import build_placeholder_table, format_measurement
+from labkit.analysis.formatting import UntruncatedTable, arm_label, build_placeholder_table, format_measurement
 from labkit.analysis.frames import http_service, search_hit_ratio
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.report import tables
@@ -27,8 +29,25 @@ _PROCESS_COMPARISONS = {
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:
-    """Return the results through the HTTP service, next to those of the 2023 report that labkit reproduces."""
-    return tables.headline(run, compare.ARMS)
+    """Return the results through the HTTP service, next to those of the 2023 report that labkit reproduces.
+
+    If throughput was compared in separate turns, their rates and their change get a row of their own.
+    """
+    table = tables.headline(run, compare.ARMS)
+    rows: dict[tuple[str, str], dict[Any, str]] = {}
+    for (workload, label), cells in zip(table.index, table.to_dict("records"), strict=True):
+        rows[workload, label] = cells
+        change = compare.compare_arm_pair(run, workload, REPLICAS, PRIMARY).get("requests_per_s")
+        if label == tables.FIGURES["requests_per_s"] and change and change.source == "separate turns":
+            cells.pop("compared", None)
+            rows[workload, f"{label} in separate turns"] = {
+                arm_label(PRIMARY): format_measurement(change.baseline),
+                arm_label(REPLICAS): format_measurement(change.other),
+            } | {column: cells.pop(column) for column in ("paired difference", "95 % interval")}
+    result = pd.DataFrame.from_dict(rows, orient="index").reindex(columns=table.columns).fillna("")
+    if "compared" in result and not result["compared"].any():
+        result = result.drop(columns="compared")
+    return UntruncatedTable(result)
 
 
 def filter_service_arms(frame: pd.DataFrame) -> pd.DataFrame:
@@ -58,6 +77,8 @@ def tabulate_multi_process_gain(run: Run) -> pd.DataFrame:
                     "one process, requests/s": format_measurement(row.baseline),
                     format_process_count(run): format_measurement(row.other),
                 }
+            else:
+                cells["with replicas"] = format_measurement(row.other)
             cells[column] = format_change_with_ci(row)
     if not rows:
         return build_placeholder_table("several processes", "not tried")

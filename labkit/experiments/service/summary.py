@@ -41,6 +41,9 @@ def summarize_run(run: Run) -> Answer:
             run, multiprocess_arm_name(REPLICAS), multiprocess_arm_name(PRIMARY), _RATE
         )
     ]
+    p50, p99 = (paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, name) for name in ("p50_ms", "p99_ms"))
+    if len([*rates, *multi_process, *p50, *p99]) > paired_changes.MAX_SUMMARY_ROWS:
+        p50 = []
     has_intervals = bool(rates) and all(row.low is not None for row in rates)
     # The summary's second sentence (`adds`) normally says where requests spend most of their time. If replicas changed
     # the throughput of only some workloads, that sentence is needed to describe the unchanged workloads.
@@ -55,7 +58,7 @@ def summarize_run(run: Run) -> Answer:
         adds=breakdown or gain.detail,
         short=f"replicas behind a service: {gain.short}",
         setup=read_load_summary.describe_load(run),
-        rows=(*rates, *multi_process, *paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, "p99_ms")),
+        rows=(*rates, *multi_process, *p50, *p99),
         sides=_ARM_LABELS,
         doubts=(*_warn_of_inconsistent_breakdown(run), *caveats.collect_load_warnings(run)),
         next=(_build_bottleneck_follow_up(run), *_build_pool_wait_follow_up(run), build_pool_size_follow_up(run)),
@@ -142,7 +145,7 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
 
 def _describe_direct_speedup(run: Run) -> str:
     rows = paired_changes.build_arm_comparison_rows(run, service_bypass_arm_name(REPLICAS), REPLICAS, _RATE)
-    if not rows or any(row.significant_direction != "better" for row in rows):
+    if not rows or any(row.substantial_direction != "better" for row in rows):
         return ""
     times = formatting.format_min_to_max(
         (1 + (row.change or 0.0) for row in rows), formatting.format_two_significant_digits
@@ -180,10 +183,13 @@ def build_pool_size_follow_up(run: Run) -> FollowUp:
     else:
         min_gain = formatting.format_percent(pool_size.MIN_GAIN)
         text = f"{sizes.smallest_confirmed} per node: no pool size up to {largest} adds over {min_gain} throughput."
+        compared = [sizes.smallest_confirmed, largest]
+        paired = per_s[compared].dropna()
+        rates = pool_size.compute_stats_by_pool_size(run).set_index("connections")[_RATE]
         largest_pool_row = paired_changes.build_paired_row(
-            "", "requests/s", "more", per_s[sizes.smallest_confirmed], per_s[largest]
+            "", "requests/s", "more", paired[compared[0]], paired[largest], pooled=rates.loc[compared].tolist()
         )
-        if largest_pool_row.significant_direction == "worse":
+        if largest_pool_row.substantial_direction == "worse":
             text += f" With {largest} there are {paired_changes.assess_gain([largest_pool_row], 'requests').short}."
         text += (
             f" {sizes.smallest_possible} may be enough." if sizes.smallest_possible < sizes.smallest_confirmed else ""

@@ -22,6 +22,7 @@ from labkit.course.exercises.rubric import TeachingNotes
 from labkit.experiments.cpu_budget import findings as cpu_budget
 from labkit.experiments.measuring_honestly import findings as honesty
 from labkit.results.checkers.arm_comparisons import OPEN_LOOP
+from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE
 from labkit.results.store import Run
 
 _DIRECTIONS = ("more", "fewer", "unknown")
@@ -31,15 +32,16 @@ _BUDGETS = ("shared", "limited", "both", "neither")
 def _classify_throughput_change(run: Run) -> set[str]:
     """Return the accepted answers to: do replicas serve `more` or `fewer` requests/s than the primary alone?
 
-    Only the first workload counts. `unknown` is accepted if the difference is not significant, or if other programs
-    used the CPU during the run.
+    Only the first workload counts. `unknown` is accepted if the difference is not significant or under 10 %, or if
+    other programs used the CPU during the run.
     """
     comparisons = filter_rows(compare.arms(run, ["requests_per_s"]), arm=REPLICAS, against=PRIMARY_ONLY)
     if comparisons.empty:
         raise build_missing_data_error(run, "what replicas change", "with both arms measures it")
     first = next(iter_rows(comparisons))
     direction = "more" if first.relative_low > 0 else "fewer" if first.relative_high < 0 else "unknown"
-    return {direction, "unknown"} if frames.disturbances(run) else {direction}
+    may_not_repeat = abs(first.relative) < MIN_SUBSTANTIAL_CHANGE or frames.disturbances(run)
+    return {direction, "unknown"} if may_not_repeat else {direction}
 
 
 def _compute_pool_wait_bounds(run: Run) -> tuple[float, float]:
@@ -51,18 +53,18 @@ def _compute_pool_wait_bounds(run: Run) -> tuple[float, float]:
 
 
 def _find_cpu_budget_with_speedup(run: Run) -> set[str]:
-    """Return the CPU budget under which the largest cluster was significantly faster than the primary alone.
+    """Return the CPU budget under which the largest cluster was clearly faster than the primary alone.
 
-    The result is a set of one word: "shared", "limited", "both" or "neither".
+    The gain must be significant and at least 10 %. The result is a set of one word: "shared", "limited", "both" or
+    "neither".
     """
     speedups = cpu_budget.compute_speedups(run)
     largest = speedups[speedups["nodes"] == speedups["nodes"].max()]
     shared = largest["node_cpus"].isna()
     if shared.all() or not shared.any():
         raise build_missing_data_error(run, "what a CPU budget changes", "under both budgets measures it")
-    helped = {
-        budget for budget, rows in (("shared", shared), ("limited", ~shared)) if (largest.loc[rows, "low"] > 1).all()
-    }
+    is_faster = (largest["low"] > 1) & (largest["ratio"] - 1 >= MIN_SUBSTANTIAL_CHANGE)
+    helped = {budget for budget, rows in (("shared", shared), ("limited", ~shared)) if is_faster[rows].all()}
     return {"both"} if len(helped) == 2 else helped or {"neither"}
 
 
@@ -96,10 +98,7 @@ def _format_interval(low: float, high: float) -> str:
 
 
 def _build_throughput_change_worksheet(run: Run) -> RunResultsTable:
-    """Tabulate the throughput with and without replicas.
-
-    Use the same estimates as the run's summary chart. Arithmetic means would differ from the chart's values.
-    """
+    """Tabulate the throughput with and without replicas, as the run's summary does."""
     rows = [
         [
             row.label,
@@ -191,7 +190,7 @@ EXERCISES = (
             "value. Only if the whole interval lies on one side of zero does the run show a gain or a loss. If zero is "
             "inside, the answer is not that both are equal, but that this run is inconclusive.",
             solution="The whole interval above 0 %: more. The whole interval below 0 %: fewer. Zero inside it: "
-            "unknown.",
+            "unknown. A change of under 10 % often does not repeat, so unknown is accepted for it too.",
         ),
     ),
     RecordedRunExercise(
@@ -227,7 +226,7 @@ EXERCISES = (
             "the answer is `{}`",
             lambda _: _BUDGETS,
             _find_cpu_budget_with_speedup,
-            "Look at the ratio to the primary alone under each budget. Is all of its confidence interval above 1?",
+            "Look at the ratio to the primary alone under each budget. Is it at least 1.1, and significant?",
         ),
         answer=("BUDGET",),
         worksheet=_build_cpu_budgets_worksheet,
