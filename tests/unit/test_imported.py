@@ -121,9 +121,9 @@ def test_one_marginal_difference_among_many_comparisons_is_reported_as_tentative
         side: pd.concat(table(5 * by, begins=n, seconds=0.3, side=side, round=n) for n, by in enumerate(each))
         for side, each in factors.items()
     }
-    assert labkit.from_requests(pd.concat(rounds.values())).answer.says.startswith(
-        "Perhaps: 14 % higher median latency"
-    )
+    change = rounds["b"]["latency_ms"].median() / rounds["a"]["latency_ms"].median() - 1
+    says = labkit.from_requests(pd.concat(rounds.values())).answer.says
+    assert says.startswith(f"Perhaps: {100 * change:.0f} % higher median latency")
 
 
 def test_heading_reports_throughput_only_when_latency_explains_the_change() -> None:

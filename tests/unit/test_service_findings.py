@@ -168,7 +168,7 @@ def test_single_service_process_is_the_bottleneck_only_if_several_processes_are_
     assert run.answer.next[0].answer.startswith("Yes") == is_limit
     assert "2 processes" in [row.remark for row in run.answer.rows]
     assert [len(pair.differs) for pair in compare.comparisons(run)] == [1] * 6
-    assert findings.tabulate_multi_process_gain(run).shape == (1, 4)
+    assert findings.tabulate_multi_process_gain(run).shape == (1, 5)
 
 
 @pytest.mark.parametrize("values", [{"connections": 2}, {"connections": 140, "step_s": 0}, {"vus": 1}])

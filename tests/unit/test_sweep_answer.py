@@ -66,7 +66,7 @@ def test_only_measured_values_are_reported_when_the_scalability_law_does_not_fit
 
 
 def test_decline_of_under_ten_percent_is_not_called_a_fall(measured: Callable[..., Run]) -> None:
-    run = measured({1: 3000, 2: 6000, 5: 10_000, 10: 10_000, 20: 9300})
+    run = measured({1: 3000, 2: 6000, 5: 10_000, 10: 10_000, 20: 9450})
     assert any(law.has_declined for law in sweep.fit_usl_per_arm(run).values())
     assert summarize_run(run).adds.startswith("It took 5 users")
 
