@@ -58,10 +58,8 @@ def _is_dask(executor: Executor) -> bool:
 
 
 def _run_unless_started(task: Callable[[], T], name: str) -> T:
-    from distributed import Event  # an optional dependency
-
     # The event is never cleared, because Dask also repeats a finished task if the worker with its result dies.
-    started = Event(name)
+    started = sys.modules["distributed"].Event(name)  # an optional dependency, which the worker has loaded
     if started.is_set():
         reason = "a Dask worker died during the load; its records are lost, and its requests were not sent again"
         raise LoadError(reason, remedy=make_text_remedy("check the worker's log and memory limit"))
