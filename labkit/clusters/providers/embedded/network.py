@@ -17,6 +17,7 @@ from labkit.clusters.capabilities import SupportsNetworkFaults
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
+from labkit.clusters.relays.relay import read_rules
 from labkit.clusters.system import conf_files
 from labkit.errors import ClusterError
 
@@ -100,7 +101,7 @@ class OnDemandRelays:
 def read_delays_ms(network: SupportsNetworkFaults | None) -> Mapping[str, float]:
     """Return the current delay of each delayed node. Only a network of relays can have delays."""
     relays = network._find_running_relays() if isinstance(network, OnDemandRelays) else network
-    return control.read_rules(relays.folder).delay_ms if isinstance(relays, control.Relays) else {}
+    return read_rules(relays.folder).delay_ms if isinstance(relays, control.Relays) else {}
 
 
 def _is_streaming(node: Node) -> bool:
