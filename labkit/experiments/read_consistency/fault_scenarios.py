@@ -83,8 +83,8 @@ class FaultScenario:
 
     @contextlib.contextmanager
     def _record_disturbance(self, cause: str, node: Node) -> Iterator[None]:
-        epoch_ns = time.monotonic_ns() - self.now_ns()
         with time_effect() as effect:
+            epoch_ns = effect.at_ns - self.now_ns()  # Until a mark is set, `at_ns` is the block's beginning.
             yield
         from_ns = effect.at_ns - epoch_ns
         self.disturbances.append(FaultInterval(cause=cause, node=node.name, from_ns=from_ns, to_ns=self.now_ns()))
