@@ -111,8 +111,8 @@ class BackgroundAgent:
 
     def kill(self, deadline_s: float = 10.0) -> None:
         """Send SIGKILL to the agent and its children, if it is running. Servers that it started keep running."""
-        parent = self.process_tree()[:1]
-        mark_effect()
+        if parent := self.process_tree()[:1]:
+            mark_effect()
         processes.signal_all(parent, signal.SIGSTOP)  # keep the agent from forking more children
         members = self.process_tree()
         processes.signal_all(members, signal.SIGKILL)
