@@ -157,16 +157,16 @@ def test_insignificant_commit_slowdown_is_not_reported_as_a_cost() -> None:
         for b in sample(QUORUM).blocks_of(QuorumCommitBlock)
         if b.comparison_group_key == quorum.BASELINE_SETTING and b.round < 3
     ]
-    times = (1.0, 1.1, 0.9)
+    times = (1.0, 1.03, 0.97)
     waits = [
         b.with_changes(block=99 + b.block, commit_p50_ms=(b.commit_p50_ms or 1) * times[b.round], **WAITS)
         for b in local
     ]
     run = sample(QUORUM, [*local, *waits])
     run.record.comparisons = []
-    assert run.answer.says == "No significant cost."
+    assert run.answer.says == "About the same."
     assert run.answer.next[0].answer.startswith("No step")
-    assert quorum.tabulate_latency_cost_per_level(run)["slower"].tolist() == ["not significant"]
+    assert quorum.tabulate_latency_cost_per_level(run)["slower"].tolist() == ["about the same"]
 
 
 def test_commit_cost_is_inconclusive_after_two_rounds() -> None:
@@ -202,20 +202,19 @@ def test_run_with_cpu_interference_reports_blocked_commits_but_does_not_grade_th
         st.tuples(st.floats(0.5, 2), st.lists(st.floats(0.9, 1.1), min_size=2, max_size=5)), min_size=1, max_size=4
     )
 )
-def test_sync_commit_slowdown_is_claimed_only_when_its_interval_excludes_zero(
+def test_sync_commit_slowdown_is_claimed_only_when_significant_and_ten_percent(
     settings: list[tuple[float, list[float]]],
 ) -> None:
     rows = [
         paired_changes.build_paired_row("a", "ms", "less", [1] * len(noise), [by * n for n in noise])
         for by, noise in settings
     ]
-    says, adds, _ = describe_sync_commit_cost(rows)
-    slower = [row for row in rows if row.significant_direction == "worse"]
+    says, _, _ = describe_sync_commit_cost(rows)
+    slower = [row for row in rows if row.substantial_direction == "worse"]
     assert ("longer" in says) == (bool(slower) and all(row.low is not None for row in rows))
     if says.endswith("longer."):
         assert slower == rows
-    if under := re.search(r"under ([\d.]+) %", adds):
-        assert all(100 * (row.high or 0) <= float(under[1]) + 1e-6 for row in rows)
+    assert (says == "About the same.") == all(row.is_about_the_same for row in rows)
 
 
 def attempts(**facts: Any) -> Run:

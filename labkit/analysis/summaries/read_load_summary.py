@@ -25,10 +25,10 @@ from labkit.results.store import Run
 
 _BOTTLENECK_EVIDENCE = {
     "offered": "All load was served.",
-    "pool": "More connections raised throughput.",
-    "users": "Halving users raised throughput.",
-    "client": "Adding a load generator raised throughput.",
-    "servers": "A higher CPU limit raised throughput.",
+    "pool": "More connections gave a significant gain.",
+    "users": "Halving users gave a significant gain.",
+    "client": "Adding a load generator gave a significant gain.",
+    "servers": "A higher CPU limit gave a significant gain.",
     "host": "The CPU was saturated, and no other intervention helped.",
 }
 
