@@ -8,7 +8,7 @@ import math
 import random
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
@@ -30,7 +30,7 @@ from labkit.loadgen.generator.block_runner import (
     build_block_spec,
     count_responses,
 )
-from labkit.loadgen.generator.interleaving import ArmLoads, ArmSpeed
+from labkit.loadgen.generator.interleaving import ArmLoads
 from labkit.loadgen.generator.records import DEADLINE_EXCEEDED
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
@@ -43,12 +43,10 @@ Arms = Sequence[ScheduledBlock[TargetProvider]]
 
 BATCHES = 10
 """The turns are pooled into this many batches. Adjacent turns are correlated, but batches are nearly independent."""
-_MIN_TURN_S, _MIN_LEAD_IN_S = 0.25, 0.15
+_LEAD_IN_S = 0.08  # an arm that has paused is slower at first, until the CPU caches are warm
+_MIN_TURN_S = 0.2
+_MIN_REQUESTS_PER_TURN = 20  # on each connection; with fewer, one response more or less would bias the throughput
 _MAX_ROUNDS = 60  # a longer measurement gets longer turns, so that its run keeps a small number of files
-_LEAD_IN_LATENCIES = 1.5
-"""A lead-in lasts at least this many mean latencies. All users resume at once, and their queue must settle first."""
-_TURN_LATENCIES = 2.0
-"""A turn is measured for at least this many mean latencies, so that lead-in and lead-out do not dominate its time."""
 _MAX_OVERRUN = 4.0
 _FALLBACK_ROUNDS = 6
 
@@ -116,8 +114,8 @@ def _measure_in_turns(
     reads.bar.add_to_total(-len(arms) * (reads.warmup_s + TURN_TIME_FACTOR * duration_s))  # replace the estimate
     if reason := _explain_why_not_interleavable(reads, arms, p):
         return _record_result(reads.run, result.with_changes(skipped=reason))
-    with _connect_arms(reads, arms) as speeds:
-        if (service_s := max(speed.service_s for speed in speeds.values())) > interleaving.MAX_SERVICE_TIME_S:
+    with _connect_arms(reads, arms) as service_s:
+        if service_s > interleaving.MAX_SERVICE_TIME_S:
             reason = f"a request takes {1000 * service_s:,.0f} ms, too long for interleaving"
             return _record_result(reads.run, result.with_changes(skipped=reason))
         # A turn must be long enough for a rate of CPU use, which in a container needs two readings of `docker stats`.
@@ -125,9 +123,11 @@ def _measure_in_turns(
         spans_s = [
             control.min_usage_span_s for control in controls if isinstance(control, SupportsOnDemandUsageMetrics)
         ]
-        shortest_s = max(_MIN_TURN_S, *spans_s, *(_TURN_LATENCIES * speed.latency_s for speed in speeds.values()))
+        shortest_s = max(_MIN_TURN_S, _MIN_REQUESTS_PER_TURN * service_s, *spans_s)
         rounds, turn_s = _divide_into_turns(duration_s, shortest_s, has_quota=node_cpus is not None)
-        blocks = _run_turns(reads, _plan_turns(arms, rounds, turn_s, p.seed), speeds)
+        # An idle server has its full CPU quota left, so under a quota the lead-in lasts a whole quota period.
+        runner = dataclasses.replace(reads, warmup_s=_LEAD_IN_S if node_cpus is None else max(_LEAD_IN_S, PERIOD_S))
+        blocks = _run_turns(runner, _plan_turns(arms, rounds, turn_s, p.seed))
     record_host_cpu(reads.run, reads.sampler)
     by_arm = group_by(blocks, lambda block: block.arm)
     totals = {arm.cell.arm: _sum_turns(reads.run, by_arm[arm.cell.arm]) for arm in arms}
@@ -140,12 +140,12 @@ def _record_result(run: Run, result: InterleavedResult) -> InterleavedResult:
 
 
 @contextlib.contextmanager
-def _connect_arms(reads: PreparedReadLoad, arms: Arms) -> Iterator[Mapping[str, ArmSpeed]]:
-    """Keep the connections of all arms open in the load generator, and yield each arm's speed after a warm-up."""
+def _connect_arms(reads: PreparedReadLoad, arms: Arms) -> Iterator[float]:
+    """Keep the connections of all arms open in the load generator, and yield the slowest arm's service time."""
     loads = {arm.cell.arm: _build_load_spec(reads, arm) for arm in arms}
     spec = ArmLoads(loads, layout.make_stop_file_path(reads.run.path))
     try:
-        yield reads.generators.run_job(interleaving.connect_arms, spec, lambda: None)
+        yield max(reads.generators.run_job(interleaving.connect_arms, spec, lambda: None).values())
     finally:
         if reads.generators.are_workers_alive():
             with contextlib.suppress(LoadError):
@@ -177,25 +177,19 @@ def _plan_turns(arms: Arms, rounds: int, turn_s: float, seed: int) -> list[Sched
     ]
 
 
-def _run_turns(
-    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], speeds: Mapping[str, ArmSpeed]
-) -> list[LoadBlock]:
+def _run_turns(reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]]) -> list[LoadBlock]:
     """Run the turns. If they take far longer than planned, as when a server hangs, end after the current round."""
     counts_in_results = plan[0].cell.phase != SEPARATE_TURNS
     if counts_in_results:
         record_planned_blocks(reads.run, plan)
-    runners = {
-        arm: dataclasses.replace(reads, warmup_s=max(_MIN_LEAD_IN_S, _LEAD_IN_LATENCIES * speed.latency_s))
-        for arm, speed in speeds.items()
-    }
-    planned_s = sum(runners[turn.cell.arm].warmup_s + turn.duration_s for turn in plan)
+    planned_s = sum(reads.warmup_s + turn.duration_s for turn in plan)
     reads.bar.add_to_total(planned_s)
     blocks, deadline = list[LoadBlock](), time.monotonic() + _MAX_OVERRUN * planned_s
     for turns in group_by(plan, lambda turn: turn.cell.round).values():
         has_timeouts = any(DEADLINE_EXCEEDED in block.sqlstates for block in blocks)
         if time.monotonic() > deadline and (has_timeouts or turns[0].cell.repetition >= MIN_ROUNDS):
             break
-        blocks += [runners[turn.cell.arm].run_block(turn) for turn in turns]
+        blocks += [reads.run_block(turn) for turn in turns]
     if counts_in_results:
         record_planned_blocks(reads.run, plan[: len(blocks)])
     return blocks
@@ -206,7 +200,10 @@ def _sum_turns(run: Run, turns: Sequence[LoadBlock]) -> ArmTimeSlices:
     return ArmTimeSlices(
         nodes=turns[0].nodes,
         connections=sum(turns[0].connections.values()),
-        responses=[round(sum(count_responses(run, turn) for turn in batch)) for batch in batches],
+        responses=[
+            sum(round(count_responses(run, turn)) if turn.sqlstates else turn.measured for turn in batch)
+            for batch in batches
+        ],
         seconds=[sum(turn.measured_s for turn in batch) for batch in batches],
         sqlstates=dict(sum((Counter(turn.sqlstates) for turn in turns), Counter[str]())),
         problems={state: text for turn in reversed(turns) for state, text in turn.problems.items()},

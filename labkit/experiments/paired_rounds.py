@@ -16,7 +16,7 @@ from labkit.experiments.parameters import DefaultAdjustment, param
 
 MIN_ROUND_S = 0.5
 _MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds
-TURN_TIME_FACTOR = 1.6
+TURN_TIME_FACTOR = 1.4
 """The load of a turn, with its unmeasured lead-in, lasts about this many times its measured part."""
 T = TypeVar("T")
 

@@ -79,7 +79,7 @@ class SampleSchedule:
     def is_at_block_start(self) -> bool:
         return self.next_due == self._block_start
 
-    def align_to_block(self, start: float, end: float) -> None:
+    def align_to_block(self, start: float, end: float, load_continues: bool = False) -> None:
         """Schedule samples at a block's start and end, and evenly in between at about the usual interval."""
         spans = max(1, round((end - start) / self._interval_s))
         # Count the samples that fit into the warm-up. Adding 0.5 leaves at least half an interval between the last
@@ -87,7 +87,8 @@ class SampleSchedule:
         warmup_ticks = math.floor((start - self.next_due) / self._interval_s + 0.5)
         warmup = (self.next_due + tick * self._interval_s for tick in range(warmup_ticks))
         inner = (start + (end - start) * span / spans for span in range(spans))
-        self._in_block = deque([*warmup, *inner, end - min(_BEFORE_END_S, (end - start) / spans / 5)])
+        last = end if load_continues else end - min(_BEFORE_END_S, (end - start) / spans / 5)
+        self._in_block = deque([*warmup, *inner, last])
         self._block_start, self._regular = start, end + self._interval_s
 
     def advance(self, began: float, ended: float) -> None:
@@ -139,7 +140,7 @@ class Sampler:
         self.interval_s, self._run, self._cpu_only = interval_s, run, cpu_only
         self.ticks = self.rows = 0
         self._schedule = SampleSchedule(interval_s, time.monotonic())
-        self._block: tuple[float, float] | None = None
+        self._block: tuple[float, float, bool] | None = None
         self.not_measured: dict[str, dict[str, str]] = {}
         """For each node, the metrics that are missing from this run's samples, each with the reason."""
         self.setting_log = SettingChangeLog(run)
@@ -210,9 +211,12 @@ class Sampler:
         if self._thread.is_alive():
             taken.wait(2 * PROBE_TIMEOUT_S)
 
-    def align_to_block(self, from_ns: int, to_ns: int) -> None:
-        """Sample at both boundaries of a block's measured part, and evenly in between. Times are monotonic."""
-        self._block = from_ns / 1e9, to_ns / 1e9
+    def align_to_block(self, from_ns: int, to_ns: int, *, load_continues: bool = False) -> None:
+        """Sample at both boundaries of a block's measured part, and evenly in between. Times are monotonic.
+
+        The last sample is taken slightly early, unless `load_continues` after `to_ns`.
+        """
+        self._block = from_ns / 1e9, to_ns / 1e9, load_continues
         self._wake_sampler_thread()
 
     def sample_between_loads(self) -> None:

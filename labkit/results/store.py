@@ -33,9 +33,11 @@ from labkit.results.parquet import ParquetFileWriter, RunTables
 from labkit.results.schema import (
     BLOCK_CLASSES,
     SCHEMA_VERSION,
+    SCHEMA_WITHOUT_TURNS,
     STATUSES,
     Block,
     Event,
+    LoadBlock,
     RunRecord,
     RunStartTime,
     Scalar,
@@ -183,6 +185,8 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
                 raise TypeError(f"{type(block).__name__} is not a block of {self.experiment}")
             if block.model_extra:
                 raise TypeError(f"{type(block).__name__} has no {', '.join(block.model_extra)}")
+            if isinstance(block, LoadBlock) and block.batch is not None:
+                self.record.schema_version = SCHEMA_VERSION
             recorded = self.record.blocks
             index = next((i for i, other in enumerate(recorded) if other.block == block.block), len(recorded))
             if index == len(recorded):
@@ -373,7 +377,7 @@ class RunStore:
         (path / layout.DISK_RESERVE_FILE).write_bytes(bytes(_RESERVE_BYTES))
         epoch = RunStartTime(utc=now.isoformat(timespec="milliseconds"), monotonic_ns=time.monotonic_ns())
         record = get_run_record_class(experiment)(
-            schema=SCHEMA_VERSION,
+            schema=SCHEMA_WITHOUT_TURNS,
             experiment=experiment,
             status="started",
             problem=None,

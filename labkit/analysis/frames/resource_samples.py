@@ -15,7 +15,7 @@ from labkit.analysis.frames.measured_blocks import (
 )
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
-from labkit.results.schema import LoadBlock
+from labkit.results.schema import TURN_LEAD_OUT_NS, LoadBlock
 from labkit.results.store import Run
 
 # Counter -> the name and scale factor of the rate derived from it.
@@ -76,6 +76,10 @@ def tabulate_resources_in_blocks(run: Run, blocks: Sequence[LoadBlock]) -> pd.Da
     from_ns, warm_ns, to_ns = (
         np.array([getattr(facts, name) for facts in blocks]) for name in ("from_ns", "warm_until_ns", "to_ns")
     )
+    # A turn is sampled in its lead-in and lead-out, so the samples of its whole load stand for its measured part.
+    is_turn, measured_ns = np.array([facts.batch is not None for facts in blocks]), to_ns - warm_ns
+    warm_ns, to_ns = np.where(is_turn, from_ns, warm_ns), np.where(is_turn, to_ns + TURN_LEAD_OUT_NS, to_ns)
+    time_scale = np.where(is_turn, measured_ns / (to_ns - warm_ns).clip(min=1), 1.0)
     times = samples["t_ns"].to_numpy()
     block_index = np.searchsorted(from_ns, times, side="right") - 1
     samples = samples.assign(block_index=block_index)
@@ -88,9 +92,8 @@ def tabulate_resources_in_blocks(run: Run, blocks: Sequence[LoadBlock]) -> pd.Da
     metrics = metrics[metrics["t_ns"] >= warm_ns[metrics["block_index"]]]
     block_index = metrics["block_index"].to_numpy()
     facts = pd.DataFrame([{"workload": b.workload, "arm": b.arm, "round": b.round} for b in blocks])
-    second = (
-        np.array(compute_block_offsets(blocks))[block_index] + (metrics["t_ns"].to_numpy() - warm_ns[block_index]) / 1e9
-    )
+    since_start_s = (metrics["t_ns"].to_numpy() - warm_ns[block_index]) * time_scale[block_index] / 1e9
+    second = np.array(compute_block_offsets(blocks))[block_index] + since_start_s
     joined = pd.concat([facts.iloc[block_index].reset_index(drop=True), metrics.reset_index(drop=True)], axis=1)
     return joined.assign(second=second)[_COLUMNS]
 

@@ -20,7 +20,7 @@ from labkit.experiments.parameters import param
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
 
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
-_QUOTA_DURATION_S = 2.5
+_QUOTA_DURATION_S = 2.0
 
 
 @deprecation.accept_legacy_members(load_s="total_load_s", workload_s="load_per_workload_s")

@@ -30,7 +30,7 @@ from labkit.results.schema import BLOCK_CLASSES, BlockSchedulePosition, LoadBloc
 from labkit.results.store import Run
 
 _KEYS_PER_BLOCK = 10**12
-_TURN_START_DELAY_NS = 10_000_000  # the time allowed for the load generator to receive a turn
+_TURN_START_DELAY_NS = 15_000_000  # the time allowed for the load generator to receive a turn
 
 
 class TargetProvider(Protocol):
@@ -129,6 +129,9 @@ class BlockRunner:
     def on_block_start(self, from_ns: int, to_ns: int) -> None:
         """Called when the load starts, with its measurement window in monotonic ns. Subclasses override this hook."""
 
+    def on_turn_start(self, from_ns: int, to_ns: int) -> None:
+        """Called like `on_block_start` for a turn, with the start of its lead-in and the end of its measured part."""
+
     def run_block(self, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
         """Run one block and record it in the run, even if it is interrupted. Raises LoadError, LoadInterrupted.
 
@@ -179,7 +182,8 @@ class BlockRunner:
             if cell.batch is None:
                 shards = self.generators.run_sharded_load(spec, show_progress, on_start)
             else:
-                on_start(start_ns := time.monotonic_ns() + _TURN_START_DELAY_NS)
+                start_ns = time.monotonic_ns() + _TURN_START_DELAY_NS
+                self.on_turn_start(start_ns, start_ns + int(length_s * 1e9))
                 turn = Turn(cell.arm, replace(spec, start_ns=start_ns))
                 shards = [self.generators.run_job(run_turn, turn, show_progress)]
         except LoadInterrupted as interrupt:

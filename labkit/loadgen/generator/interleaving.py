@@ -15,20 +15,17 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
-from labkit.loadgen.generator.connections import BUSY
 from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.schema import LoadStats
+from labkit.results.schema import TURN_LEAD_OUT_NS, LoadStats
 
 MAX_SERVICE_TIME_S = 0.025
 """Arms are interleaved only if a connection serves a request within this time, so that a turn has many requests."""
 _PROBE_S, _MIN_WARMUP_S = 0.1, 0.1
 _MAX_PROBES, _MAX_PROBING_S = 4, 2.0
-_LEAD_OUT_STEP_NS = 5_000_000
 
 
 @dataclass(frozen=True)
@@ -51,36 +48,39 @@ class Turn:
         return self.load.stop_file
 
 
-class ArmSpeed(NamedTuple):
-    """An arm's mean time per request after its warm-up: with the wait for a connection, and without."""
-
-    latency_s: float
-    service_s: float
-
-
 class _ResumableEngine(LoadEngine):
-    """A closed-loop load that runs in turns. Between turns, its users keep their places in the nodes' queues."""
+    """A closed-loop load that runs in turns, as if its clock stopped between them.
+
+    Requests that wait for a connection keep their node, their place in its queue and their waiting time so far. The
+    queues are therefore in their steady state throughout a turn, even if the turn is shorter than their latency.
+    """
 
     def __init__(self, spec: LoadSpec) -> None:
         super().__init__(spec, _create_discarding_recorder(spec))
-        self._requests_by_pool = [0] * len(self._pools)
+        self._waited_ns: list[list[int]] = [[] for _ in self._pools]
+        self._paused_starts_ns: list[list[int]] = [[] for _ in self._pools]
 
-    def warm_up(self, should_stop: Callable[[], bool]) -> ArmSpeed:
-        """Run the load without recording it, and derive its speed from the throughput by Little's law.
+    def warm_up(self, should_stop: Callable[[], bool]) -> float:
+        """Run the load without recording it, and return the mean seconds for which a request occupies a connection.
 
-        A stall of the machine can make fast requests look slow, so a slow result is checked again.
+        By Little's law, this time is the number of busy connections divided by the throughput. A stall of the machine
+        can make fast requests look slow, so a slow result is checked again.
         """
-        spec, until = self._spec, time.monotonic() + _MAX_PROBING_S
+        spec, service_s, until = self._spec, math.inf, time.monotonic() + _MAX_PROBING_S
         assert isinstance(spec.arrivals, ClosedLoop)
-        users, speed = spec.arrivals.users, ArmSpeed(math.inf, math.inf)
+        busy_connections = min(spec.arrivals.users, spec.total_connections)
         for warmup_s in (max(spec.warmup_s, _MIN_WARMUP_S), *[_MIN_WARMUP_S] * (_MAX_PROBES - 1)):
             probe = dataclasses.replace(spec, warmup_s=warmup_s, duration_s=_PROBE_S)
             stats = self.run_turn(probe, _create_discarding_recorder(probe), should_stop)
-            per_request_s = _PROBE_S / max(stats.measured, 1)
-            speed = min(speed, ArmSpeed(users * per_request_s, min(users, spec.total_connections) * per_request_s))
-            if speed.service_s <= MAX_SERVICE_TIME_S or stats.interrupted or time.monotonic() > until:
+            service_s = min(service_s, busy_connections * _PROBE_S / max(stats.measured, 1))
+            if service_s <= MAX_SERVICE_TIME_S or stats.interrupted or time.monotonic() > until:
                 break
-        return speed
+        # All users started at once on cold connections. Serve each twice, so that no turn inherits their long waits.
+        if service_s <= MAX_SERVICE_TIME_S:
+            settling_s = min(2 * service_s * spec.arrivals.users / busy_connections, spec.timeout_s)
+            settling = dataclasses.replace(spec, warmup_s=0.0, duration_s=settling_s)
+            self.run_turn(settling, _create_discarding_recorder(settling), should_stop)
+        return service_s
 
     def run_turn(self, spec: LoadSpec, recorder: records.RequestRecorder, should_stop: Callable[[], bool]) -> LoadStats:
         """Run the load with the times of `spec`. A node that has gone down meanwhile gives failed requests."""
@@ -89,44 +89,34 @@ class _ResumableEngine(LoadEngine):
         return self.measure(lambda: 0, should_stop)
 
     def _start_arrivals(self) -> None:
-        """Restore each node's queue. Under round-robin the queues drift apart, and short turns must not hide that."""
-        self._users = self._outstanding = sum(self._requests_by_pool)
-        for pool, requests in zip(self._pools, self._requests_by_pool, strict=True):
-            pool.waiting.extend([self._start_ns] * requests)
+        self._users = self._outstanding = sum(map(len, self._waited_ns))
+        for pool, waited_ns in zip(self._pools, self._waited_ns, strict=True):
+            pool.waiting.extend(self._start_ns - ns for ns in waited_ns)
             self._send_queued_requests(pool, self._start_ns)
         super()._start_arrivals()
 
     def _end_arrivals(self) -> None:
-        """Keep up the full load until the measured requests have completed, then withdraw the unsent ones.
-
-        Otherwise the last requests of every turn would be served by a machine that is becoming idle.
-        """
-        deadline_ns = self._to + self._timeout_ns
-        while not self._stopped and self._has_measured_requests_outstanding() and time.monotonic_ns() < deadline_ns:
-            self._loop(until=time.monotonic_ns() + _LEAD_OUT_STEP_NS)
+        """Keep up the load for the lead-out, and then take the unsent requests out of the queues."""
+        self._loop(until=self._to + TURN_LEAD_OUT_NS)
         super()._end_arrivals()
-        self._requests_by_pool = [
-            len(pool.waiting) + sum(slot.state == BUSY for slot in pool.slots) for pool in self._pools
-        ]
+        self._paused_starts_ns = [list(pool.waiting) for pool in self._pools]
         for pool in self._pools:
-            while pool.waiting and pool.waiting[-1] >= self._to:
-                pool.waiting.pop()
-                self._outstanding -= 1
+            self._outstanding -= len(pool.waiting)
+            pool.waiting.clear()
 
-    def _has_measured_requests_outstanding(self) -> bool:
-        return any(
-            (pool.waiting and pool.waiting[0] < self._to)
-            or any(slot.state == BUSY and slot.start_ns < self._to for slot in pool.slots)
-            for pool in self._pools
-        )
+    def _time_out_remaining_requests(self) -> None:
+        """Stop the queues' clock only now, so that their users also wait for any request in flight that was slow."""
+        now = time.monotonic_ns()
+        self._waited_ns = [[now - start for start in starts] for starts in self._paused_starts_ns]
+        super()._time_out_remaining_requests()
 
 
 _engines: dict[str, _ResumableEngine] = {}
 """The connected arms of this generator process."""
 
 
-def connect_arms(arms: ArmLoads) -> dict[str, ArmSpeed]:
-    """Open the connections of all arms, warm them up, and return each arm's speed. Raises LoadError."""
+def connect_arms(arms: ArmLoads) -> dict[str, float]:
+    """Open the connections of all arms, warm them up, and return each arm's service time. Raises LoadError."""
     for arm, load in arms.loads.items():
         _engines[arm] = _ResumableEngine(load)
         _engines[arm].connect()

@@ -11,8 +11,10 @@ from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.errors import BadInput
 
-SCHEMA_VERSION = 1
-"""The format version of a run's files. Increase it if a change makes new files unreadable to older versions."""
+SCHEMA_VERSION = 2
+"""The newest format version of a run's files. Increase it if a change makes new files unreadable to older versions."""
+SCHEMA_WITHOUT_TURNS = 1
+"""Version 2 only adds blocks that are turns. Other runs keep version 1, so that earlier releases can read them."""
 
 Status = Literal["started", "measured", "complete", "failed"]
 STATUSES: tuple[Status, ...] = ("started", "measured", "complete", "failed")

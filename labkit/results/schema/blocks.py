@@ -109,6 +109,9 @@ Intervention = Literal["nothing", "connections doubled", "users halved", "one lo
 """The factor that a short diagnostic round changes to find the bottleneck; `nothing` in an unchanged control round."""
 
 
+TURN_LEAD_OUT_NS = 40_000_000
+"""A turn's load continues for this long after its measured part, so that the last sample of the turn sees it."""
+_TURN_STALL_NS = 500_000_000  # a request that is still in flight this long after a turn's measured part has stalled
 SEPARATE_TURNS = "separate turns"
 """The phase of turns that give only a comparison of throughput, and stay out of the run's other results."""
 
@@ -265,9 +268,9 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
 
         In an open loop, a request counts fully if it completed in the measured part, and otherwise not at all: there
         are no waves, and a request that is still queued has not been served. An interrupted block is counted like an
-        open loop, because its last responses are unknown.
+        open loop, because its last responses are unknown. So is a turn, whose queued requests complete in the next one.
         """
-        if self.vus is None or self.interrupted:
+        if self.vus is None or self.interrupted or self.batch is not None:
             return self.completed_mask(start_ns, latency_ns) * 1.0
         first_ns, end_ns = start_ns.clip(min=self.warm_until_ns), (start_ns + latency_ns).clip(max=self.to_ns)
         return (end_ns - first_ns).clip(min=0) / latency_ns.clip(min=1)
@@ -277,7 +280,12 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
 
         Selecting the requests by completion time instead would leave out the slowest requests, and those that hang.
         That is done only for an interrupted block without `cut_short`, whose last timeouts may be healthy requests.
+
+        The requests that a turn schedules may still be queued in the arm's next turn. A turn therefore counts those
+        that completed in its measured part, and those that stalled beyond its end.
         """
+        if self.batch is not None:
+            return self.completed_mask(start_ns, latency_ns) | (start_ns + latency_ns >= self.to_ns + _TURN_STALL_NS)
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
         return due & self.completed_mask(start_ns, latency_ns) if self.interrupted and self.cut_short is None else due
 
