@@ -136,7 +136,7 @@ class LoadEngine:
         epoch = spec.epoch_ns
         self._recorder.window = (warmup_end_ns - epoch, self._to - epoch)
         self._start_arrivals()
-        self._loop(until=warmup_end_ns)
+        self._run_warmup(warmup_end_ns)
         cpu_start_ns, wall_start_ns = time.process_time_ns(), time.monotonic_ns()
         self._loop(until=self._to)
         if self._stopped:
@@ -187,6 +187,9 @@ class LoadEngine:
         self._recorder, self._live_stats = recorder, LiveStatsWriter(self._spec.live_file, recorder)
         if self._spec.policy == "latency-weighted":
             recorder.pack_into = add_latency_tracking(recorder.pack_into, self._pools)
+
+    def _run_warmup(self, until: int) -> None:
+        self._loop(until=until)
 
     def _end_arrivals(self) -> None:
         self._timers, self._next_arrival_ns = [], 0

@@ -18,9 +18,10 @@ from pathlib import Path
 
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.connections import BUSY
 from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.schema import TURN_LEAD_OUT_NS, LoadStats
+from labkit.results.schema import TURN_LEAD_OUT_NS, TURN_STALL_NS, LoadStats
 
 MAX_SERVICE_TIME_S = 0.025
 """Arms are interleaved only if a connection serves a request within this time, so that a turn has many requests."""
@@ -49,16 +50,17 @@ class Turn:
 
 
 class _ResumableEngine(LoadEngine):
-    """A closed-loop load that runs in turns, as if its clock stopped between them.
+    """A closed-loop load that runs in turns, as if their measured parts were joined end to end.
 
-    Requests that wait for a connection keep their node, their place in its queue and their waiting time so far. The
-    queues are therefore in their steady state throughout a turn, even if the turn is shorter than their latency.
+    Each measured part begins with the queues that the previous one ended with: the requests keep their node, their
+    order and their waiting time so far. Latency therefore depends on the measured parts alone, as throughput does,
+    and the queues are in their steady state even if a turn is shorter than the wait in them.
     """
 
     def __init__(self, spec: LoadSpec) -> None:
         super().__init__(spec, _create_discarding_recorder(spec))
         self._waited_ns: list[list[int]] = [[] for _ in self._pools]
-        self._paused_starts_ns: list[list[int]] = [[] for _ in self._pools]
+        self._drained_ns = 0
 
     def warm_up(self, should_stop: Callable[[], bool]) -> float:
         """Run the load without recording it, and return the mean seconds for which a request occupies a connection.
@@ -86,28 +88,44 @@ class _ResumableEngine(LoadEngine):
         """Run the load with the times of `spec`. A node that has gone down meanwhile gives failed requests."""
         self._spec, self._sqlstates, self._problems, self._last_sent_count = spec, Counter(), {}, 0
         self._use_recorder(recorder)
-        return self.measure(lambda: 0, should_stop)
+        stats = self.measure(lambda: 0, should_stop)
+        if (stall_ns := self._drained_ns - self._to) >= TURN_STALL_NS:  # the queued users would have waited for it too
+            self._waited_ns = [[ns + stall_ns for ns in waited_ns] for waited_ns in self._waited_ns]
+        return stats
 
     def _start_arrivals(self) -> None:
-        self._users = self._outstanding = sum(map(len, self._waited_ns))
+        self._restore_queues()
+
+    def _run_warmup(self, until: int) -> None:
+        super()._run_warmup(until)
+        self._restore_queues()
+
+    def _restore_queues(self) -> None:
+        """Replace the queues with those at the end of the previous measured part, and keep the number of users."""
+        now, self._timers = time.monotonic_ns(), []
+        users = self._get_scheduled_user_count(now)
+        self._users = sum(slot.state == BUSY for pool in self._pools for slot in pool.slots)
         for pool, waited_ns in zip(self._pools, self._waited_ns, strict=True):
-            pool.waiting.extend(self._start_ns - ns for ns in waited_ns)
-            self._send_queued_requests(pool, self._start_ns)
-        super()._start_arrivals()
+            pool.waiting.clear()
+            pool.waiting.extend(now - ns for ns in waited_ns[: users - self._users])
+            self._users += len(pool.waiting)
+        self._outstanding = self._users
+        for pool in self._pools:
+            self._send_queued_requests(pool, now)
+        self._add_users_up_to(users, now)
 
     def _end_arrivals(self) -> None:
-        """Keep up the load for the lead-out, and then take the unsent requests out of the queues."""
+        """Save the queues, keep up the load for the lead-out, and then withdraw the requests that were not sent."""
+        now = time.monotonic_ns()
+        self._waited_ns = [[now - start for start in pool.waiting] for pool in self._pools]
         self._loop(until=self._to + TURN_LEAD_OUT_NS)
         super()._end_arrivals()
-        self._paused_starts_ns = [list(pool.waiting) for pool in self._pools]
         for pool in self._pools:
             self._outstanding -= len(pool.waiting)
             pool.waiting.clear()
 
     def _time_out_remaining_requests(self) -> None:
-        """Stop the queues' clock only now, so that their users also wait for any request in flight that was slow."""
-        now = time.monotonic_ns()
-        self._waited_ns = [[now - start for start in starts] for starts in self._paused_starts_ns]
+        self._drained_ns = time.monotonic_ns()
         super()._time_out_remaining_requests()
 
 

@@ -111,7 +111,8 @@ Intervention = Literal["nothing", "connections doubled", "users halved", "one lo
 
 TURN_LEAD_OUT_NS = 40_000_000
 """A turn's load continues for this long after its measured part, so that the last sample of the turn sees it."""
-_TURN_STALL_NS = 500_000_000  # a request that is still in flight this long after a turn's measured part has stalled
+TURN_STALL_NS = 500_000_000
+"""A request that is still in flight this long after a turn's measured part has stalled."""
 SEPARATE_TURNS = "separate turns"
 """The phase of turns that give only a comparison of throughput, and stay out of the run's other results."""
 
@@ -285,7 +286,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         that completed in its measured part, and those that stalled beyond its end.
         """
         if self.batch is not None:
-            return self.completed_mask(start_ns, latency_ns) | (start_ns + latency_ns >= self.to_ns + _TURN_STALL_NS)
+            return self.completed_mask(start_ns, latency_ns) | (start_ns + latency_ns >= self.to_ns + TURN_STALL_NS)
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
         return due & self.completed_mask(start_ns, latency_ns) if self.interrupted and self.cut_short is None else due
 
