@@ -44,7 +44,7 @@ Arms = Sequence[ScheduledBlock[TargetProvider]]
 BATCHES = 10
 """The turns are pooled into this many batches. Adjacent turns are correlated, but batches are nearly independent."""
 _LEAD_IN_S = 0.08  # an arm that has paused is slower at first, until the CPU caches are warm
-_MIN_TURN_S = 0.2
+_MIN_TURN_S = 0.25  # in the same total time, shorter turns gave no narrower interval
 _MIN_REQUESTS_PER_TURN = 20  # on each connection; with fewer, one response more or less would bias the throughput
 _MAX_ROUNDS = 60  # a longer measurement gets longer turns, so that its run keeps a small number of files
 _MAX_OVERRUN = 4.0

@@ -16,8 +16,8 @@ from labkit.experiments.parameters import DefaultAdjustment, param
 
 MIN_ROUND_S = 0.5
 _MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds
-TURN_TIME_FACTOR = 1.4
-"""The load of a turn, with its unmeasured lead-in, lasts about this many times its measured part."""
+TURN_TIME_FACTOR = 1.7
+"""A turn, with its lead-in, its lead-out and the switch to the next arm, lasts about this many times its measured part."""
 T = TypeVar("T")
 
 
