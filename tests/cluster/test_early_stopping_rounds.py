@@ -11,7 +11,6 @@ import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.summaries import paired_changes
 from labkit.clusters.cluster import Cluster
 from labkit.experiments.read_scaling.summary import summarize_run
 from labkit.results.checkers import completeness
@@ -36,14 +35,18 @@ def test_rounds_stop_at_the_target_precision_and_report_a_widened_interval(
     assert cluster.nodes
     run = recorded(within_percent=100, time_limit_s=0)
     assert not completeness.find_missing_or_damaged_data(run)
-    rates = paired_changes.pair_values_by_round(frames.rounds(run), REPLICAS, PRIMARY_ONLY, "requests_per_s")
+    by_round = frames.rounds(run).pivot(index="round", columns="arm", values="requests_per_s")
+    rates = by_round[PRIMARY_ONLY], by_round[REPLICAS]
     before, after = (each.to_numpy() for each in rates)
     rounds = next(
         n for n in range(6, 21) if intervals.can_stop_early(before[:n], after[:n], 1.0)
     )  # 6, unless a round stalled
     assert [(each.why, each.rounds) for each in run.events_of(StoppingRuleReached)] == [("within_percent", rounds)]
     middle, low, high = np.log(intervals.paired_ratio(*rates))
-    valid = pytest.approx(np.expm1(middle + intervals.EARLY_STOP_WIDENING * (np.array([low, high]) - middle)))
+    widened = middle + intervals.EARLY_STOP_WIDENING * (np.array([low, high]) - middle)
+    baseline, candidate = frames.headline(run)["requests_per_s"]
+    shift = np.log(candidate / baseline) - middle  # the interval also covers the ratio of the pooled rates
+    valid = pytest.approx(np.expm1(widened + np.array([min(shift, 0), max(shift, 0)])), rel=1e-4, abs=1e-6)
     row, table = summarize_run(run).rows[0], compare.arms(run, ["requests_per_s"]).iloc[0]
     assert [row.low, row.high] == valid
     assert [table["relative_low"], table["relative_high"]] == valid

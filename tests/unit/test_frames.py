@@ -297,7 +297,7 @@ def test_open_loop_run_reports_offered_rate_and_dropped_requests(make_run: Calla
     assert table.loc[("get-user", "dropped"), "primary alone"] == "21"
     assert "asked for/s" not in tables.headline(make_run()).index.get_level_values(1)
     # Open-loop throughput equals the offered rate, so the answer does not compare it.
-    assert {row.measure for row in run.answer.rows} == {"p99, ms"}
+    assert {row.measure for row in run.answer.rows} == {"p50, ms", "p99, ms"}
     assert "open" in tables.littles_law(run).to_string()
 
 
