@@ -58,3 +58,15 @@ def more_nodes(run: Run, up_to: int) -> scalability_law.NodeExtrapolation | None
     """Predict the throughput with more nodes, or return None if the run allows no extrapolation."""
     found = sweep.extrapolate_to_more_nodes(run, up_to)
     return None if isinstance(found, str) else found
+
+
+def pair_values_by_round(
+    blocks: pd.DataFrame, arm: str, against: str, metric: str
+) -> tuple[pd.Series[float], pd.Series[float]]:
+    """Return the metric's values for the baseline arm `against` and for `arm`, in the rounds that both completed.
+
+    The two Series are indexed by round. `blocks` holds the rows of `frames.rounds` for one workload.
+    """
+    before, after = (blocks[blocks["arm"] == name].groupby("round")[metric].first() for name in (against, arm))
+    common_rounds = before.index.intersection(after.index)
+    return before[common_rounds], after[common_rounds]

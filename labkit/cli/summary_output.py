@@ -19,8 +19,8 @@ from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
 
 MAX_SUMMARY_LINES = 15
-_SCREEN_LINES = 23  # a standard terminal, without the line of the next prompt
 """The summary printed after a run must fit in this many lines of `TERMINAL_WIDTH` columns."""
+_SCREEN_LINES = 23  # a standard terminal, without the line of the next prompt
 
 
 def print_result_and_exit_on_failure(

@@ -77,11 +77,13 @@ def _read_missing_commit_age_s(primary: Node, replay_lsn: int) -> float | None:
         return None
     with primary.session() as connection:
         flushed, timeline, segment_bytes, now_s = connection.execute(_WAL_END_QUERY).fetchall()[0]
-    if (limits := (replay_lsn, parse_lsn(flushed)))[0] >= limits[1]:
+    if replay_lsn >= (flushed_lsn := parse_lsn(flushed)):
         return 0.0
     try:
         options = "--rmgr=Transaction", "--limit=10"  # not 1: some of these records do not end a transaction
-        records = wal.run_waldump(primary.control, segment_bytes, int(timeline, 16), limits, *options)
+        records = wal.run_waldump(
+            primary.control, segment_bytes, int(timeline, 16), (replay_lsn, flushed_lsn), *options
+        )
     except ClusterError:
         return None
     if (match := _TRANSACTION_END.search(records)) is None:

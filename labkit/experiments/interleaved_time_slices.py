@@ -19,7 +19,7 @@ from labkit.experiments.capacity_checks import query_connection_limit
 from labkit.experiments.cpu_quota import get_cpu_limit
 from labkit.experiments.measured_rounds import measure_rounds, record_planned_blocks
 from labkit.experiments.metrics_sampling import record_host_cpu
-from labkit.experiments.paired_rounds import TURN_TIME_FACTOR, InterleavingParameters, reverse_in_odd_rounds
+from labkit.experiments.paired_rounds import MAX_TURNS, MIN_TURN_S, InterleavingParameters, reverse_in_odd_rounds
 from labkit.experiments.read_load import PreparedReadLoad
 from labkit.loadgen.generator import interleaving
 from labkit.loadgen.generator.arrivals import ClosedLoop
@@ -44,9 +44,7 @@ Arms = Sequence[ScheduledBlock[TargetProvider]]
 BATCHES = 10
 """The turns are pooled into this many batches. Adjacent turns are correlated, but batches are nearly independent."""
 _LEAD_IN_S = 0.08  # an arm that has paused is slower at first, until the CPU caches are warm
-_MIN_TURN_S = 0.25  # in the same total time, shorter turns gave no narrower interval
 _MIN_REQUESTS_PER_TURN = 20  # on each connection; with fewer, one response more or less would bias the throughput
-_MAX_ROUNDS = 60  # a longer measurement gets longer turns, so that its run keeps a small number of files
 _MAX_OVERRUN = 4.0
 _FALLBACK_ROUNDS = 6
 
@@ -111,7 +109,7 @@ def _measure_in_turns(
     node_cpus = min(filter(None, map(get_cpu_limit, nodes)), default=None)
     is_separate = arms[0].cell.phase == SEPARATE_TURNS
     result = InterleavedResult(workload=arms[0].cell.workload, node_cpus=node_cpus, separate=is_separate)
-    reads.bar.add_to_total(-len(arms) * (reads.warmup_s + TURN_TIME_FACTOR * duration_s))  # replace the estimate
+    reads.bar.add_to_total(-len(arms) * p.estimate_time_in_turns_s(duration_s))  # replace the estimate
     if reason := _explain_why_not_interleavable(reads, arms, p):
         return _record_result(reads.run, result.with_changes(skipped=reason))
     with _connect_arms(reads, arms) as service_s:
@@ -123,7 +121,7 @@ def _measure_in_turns(
         spans_s = [
             control.min_usage_span_s for control in controls if isinstance(control, SupportsOnDemandUsageMetrics)
         ]
-        shortest_s = max(_MIN_TURN_S, _MIN_REQUESTS_PER_TURN * service_s, *spans_s)
+        shortest_s = max(MIN_TURN_S, _MIN_REQUESTS_PER_TURN * service_s, *spans_s)
         rounds, turn_s = _divide_into_turns(duration_s, shortest_s, has_quota=node_cpus is not None)
         # An idle server has its full CPU quota left, so under a quota the lead-in lasts a whole quota period.
         runner = dataclasses.replace(reads, warmup_s=_LEAD_IN_S if node_cpus is None else max(_LEAD_IN_S, PERIOD_S))
@@ -160,7 +158,7 @@ def _divide_into_turns(duration_s: float, shortest_s: float, *, has_quota: bool)
     """
     if has_quota:
         shortest_s = math.ceil(shortest_s / PERIOD_S) * PERIOD_S
-    rounds = min(max(int(duration_s / shortest_s + 1e-9), MIN_ROUNDS), _MAX_ROUNDS)
+    rounds = min(max(int(duration_s / shortest_s + 1e-9), MIN_ROUNDS), MAX_TURNS)
     turn_s = duration_s / rounds
     return rounds, max(1, round(turn_s / PERIOD_S)) * PERIOD_S if has_quota else turn_s
 

@@ -16,8 +16,9 @@ from labkit.experiments.parameters import DefaultAdjustment, param
 
 MIN_ROUND_S = 0.5
 _MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds
-TURN_TIME_FACTOR = 1.7
-"""A turn, with its lead-in, its lead-out and the switch to the next arm, lasts about this many times its measured part."""
+MIN_TURN_S = 0.25  # in the same total time, shorter turns gave no narrower interval
+MAX_TURNS = 60  # A longer measurement gets longer turns, so that its run keeps a small number of files.
+_TURN_OVERHEAD_S = 0.17  # a turn's lead-in and lead-out, and the switch to the next arm
 T = TypeVar("T")
 
 
@@ -105,10 +106,14 @@ class InterleavingParameters(PairedRoundsParameters):
         """The measured seconds per workload and arm of turns, or of fallback rounds, that follow the planned rounds."""
         return self.turns_s or min(self.duration_s, self.max_default_turns_s)
 
+    def estimate_time_in_turns_s(self, measured_s: float) -> float:
+        """Estimate how long it takes to measure one arm for `measured_s` in turns."""
+        return self.warmup_s + measured_s + _TURN_OVERHEAD_S * min(measured_s / MIN_TURN_S, MAX_TURNS)
+
     def estimate_load_per_arm_s(self, *, in_turns: bool) -> float:
         """Estimate the seconds of load for one workload on one arm, including warm-ups."""
         if in_turns:
-            return self.warmup_s + TURN_TIME_FACTOR * self.measured_in_turns_s
+            return self.estimate_time_in_turns_s(self.measured_in_turns_s)
         return self.rounds * self.warmup_s + self.duration_s
 
     def model_post_init(self, context: object, /) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 
 import pytest
 
@@ -46,9 +47,11 @@ def test_turns_give_one_result_in_the_summary_the_tables_the_charts_and_a_thresh
         assert [row.before, row.value] == pytest.approx(run.table()[metric].tolist())
         assert row.change == pytest.approx(row.value / row.before - 1)
         assert [row.change, row.low, row.high] == pytest.approx(compared.filter(like="relative").tolist())
-    assert run.table()["measured_s"].tolist() == pytest.approx([3, 3])
-    charted = run.per_second().groupby("arm")["requests_per_s"].mean()
-    assert [charted[PRIMARY_ONLY], charted[REPLICAS]] == pytest.approx([rate.before, rate.value], rel=0.1)
+    seconds = run.table().set_index("arm")["measured_s"]
+    assert (seconds > 2.99).all()
+    responses = (run.table().set_index("arm")["requests_per_s"] * seconds).round()
+    assert (run.requests().groupby("arm").size()[responses.index] >= responses).all()
+    assert (labkit.frames.per_second(run).groupby("arm")["round"].nunique() == len(run.blocks) / 2).all()
     totals = run.record.interleaved[0].arms
     assert [totals[PRIMARY_ONLY].rate, totals[REPLICAS].rate] == pytest.approx([rate.before, rate.value], rel=0.05)
     (decision,) = labkit.expect(run, "requests/s > -10 %").results_worst_first
@@ -91,7 +94,11 @@ def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossibl
 
 @pytest.mark.parametrize(
     ("statement", "more", "reason"),
-    [("SELECT pg_sleep(0.1);", {"vus": 4}, "too long"), ("SELECT 1;", {"think_s": 0.1}, "think time")],
+    [
+        ("SELECT pg_sleep(0.1);", {"vus": 4}, "too long"),
+        ("SELECT pg_sleep(CASE WHEN random() < 0.04 THEN 0.2 ELSE 0 END);", {"connections": 8}, "too long"),
+        ("SELECT 1;", {"think_s": 0.1}, "think time"),
+    ],
 )
 def test_arms_are_compared_by_rounds_instead_of_time_slices_for_slow_requests_or_think_time(
     tmp_path, statement, more, reason
@@ -109,6 +116,32 @@ def test_failed_requests_in_interleaved_time_slices_are_counted(tmp_path, steady
     run = scripted(tmp_path, "\\set n random(0, 9)\nSELECT 1 / (:n + (pg_backend_pid() < 0)::int);", turns_s=2)
     assert (run.table()["errors"] / run.table()["requests"]).tolist() == pytest.approx([0.1, 0.1], abs=0.08)
     assert "division by zero" in run.problem
+
+
+def test_stall_in_a_turn_counts_as_measured_time_and_as_the_latency_of_every_user(cluster, steady, monkeypatch):
+    steady.never_skip_turns()
+    run_block, replica = PreparedReadLoad.run_block, cluster.node("pg2")
+
+    def freeze_during_the_last_turn(reads, planned):
+        if planned.cell.arm != "replicas" or planned.cell.round != 2:
+            return run_block(reads, planned)
+        replica.freeze()
+        resuming = threading.Timer(2, replica.resume)
+        resuming.start()
+        try:
+            return run_block(reads, planned)
+        finally:
+            resuming.join()
+
+    monkeypatch.setattr(PreparedReadLoad, "run_block", freeze_during_the_last_turn)
+    targets = {"primary": "primary", "replicas": "replicas"}
+    run = labkit.load_test(cluster, "SELECT 1", on=targets, vus=20, connections=4, duration_s=0.75)
+    stalled = next(block for block in run.blocks if (block.arm, block.round) == ("replicas", 2))
+    requests = run.requests().query("arm == 'replicas' and round == 2")
+    assert stalled.measured_s > 0.5
+    assert (requests["latency_ms"] > 1000 * stalled.measured_s / 2).sum() > 2, "not only the two requests in flight"
+    assert "freeze pg2" in run.answer.heading
+    assert labkit.frames.faults(run).query("arm == 'replicas'")["what"].tolist() == ["freeze pg2", "resume pg2"]
 
 
 def test_replica_that_dies_between_turns_invalidates_the_run(own_cluster, steady, monkeypatch):

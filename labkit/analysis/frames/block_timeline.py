@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit._internal.names import APPEND_ROWS
 from labkit.analysis.frames import managed_trials
-from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.results.schema import (
     Block,
     BuiltinFailoverBlock,
@@ -77,13 +77,26 @@ def faults(run: Run) -> pd.DataFrame:
     # Trials may run concurrently, so match each trial's fault by block number, not only by time.
     trials = [block for block in run.blocks if isinstance(block, BuiltinFailoverBlock | ManagedFailoverBlock)]
     trial_faults = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
+    after_ns = _find_pause_starts(run)
     rows = [
-        (block.workload, block.arm, block.begins_s + (at_ns - block.from_ns) / 1e9, description)
+        (block.workload, block.arm, block.begins_s + max(at_ns - block.from_ns, 0) / 1e9, description)
         for block in iter_rows(blocks)
         for at_ns, description, number in (*operations, *trial_faults)
-        if number in (None, block.block) and block.from_ns <= at_ns <= block.to_ns
+        if number in (None, block.block) and after_ns.get(block.block, block.from_ns) <= at_ns <= block.to_ns
     ]
     return pd.DataFrame(rows, columns=["workload", "arm", "second", "what"]).astype({"second": float})
+
+
+def _find_pause_starts(run: Run) -> dict[int, int]:
+    """Map each turn's block number to the start of its arm's preceding pause, whose faults the turn shows."""
+    turns = [block for block in run.blocks if isinstance(block, LoadBlock) and block.batch is not None]
+    starts = {}
+    for workload_turns in group_by(turns, lambda turn: turn.workload).values():
+        paused_since: dict[str, int] = {}
+        for turn in workload_turns:
+            starts[turn.block] = paused_since.get(turn.arm, workload_turns[0].warm_until_ns)
+            paused_since[turn.arm] = turn.to_ns + 1
+    return starts
 
 
 def is_concurrency_sweep(run: Run) -> bool:

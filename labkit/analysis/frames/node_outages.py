@@ -41,8 +41,8 @@ _TIMED_OUT = re.compile("no answer within|timeout expired")
 class NodeOutage:
     """An outage of one node: it was down for `down_s` of the `load_s` seconds in which it should have served.
 
-    Both durations are measured within blocks. They are 0 for an outage during the short time slices in which the arms
-    alternate, because these slices are not recorded as blocks.
+    Both durations are measured within blocks, including their warm-ups. They are 0 for an outage between turns, and
+    during the turns of release 0.4.0, which were not recorded as blocks.
     """
 
     node: str

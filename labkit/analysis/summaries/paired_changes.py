@@ -9,7 +9,6 @@ from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
-import pandas as pd
 
 from labkit._internal.number_formatting import format_names_or_count, format_quantity
 from labkit.analysis import frames
@@ -131,18 +130,6 @@ def classify_change(change: float, low: float, high: float) -> Literal["up", "do
 def format_rate(row: KeyFigure) -> str:
     """Format a summary row's throughput, such as `13,300/s`."""
     return f"{formatting.format_number(row.value)}/s"
-
-
-def pair_values_by_round(
-    blocks: pd.DataFrame, arm: str, against: str, metric: str
-) -> tuple[pd.Series[float], pd.Series[float]]:
-    """Return the metric's values for the baseline arm `against` and for `arm`, in the rounds that both completed.
-
-    The two Series are indexed by round. `blocks` holds the rows of `frames.rounds` for one workload.
-    """
-    before, after = (blocks[blocks["arm"] == name].groupby("round")[metric].first() for name in (against, arm))
-    common_rounds = before.index.intersection(after.index)
-    return before[common_rounds], after[common_rounds]
 
 
 @dataclass(frozen=True)

@@ -45,9 +45,7 @@ def _summarize_single_target(run: Run) -> Answer:
     if hanging := sum(block.hanging for block in blocks):
         longest = formatting.format_duration(max(block.longest_hang_ms for block in blocks))
         errors_text += f" {hanging:,} hung when the load ended; their wait of up to {longest} counts as latency."
-    operations = [f"{row.what} at {row.second:.1f} s" for row in iter_rows(frames.faults(run))]
-    more = [f"{len(operations) - _MAX_OPERATIONS} more"] * (len(operations) > _MAX_OPERATIONS)
-    operations_text = f"During the load: {'; '.join([*operations[:_MAX_OPERATIONS], *more])}." if operations else ""
+    operations_text = _describe_operations(run, load.arm)
     rows = [
         KeyFigure(label=load.workload, measure=measure, value=formatting.finite_or_none(getattr(load, metric)))
         for metric, (measure, _) in paired_changes.METRIC_LABELS_AND_DIRECTIONS.items()
@@ -62,8 +60,16 @@ def _summarize_single_target(run: Run) -> Answer:
         setup=read_load_summary.describe_load(run),
         rows=tuple(rows),
         # After a cluster operation, such as a kill, omit the warnings that assume a steady state.
-        doubts=tuple(caveats.warn_about_busy_generator(run) if operations else caveats.collect_load_warnings(run)),
+        doubts=tuple(caveats.warn_about_busy_generator(run) if operations_text else caveats.collect_load_warnings(run)),
     )
+
+
+def _describe_operations(run: Run, arm: str) -> str:
+    """List the first operations on the cluster, with their times on the axis of one target; "" if there were none."""
+    operations = [f"{row.what} at {row.second:.1f} s" for row in iter_rows(frames.faults(run)) if row.arm == arm]
+    if len(operations) > _MAX_OPERATIONS:
+        operations[_MAX_OPERATIONS:] = [f"{len(operations) - _MAX_OPERATIONS} more"]
+    return f"During the load: {'; '.join(operations)}." if operations else ""
 
 
 def _summarize_target_comparison(run: Run) -> Answer:
@@ -82,7 +88,7 @@ def _summarize_target_comparison(run: Run) -> Answer:
     return Answer(
         question=f"Do the targets differ in the {noun} of {run.parameters['workload']}?",
         says=says,
-        adds=" ".join(adds),
+        adds=" ".join(filter(None, (*adds, _describe_operations(run, pairs[0].arm)))),
         short=results[0] if results else "nothing compared",
         setup=read_load_summary.describe_load(run),
         rows=tuple(itertools.chain(rows.pop(metric, ()), *rows.values())),

@@ -14,7 +14,6 @@ from labkit.experiments.load_parameters import (
     read_configured_max_connections,
 )
 from labkit.experiments.offered_load import OfferedLoadParameters
-from labkit.experiments.paired_rounds import TURN_TIME_FACTOR
 from labkit.experiments.parameter_types import OneOrMore, join_list
 from labkit.experiments.parameters import param
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
@@ -63,7 +62,7 @@ class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, BottleneckDiag
     @property
     def total_load_s(self) -> float:
         """The planned duration of the load in seconds, including warm-ups."""
-        quota_comparison_s = 2 * (self.warmup_s + TURN_TIME_FACTOR * self.quota_duration_s) if self.quota_cpus else 0
+        quota_comparison_s = 2 * self.estimate_time_in_turns_s(self.quota_duration_s) if self.quota_cpus else 0
         return len(self.workload_names) * self.load_per_workload_s + quota_comparison_s + self.interventions_s
 
     @property

@@ -15,7 +15,7 @@ from labkit._internal.progress import print_notice
 from labkit.experiments.interleaved_time_slices import compare_throughput_separately
 from labkit.experiments.measured_rounds import measure_rounds
 from labkit.experiments.metrics_sampling import ExtraMetricSources
-from labkit.experiments.paired_rounds import TURN_TIME_FACTOR, reverse_in_odd_rounds
+from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.experiments.read_load import prepare_read_load
 from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.experiments.service.parameters import ARMS, ThroughAService
@@ -132,7 +132,7 @@ def _estimate_run_duration_s(p: ThroughAService) -> float:
         * (p.warmup_s * p.rounds + p.duration_s)
     )
     sweeps_s = (len(p.pool_sizes) + len(p.policies)) * p.step_rounds * (min(p.warmup_s, _STEP_WARMUP_S) + p.step_s)
-    turns_per_arm_s = p.warmup_s + TURN_TIME_FACTOR * p.interleaved_duration_s if p.interleaves_arms else 0
+    turns_per_arm_s = p.estimate_time_in_turns_s(p.interleaved_duration_s) if p.interleaves_arms else 0
     interleaved_s = len(p.workloads) * len(ARMS) * turns_per_arm_s
     return arms_s + interleaved_s + (sweeps_s if p.step_s else 0)
 

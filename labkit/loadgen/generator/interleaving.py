@@ -21,12 +21,16 @@ from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.connections import BUSY
 from labkit.loadgen.generator.engine import LoadEngine
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.results.schema import TURN_LEAD_OUT_NS, TURN_STALL_NS, LoadStats
+from labkit.results.schema import TURN_LEAD_OUT_NS, LoadStats
 
 MAX_SERVICE_TIME_S = 0.025
 """Arms are interleaved only if a connection serves a request within this time, so that a turn has many requests."""
 _PROBE_S, _MIN_WARMUP_S = 0.1, 0.1
 _MAX_PROBES, _MAX_PROBING_S = 4, 2.0
+_SLOW_REQUEST_NS, _MAX_SLOW_TIME_SHARE = 150_000_000, 0.1
+"""Requests this slow do not reach a steady state within a turn. They may take up only this share of the busy time."""
+_STALL_NS = 200_000_000  # A request that outlasts the lead-out by this time has stalled. A CPU quota delays it less.
+_STALL_POLL_NS = 10_000_000
 
 
 @dataclass(frozen=True)
@@ -60,21 +64,22 @@ class _ResumableEngine(LoadEngine):
     def __init__(self, spec: LoadSpec) -> None:
         super().__init__(spec, _create_discarding_recorder(spec))
         self._waited_ns: list[list[int]] = [[] for _ in self._pools]
-        self._drained_ns = 0
 
     def warm_up(self, should_stop: Callable[[], bool]) -> float:
-        """Run the load without recording it, and return the mean seconds for which a request occupies a connection.
+        """Run the load without recording it, and return the seconds for which a request occupies a connection.
 
-        By Little's law, this time is the number of busy connections divided by the throughput. A stall of the machine
-        can make fast requests look slow, so a slow result is checked again.
+        By Little's law, this time is the number of busy connections divided by the throughput. If a few slow requests
+        take up much of the connections' time, return their service time instead. A stall of the machine can make fast
+        requests look slow, so a slow result is checked again.
         """
         spec, service_s, until = self._spec, math.inf, time.monotonic() + _MAX_PROBING_S
         assert isinstance(spec.arrivals, ClosedLoop)
         busy_connections = min(spec.arrivals.users, spec.total_connections)
         for warmup_s in (max(spec.warmup_s, _MIN_WARMUP_S), *[_MIN_WARMUP_S] * (_MAX_PROBES - 1)):
             probe = dataclasses.replace(spec, warmup_s=warmup_s, duration_s=_PROBE_S)
-            stats = self.run_turn(probe, _create_discarding_recorder(probe), should_stop)
-            service_s = min(service_s, busy_connections * _PROBE_S / max(stats.measured, 1))
+            stats = self.run_turn(probe, recorder := _create_discarding_recorder(probe), should_stop)
+            mean_s = busy_connections * stats.measured_s / max(stats.measured, 1)
+            service_s = min(service_s, max(mean_s, _find_slow_service_time_s(recorder)))
             if service_s <= MAX_SERVICE_TIME_S or stats.interrupted or time.monotonic() > until:
                 break
         # All users started at once on cold connections. Serve each twice, so that no turn inherits their long waits.
@@ -88,10 +93,7 @@ class _ResumableEngine(LoadEngine):
         """Run the load with the times of `spec`. A node that has gone down meanwhile gives failed requests."""
         self._spec, self._sqlstates, self._problems, self._last_sent_count = spec, Counter(), {}, 0
         self._use_recorder(recorder)
-        stats = self.measure(lambda: 0, should_stop)
-        if (stall_ns := self._drained_ns - self._to) >= TURN_STALL_NS:  # the queued users would have waited for it too
-            self._waited_ns = [[ns + stall_ns for ns in waited_ns] for waited_ns in self._waited_ns]
-        return stats
+        return self.measure(lambda: 0, should_stop)
 
     def _start_arrivals(self) -> None:
         self._restore_queues()
@@ -115,18 +117,47 @@ class _ResumableEngine(LoadEngine):
         self._add_users_up_to(users, now)
 
     def _end_arrivals(self) -> None:
-        """Save the queues, keep up the load for the lead-out, and then withdraw the requests that were not sent."""
+        """Pause the load. If a node has stalled, first measure until the stall is over, as continuous load would."""
+        withdrawn_starts = self._run_lead_out()
+        has_unresponsive_node = any(
+            starts and self._to - starts[0] > _STALL_NS and not any(slot.state == BUSY for slot in pool.slots)
+            for pool, starts in zip(self._pools, withdrawn_starts, strict=True)
+        )
+        self._loop(until=time.monotonic_ns() + _STALL_NS, drain=True)
+        if (self._outstanding or has_unresponsive_node) and not self._stopped:
+            self._extend_measured_part(withdrawn_starts)
+            self._run_lead_out()
+
+    def _run_lead_out(self) -> list[list[int]]:
+        """Save the queues and run the lead-out. Then withdraw the unsent requests, and return their start times."""
         now = time.monotonic_ns()
         self._waited_ns = [[now - start for start in pool.waiting] for pool in self._pools]
         self._loop(until=self._to + TURN_LEAD_OUT_NS)
         super()._end_arrivals()
+        withdrawn_starts = [list(pool.waiting) for pool in self._pools]
         for pool in self._pools:
             self._outstanding -= len(pool.waiting)
             pool.waiting.clear()
+        return withdrawn_starts
 
-    def _time_out_remaining_requests(self) -> None:
-        self._drained_ns = time.monotonic_ns()
-        super()._time_out_remaining_requests()
+    def _extend_measured_part(self, withdrawn_starts: list[list[int]]) -> None:
+        """Resume the load until every request that has waited for a stalled node has completed or timed out."""
+        resumed_ns, window_start_ns = time.monotonic_ns(), self._recorder.window[0]
+        self._waited_ns = [[resumed_ns - start for start in starts] for starts in withdrawn_starts]
+        self._to = resumed_ns + self._timeout_ns + _STALL_NS
+        self._recorder.window = (window_start_ns, self._to - self._spec.epoch_ns)
+        self._restore_queues()
+        while not self._stopped and time.monotonic_ns() < self._to and self._has_requests_older_than(resumed_ns):
+            self._loop(until=time.monotonic_ns() + _STALL_POLL_NS)
+        self._to = time.monotonic_ns()
+        self._recorder.window = (window_start_ns, self._to - self._spec.epoch_ns)
+
+    def _has_requests_older_than(self, time_ns: int) -> bool:
+        return any(
+            (pool.waiting and pool.waiting[0] < time_ns)
+            or any(slot.state == BUSY and slot.start_ns < time_ns for slot in pool.slots)
+            for pool in self._pools
+        )
 
 
 _engines: dict[str, _ResumableEngine] = {}
@@ -155,7 +186,15 @@ def disconnect_arms(arms: ArmLoads) -> None:
 
 
 def _create_discarding_recorder(spec: LoadSpec) -> records.RequestRecorder:
-    return records.RequestRecorder(None, spec.block, [target.name for target in spec.targets])
+    return records.RequestRecorder(None, spec.block, [target.name for target in spec.targets], keep_fresh=True)
+
+
+def _find_slow_service_time_s(recorder: records.RequestRecorder) -> float:
+    """Return the mean service time of the slow requests if they take up a notable share of the time; otherwise 0."""
+    recorded = recorder.take_new_records()
+    service_ns = recorded["latency_ns"] - recorded["wait_ns"]
+    slow_ns = service_ns[service_ns > _SLOW_REQUEST_NS]
+    return float(slow_ns.mean()) / 1e9 if slow_ns.sum() > _MAX_SLOW_TIME_SHARE * service_ns.sum() else 0.0
 
 
 def _make_stop_check(stop_file: Path | None) -> Callable[[], bool]:

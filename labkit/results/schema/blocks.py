@@ -111,8 +111,7 @@ Intervention = Literal["nothing", "connections doubled", "users halved", "one lo
 
 TURN_LEAD_OUT_NS = 40_000_000
 """A turn's load continues for this long after its measured part, so that the last sample of the turn sees it."""
-TURN_STALL_NS = 500_000_000
-"""A request that is still in flight this long after a turn's measured part has stalled."""
+_TURN_STRAGGLER_NS = 100_000_000  # a request that completes this long after a turn's measured part was unusually slow
 SEPARATE_TURNS = "separate turns"
 """The phase of turns that give only a comparison of throughput, and stay out of the run's other results."""
 
@@ -283,10 +282,12 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         That is done only for an interrupted block without `cut_short`, whose last timeouts may be healthy requests.
 
         The requests that a turn schedules may still be queued in the arm's next turn. A turn therefore counts those
-        that completed in its measured part, and those that stalled beyond its end.
+        that completed in its measured part, and the slow ones that outlasted its lead-out.
         """
         if self.batch is not None:
-            return self.completed_mask(start_ns, latency_ns) | (start_ns + latency_ns >= self.to_ns + TURN_STALL_NS)
+            return self.completed_mask(start_ns, latency_ns) | (
+                start_ns + latency_ns >= self.to_ns + _TURN_STRAGGLER_NS
+            )
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
         return due & self.completed_mask(start_ns, latency_ns) if self.interrupted and self.cut_short is None else due
 
