@@ -423,8 +423,8 @@ class Cluster(deprecation.LegacyAttributeSupport):
         warning. `rejoin` raises the number again.
 
         With `fence=False` the old primary is left as it is. If it comes back, the cluster has two primaries until you
-        call `rejoin` for one of them. `on_promoted` is called with the new primary as soon as it accepts writes, before
-        replicas follow it.
+        call `rejoin` for one of them. If it is still running, it can keep committing, so `lost_commits` is None.
+        `on_promoted` is called with the new primary as soon as it accepts writes, before replicas follow it.
         """
         from labkit.ha.failover import Policy, entry_points, switchover
 

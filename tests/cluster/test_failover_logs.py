@@ -11,8 +11,9 @@ from fix_cluster import lose_disk, restart
 
 from labkit.clusters import sql
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover import FailoverSteps, Refused, log_completeness, offline_state
+from labkit.ha.failover import FailoverSteps, Refused, entry_points, log_completeness, offline_state
 from labkit.ha.failover.failure_detector import FailureDetector
+from labkit.ha.managers.builtin import watcher_log
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 NAMES = "synchronous_standby_names"
@@ -120,6 +121,15 @@ def test_every_way_to_keep_a_message_from_the_log_is_noticed(make_cluster):
     assert not is_complete()
 
 
+def test_settings_reported_before_the_last_reload_prove_nothing(make_cluster):
+    (node,) = make_cluster(replicas=0).nodes
+    with FailureDetector(node) as detector:
+        stale = detector.logging
+    log_only_fatal(node)
+    wait_until(lambda: "received SIGHUP" in node.control.log_tail(), 20, "the postmaster to reload")
+    assert log_completeness.explain_incomplete_log(node, log_completeness.read_log_since_start(node), stale)
+
+
 def test_commits_of_a_role_with_its_own_synchronous_commit_may_have_been_acknowledged(pair):
     pg1, pg2 = pair.nodes
     pg1.sql("ALTER ROLE labkit_app SET synchronous_commit = 'LOCAL'")
@@ -132,7 +142,9 @@ def test_commits_of_a_role_with_its_own_synchronous_commit_may_have_been_acknowl
 
 
 @pytest.mark.parametrize(("is_logged", "lost_commits"), [(True, 0), (False, None)])
-def test_loss_is_unknown_if_neither_the_wal_nor_the_log_can_be_read(pair, is_logged, lost_commits):
+def test_loss_is_unknown_if_neither_the_wal_nor_the_log_can_be_read(pair, is_logged, lost_commits, monkeypatch):
+    events = {}
+    monkeypatch.setattr(entry_points, "_log_step", lambda kind, **details: events.update({kind: details}))
     pg1, pg2 = pair.nodes
     if not is_logged:
         log_only_fatal(pg1)
@@ -141,6 +153,7 @@ def test_loss_is_unknown_if_neither_the_wal_nor_the_log_can_be_read(pair, is_log
     lose_disk(pg1)
     pg2.start()
     assert (pair.failover(), pair.lost_commits) == (pg2, lost_commits)
+    assert ("may have been lost" in watcher_log.format_step(0, "decide", events["decide"])) == (not is_logged)
 
 
 def test_unlogged_restart_of_the_old_primary_during_the_failover_is_noticed(make_cluster):

@@ -333,7 +333,7 @@ class ClusterMonitor:
         tracker, cut, new_polls = self._tracker, self._control.links.partitioned(), []
         for name, polled in self._servers.items():
             state, pid = self._control.postmaster_status(polled.node)
-            if state == "frozen" and name in cut and action and action.verb.startswith("promote"):
+            if state == "frozen" and name in cut and action and action.verb == "promote":
                 continue  # The failover froze this partitioned server for a moment. Keep showing its previous state.
             is_new = state == "up" and pid != polled.polled_pid
             polled.server = replace(

@@ -13,7 +13,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.errors import ClusterError
 from labkit.ha.failover import FailoverSteps, Policy, Refused, logical_slots, progress_journal, rejoining, switchover
-from labkit.ha.failover.partitioned_nodes import hide_partitioned_nodes
+from labkit.ha.failover.partitioned_nodes import freeze_partitioned_nodes, hide_partitioned_nodes
 from labkit.ha.failover.rules import format_commit_count
 from labkit.ha.managers.builtin.node_recovery import recover_node
 from labkit.results.event_types import build_event
@@ -26,39 +26,48 @@ def fail_over(
 
     `failed` names the failed primary; if it is empty, that node is identified automatically.
     """
-    reachable = hide_partitioned_nodes(cluster)
-    if (
-        not failed
-        and progress_journal.read_failover_progress(cluster) is None
-        and "primary" in reachable.roles().values()
-    ):
-        remedies = [
-            make_text_remedy("kill, freeze or partition it first"),
-            make_text_remedy("`cluster.switchover()` replaces it"),
-        ]
-        serving = next(name for name, role in reachable.roles().items() if role == "primary")
-        raise ClusterError(
-            "the node is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
-        )
-    if successor:
-        cluster.check_not_partitioned(cluster.node(successor), "no replica could follow it")
-        cluster.node(successor).role()  # raises if it does not respond
-    with contextlib.closing(FailoverSteps(reachable, failed or None, policy, log=_log_step)) as steps:
-        if steps.is_old_primary_serving_again():
-            steps.abort()
-            unresponsive = [cluster.node(name) for name, role in reachable.roles().items() if role is None]
-            reason = "the node is running as primary again: the failover is aborted"
-            reason += "".join(f"; {node.name} does not respond" for node in unresponsive)
-            raise ClusterError(
-                reason, node=steps.old.name, remedy=[build_rejoin_remedy(cluster, n) for n in unresponsive]
-            )
-        new = steps.run(on_promoted)
+    with contextlib.ExitStack() as frozen:
+
+        def handle_promotion(new: Node) -> None:
+            # Unfreeze the partitioned nodes now. The failover will not contact them, because its remaining steps use
+            # only the nodes that responded before the promotion.
+            frozen.close()
+            if on_promoted is not None:
+                on_promoted(new)
+
+        if policy.fences:
+            frozen.enter_context(freeze_partitioned_nodes(cluster))
+        reachable = cluster if policy.fences else hide_partitioned_nodes(cluster)
+        if not failed and progress_journal.read_failover_progress(cluster) is None:
+            _check_no_primary_responds(reachable)
+        if successor:
+            cluster.check_not_partitioned(cluster.node(successor), "no replica could follow it")
+            cluster.node(successor).role()  # raises if it does not respond
+        with contextlib.closing(FailoverSteps(reachable, failed or None, policy, log=_log_step)) as steps:
+            if steps.is_old_primary_serving_again():
+                steps.abort()
+                unresponsive = [cluster.node(name) for name, role in reachable.roles().items() if role is None]
+                reason = "the node is running as primary again: the failover is aborted"
+                reason += "".join(f"; {node.name} does not respond" for node in unresponsive)
+                raise ClusterError(
+                    reason, node=steps.old.name, remedy=[build_rejoin_remedy(cluster, n) for n in unresponsive]
+                )
+            new = steps.run(handle_promotion)
     assert steps.decision is not None
     decision = steps.decision
     cluster.lost_commits = (
         decision.loss.commits if decision.loss else None if decision.refusals or decision.unproven else 0
     )
-    if cluster.lost_commits != 0:
+    if not policy.fences and steps.old.control.running():
+        cluster.lost_commits = None
+        so_far = f" (so far {decision.loss})" if decision.loss else ""
+        log.warning(
+            "%s is not fenced and can still commit, so %s may lack an unknown number of commits%s",
+            steps.old.name,
+            new.name,
+            so_far,
+        )
+    elif cluster.lost_commits != 0:
         verb = "has lost" if decision.loss else "may have lost"
         log.warning("the failover to %s %s %s", new.name, verb, format_commit_count(cluster.lost_commits))
     if decision.unproven:
@@ -119,6 +128,18 @@ def check_all_reachable(cluster: Cluster, consequence: str) -> None:
         if node.is_frozen():
             remedies = make_text_remedy("its `resume()` unfreezes it")
             raise ClusterError(f"the node is frozen, so {consequence}", node=node.name, remedy=remedies)
+
+
+def _check_no_primary_responds(cluster: Cluster) -> None:
+    """Raise ClusterError if a node responds as primary."""
+    if serving := next((name for name, role in cluster.roles().items() if role == "primary"), None):
+        remedies = [
+            make_text_remedy("kill, freeze or partition it first"),
+            make_text_remedy("`cluster.switchover()` replaces it"),
+        ]
+        raise ClusterError(
+            "the node is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
+        )
 
 
 def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:

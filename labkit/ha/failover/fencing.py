@@ -64,6 +64,17 @@ def could_be_primary(node: Node, *, promote_requested: bool) -> bool:
     return rules.could_be_primary(has_standby_signal=signal, promote_requested=requested)
 
 
+def explain_possible_primary(node: Node, *, promote_requested: bool) -> str:
+    """Explain why `could_be_primary` is true for a node, or return "" if it is false."""
+    if not could_be_primary(node, promote_requested=promote_requested):
+        return ""
+    if promote_requested:
+        return "an interrupted failover has requested its promotion"
+    if not (signal := offline_state.has_standby_signal(node)):
+        return "its files cannot be read" if signal is None else "it has no standby.signal file"
+    return offline_state.explain_possible_promotion(node) or "it has a pending promote request"
+
+
 def write_standby_signal(node: Node) -> str:
     """Create standby.signal, so that the node restarts as a replica. Return an error message, or "" on success."""
     control = node.control

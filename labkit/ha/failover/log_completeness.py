@@ -81,7 +81,9 @@ def _find_gap(node: Node, log: str, reported: ReportedLogging | None) -> str:
         return "its lines have no time in UTC (log_line_prefix, log_timezone)"
     if reported and (unreadable := server_log.describe_unreadable_logging(reported.settings)):
         return f"the server had {unreadable}"
-    if reported and reported.loaded_at <= logged_until + _BACKEND_RELOAD_DELAY_S:
+    # The reported settings were the last ones only if the log shows their reload, and no later reload.
+    last_reload_at = _find_last_reload_time(entries)
+    if reported and last_reload_at - _LOG_RESOLUTION_S <= reported.loaded_at <= logged_until + _BACKEND_RELOAD_DELAY_S:
         return ""
     try:
         settings, changed_at = _read_logging_configuration(node)
@@ -92,6 +94,12 @@ def _find_gap(node: Node, log: str, reported: ReportedLogging | None) -> str:
     if changed_at > logged_until + _LOG_RESOLUTION_S:
         return "the configuration files changed after the last reload that it shows"
     return ""
+
+
+def _find_last_reload_time(entries: list[tuple[str, str]]) -> float:
+    """Return the Unix time of the last logged SIGHUP, or 0 if there is none."""
+    prefix = next((prefix for prefix, message in reversed(entries) if message.startswith(_RELOAD_MESSAGE)), "")
+    return server_log.parse_timestamp(prefix) or 0.0
 
 
 def _has_logged_since_last_reload(entries: list[tuple[str, str]]) -> bool:

@@ -326,16 +326,23 @@ def has_promote_request(node: Node) -> bool:
 
 
 def has_begun_promotion(node: Node) -> bool:
-    """Return whether an unresponsive server may have received a promote request since it started.
+    """Return whether an unresponsive server may have received a promote request since it started."""
+    return bool(explain_possible_promotion(node))
+
+
+def explain_possible_promotion(node: Node) -> str:
+    """Explain why an unresponsive server may have received a promote request since it started; "" if it has not.
 
     Only the log shows this: the promote file is deleted at once, and standby.signal only after all WAL is replayed.
-    The result is therefore True if the log is incomplete.
+    An incomplete log therefore counts as a reason.
     """
     with contextlib.suppress(ClusterError):
         log = log_completeness.read_log_since_start(node)
-        is_logged = any(message == _PROMOTE_MESSAGE for _, message in server_log.list_entries_since_start(log))
-        return is_logged or bool(log_completeness.explain_incomplete_log(node, log))
-    return True
+        if any(message == _PROMOTE_MESSAGE for _, message in server_log.list_entries_since_start(log)):
+            return "its log shows a promote request"
+        gap = log_completeness.explain_incomplete_log(node, log)
+        return f"a promote request cannot be ruled out, because {gap}" if gap else ""
+    return "a promote request cannot be ruled out, because its log cannot be read"
 
 
 def has_crashed_during_promotion(node: Node) -> bool:

@@ -1,12 +1,17 @@
-"""A view of a cluster from the majority side of a simulated network partition.
+"""Two ways to keep a failover from reaching the nodes behind a simulated network partition.
 
 A partition of embedded servers blocks labkit's TCP relays between the nodes. A failover's connections bypass those
 relays, so it would otherwise reach nodes that no other node can reach. Clients still reach a partitioned node.
+
+A failover that fences freezes these nodes, so that the old primary cannot commit after its loss has been measured.
+A failover that does not fence only hides them, so that they keep serving their clients.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copy
+from collections.abc import Iterator
 from typing import Any
 
 from labkit.clusters.capabilities import Isolatable
@@ -17,7 +22,7 @@ from labkit.errors import ClusterError
 
 
 class PartitionedNode(Node):
-    """A stand-in for `node` that accepts no connections. Its processes and files remain accessible, for fencing."""
+    """A stand-in for `node` that accepts no connections. Its processes and files remain accessible."""
 
     def __init__(self, node: Node) -> None:
         vars(self).update(vars(node))
@@ -28,9 +33,25 @@ class PartitionedNode(Node):
 
 def hide_partitioned_nodes(cluster: Cluster) -> Cluster:
     """Return a copy of `cluster` in which the partitioned nodes do not respond."""
-    partitioned, view = cluster.partitioned(), copy.copy(cluster)
-    view.nodes = [
-        PartitionedNode(node) if node.name in partitioned and not isinstance(node.control, Isolatable) else node
-        for node in cluster.nodes
-    ]
+    partitioned, view = _list_nodes_behind_blocked_relays(cluster), copy.copy(cluster)
+    view.nodes = [PartitionedNode(node) if node in partitioned else node for node in cluster.nodes]
     return view
+
+
+@contextlib.contextmanager
+def freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
+    """Freeze the processes of the partitioned nodes during the with-block."""
+    frozen = [n for n in _list_nodes_behind_blocked_relays(cluster) if n.control.running() and not n.is_frozen()]
+    try:
+        for node in frozen:
+            node.control.pause()
+        yield
+    finally:
+        for node in frozen:
+            # Ignore errors: the failover may have killed the frozen node to fence it.
+            with contextlib.suppress(ClusterError):
+                node.control.resume()
+
+
+def _list_nodes_behind_blocked_relays(cluster: Cluster) -> list[Node]:
+    return [node for node in map(cluster.node, cluster.partitioned()) if not isinstance(node.control, Isolatable)]

@@ -19,7 +19,7 @@ from typing import NoReturn, TypeVar
 
 import psycopg
 
-from labkit._internal import deprecation
+from labkit._internal import deprecation, progress
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import promotion, replay_blockers, sql, sync_replication
@@ -161,7 +161,7 @@ class FailoverSteps:
         """Choose the replica to promote. Raises Refused if none is safe; the replicas then wait for the old primary."""
         with self._track_step(failover_steps.DECIDE) as details:
             self.decision = decision = self._decide_on_candidate()
-            details["loss"] = str(decision.loss or "")
+            details |= _describe_loss(decision)
             if self._promoted is not None:
                 self.new = self._promoted
                 details["chosen"] = f"{self.new.name}, promoted before,"
@@ -199,8 +199,8 @@ class FailoverSteps:
     def fence(self) -> None:
         """Create standby.signal on the old primary and kill it, so that it cannot restart as a second primary.
 
-        Every unresponsive node that could be a primary is fenced in the same way. Raises Refused if one of these nodes
-        responds by now, or if WAL written since `decide` makes the chosen replica unsafe to promote.
+        Every unresponsive node that could be a primary is fenced in the same way, with a warning. Raises Refused if one
+        of these nodes responds by now, or if WAL written since `decide` makes the chosen replica unsafe to promote.
         """
         with self._track_step(failover_steps.FENCE) as details:
             if not self.policy.fences:
@@ -208,11 +208,12 @@ class FailoverSteps:
                 return
             unresponsive = [self.cluster.node(s.name) for s in self._survivors if not s.answers]
             promoting = self._progress.promoting
-            suspects = [
-                node
+            reasons = {
+                node: reason
                 for node in unresponsive
-                if fencing.could_be_primary(node, promote_requested=node.name == promoting)
-            ]
+                if (reason := fencing.explain_possible_primary(node, promote_requested=node.name == promoting))
+            }
+            suspects = list(reasons)
             replicas = [node for node in suspects if offline_state.has_standby_signal(node)]
             if self._progress.fenced and self.cluster.roles()[self.old.name] == "replica":
                 details["replica"] = self.old.name
@@ -231,9 +232,11 @@ class FailoverSteps:
                     [FailoverSafetyRule.FENCING.format_refusal(problem) for problem in unfenced], overridable=True
                 )
             killed_any = any(self._apply_to_nodes_or_refuse(suspects, fencing.kill_server))
+            for node, reason in reasons.items():
+                progress.log.warning("%s is fenced too, as it could become a second primary: %s", node.name, reason)
             self._apply_to_nodes_or_refuse(replicas, fencing.cancel_promotion)
             if self._promoted is None and (killed_any or self._old_primary.has_restarted()):
-                details["loss"] = str(self._recheck_decision().loss or "")
+                details |= _describe_loss(self._recheck_decision())
 
     def promote(self) -> Node:
         """Promote the candidate. If it crashes before its recovery ends, promote the next one that the rules allow.
@@ -521,6 +524,12 @@ class FailoverSteps:
             return [action(node) for node in nodes]
         except ClusterError as error:
             self._undo_and_refuse([f"{error.node}: {error.reason}"], overridable=False, remedies=error.remedies)
+
+
+def _describe_loss(decision: PromotionDecision) -> dict[str, str]:
+    """Return the `loss` and `unproven` fields of a step's event."""
+    unproven = decision.describe_unproven_quorum() if decision.unproven else ""
+    return {"loss": str(decision.loss or ""), "unproven": unproven}
 
 
 def _find_promotion_problems(

@@ -132,6 +132,7 @@ class CandidateChosen(StepCompleted):
     choices: dict[str, str | None] = {}  # failover manager -> the node that it would promote
     refusals: list[str] = []  # the safety checks that failed, and were overridden with accept_data_loss
     loss: str = ""  # describes the data that only the old primary has; empty if none, or unknown
+    unproven: str = ""  # a warning if acknowledged commits may be lost despite synchronous replication
     caption = "candidate chosen"
 
     def describe(self) -> str:
@@ -167,6 +168,7 @@ class OldPrimaryFenced(StepCompleted):
     unfenced: list[str] = []  # why fencing failed, if the failover was forced to continue anyway
     replica: str = ""  # the old primary's name if it already runs as a replica; else empty
     loss: str = ""  # describes the data that only the old primary has, including what it wrote until it was fenced
+    unproven: str = ""  # a warning if acknowledged commits may be lost despite synchronous replication
     caption = "old primary fenced"
 
     def describe(self) -> str:

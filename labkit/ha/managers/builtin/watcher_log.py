@@ -26,12 +26,14 @@ def format_line(at_s: float, node: str, event: EventKind, text: str) -> str:
 
 def format_step(at_s: float, kind: str, details: Mapping[str, object]) -> str | None:
     """Format a failover step as a log line; None if that step is not logged."""
+    loss, unproven = details.get("loss"), str(details.get("unproven", ""))
     if kind == failover_steps.DECIDE.name:
         node = str(details["chosen"]).partition(",")[0]
-        loss = details.get("loss")
-        return format_line(at_s, node, "elected", f"it is promoted; lost: {loss}" if loss else "it is promoted")
-    if kind == failover_steps.FENCE.name and details.get("loss"):
-        return format_line(at_s, "-", "fenced", f"lost by now: {details['loss']}")
+        parts = ["it is promoted", f"lost: {loss}" if loss else "", unproven]
+        return format_line(at_s, node, "elected", "; ".join(filter(None, parts)))
+    if kind == failover_steps.FENCE.name and (loss or unproven):
+        parts = [f"lost by now: {loss}" if loss else "", unproven]
+        return format_line(at_s, "-", "fenced", "; ".join(filter(None, parts)))
     if kind == failover_steps.PROMOTE.name:
         return format_line(at_s, str(details["node"]), "promoted", "it takes writes")
     return None
