@@ -46,7 +46,8 @@ figure = labkit.plots.side_by_side(runs, ["cpu", "memory", "disk", "load_average
 assert [len(ax.lines) for ax in figure.axes][:2] == [3, 3] and len(figure.axes) == 8
 """
 INTERLEAVED = """
-(change,) = run.answer.rows
+change, p50, p99 = run.answer.rows
+assert [row.measure for row in (change, p50, p99)] == ["requests/s", "p50, ms", "p99, ms"]
 assert change.low < change.change < change.high and "95 % CI" in str(run.answer)
 assert list(run.table().arm) == ["primary only", "replicas"]
 """
