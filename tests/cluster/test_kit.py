@@ -104,8 +104,8 @@ def test_read_workload_without_data_explains_how_to_seed(own_cluster):
 def test_fixed_rate_load_test_compares_two_target_servers_by_p99_latency(cluster, tmp_path):
     (script := tmp_path / "one.sql").write_text("SELECT pg_sleep(0.05 * pg_is_in_recovery()::int)", encoding="utf-8")
     run = labkit.load_test(cluster, script, on={"fast": "primary", "slow": "pg2"}, rate=60, connections=8, **BRIEF)
-    (row,) = run.answer.rows
-    assert (run.answer.sides, row.measure) == (("fast", "slow"), "p99, ms")
+    row, p50 = run.answer.rows
+    assert (run.answer.sides, row.measure, p50.measure) == (("fast", "slow"), "p99, ms", "p50, ms")
     assert row.low is not None
     assert row.value >= 50
 
