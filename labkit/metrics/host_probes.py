@@ -58,7 +58,8 @@ class HostProbe(Probe):
     async def read(self) -> list[Reading]:
         load = psutil.getloadavg()
         memory = psutil.virtual_memory()
-        network = psutil.net_io_counters()
+        # psutil's correction for overflows is shared by all threads, and takes two samplers' readings for an overflow.
+        network = psutil.net_io_counters(nowrap=False)
         values = {
             "load1": load[0],
             "load5": load[1],
