@@ -64,7 +64,7 @@ def build_summary_output(answer: Answer) -> CellOutput:
         *(tag("strong", render_inline_code(problem)) for problem in describe_validity_problems(answer.problems)),
         tag("span", _render_conclusion(answer), style="font-size:1.25em"),
         *(render_inline_code(f"{warning}.") for warning in answer.leading_warnings),
-        tag("small", answer.settings_line) if answer.settings else "",
+        tag("span", answer.settings_line, style="font-size:smaller") if answer.settings else "",
     )
 
 
