@@ -90,17 +90,22 @@ def test_manual_failover_is_observed_and_audited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The old primary never returns, so the audit uses the nodes that can be read."""
-    old, new, other = external.nodes
+    old, *replicas = external.nodes
     assert isinstance(old.control, Killable)
 
     def fail_over() -> None:
+        """Promote the replica with the most WAL: the other could not follow one that has less."""
         old.control.kill("tree")  # type: ignore[attr-defined]
-        new.promote()
-        other.repoint(new)
+        receivers = "SELECT count(*) AS n FROM pg_stat_wal_receiver WHERE status = 'streaming'"
+        wait_until(lambda: not any(node.sql(receivers).n[0] for node in replicas), 30, "streaming to end")
+        replicas.sort(key=lambda node: node.sql("SELECT pg_last_wal_receive_lsn() - '0/0' AS n").n[0], reverse=True)
+        replicas[0].promote()
+        replicas[1].repoint(replicas[0])
 
     operator(fail_over)
     watch_until_written(monkeypatch, lambda: external, primaries=1)
     run, block = watch(watch_s=WATCH_S)
+    new = replicas[0]
     output = capsys.readouterr().out
     assert old.name in output.partition("now:")[2].splitlines()[0]
     assert (block.old, block.new) == (old.name, new.name)

@@ -162,11 +162,11 @@ def test_inconclusive_run_is_explained_and_shown_beside_the_sample_run(jupyter: 
     run = lesson.run()
     first, *rest = (each.data for each in lesson.picture(run).to_cell_outputs())
     assert first[RUN_MIME]["id"] == run.id
-    assert sum("image/png" in each for each in rest) == 2
+    assert sum("image/png" in each for each in rest) == 4  # throughput and latency, of both runs
     assert "factor of 2.8" in first["text/html"]
     lesson.answers(run)
     assert ["The recorded run" in item for item in person[-1]["text/html"].split("<li")[1:]] == [True, False, False]
-    assert sum("image/png" in each.data for each in lesson.picture(labkit.open_run(CLEAR)).to_cell_outputs()) == 1
+    assert sum("image/png" in each.data for each in lesson.picture(labkit.open_run(CLEAR)).to_cell_outputs()) == 2
 
 
 def test_collapsed_lesson_section_is_computed_only_when_it_is_opened(jupyter: Jupyter, person: list[Any]) -> None:
