@@ -8,6 +8,7 @@ import pandas as pd
 
 from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.analysis import frames
+from labkit.analysis.frames.interleaved_time_slices import _is_invalid
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, scalability_law
 from labkit.experiments.concurrency_sweep import findings as sweep
@@ -70,3 +71,15 @@ def pair_values_by_round(
     before, after = (blocks[blocks["arm"] == name].groupby("round")[metric].first() for name in (against, arm))
     common_rounds = before.index.intersection(after.index)
     return before[common_rounds], after[common_rounds]
+
+
+def get_paired_throughputs(run: Run, workload: str, arm: str, against: str) -> tuple[list[float], list[float]] | None:
+    """Return the requests/s of the baseline arm `against` and of `arm`, as two lists with a value per batch of turns.
+
+    Return None if these arms did not alternate, or if either had a wrong response or more than 1 % errors.
+    """
+    for result in run.record.interleaved:
+        if result.workload == workload and {arm, against} <= result.arms.keys():
+            baseline, candidate = result.arms[against], result.arms[arm]
+            return None if _is_invalid(baseline) or _is_invalid(candidate) else (baseline.rates, candidate.rates)
+    return None

@@ -249,9 +249,11 @@ NAMES |= {
 }
 NAMES |= {
     "analysis.report.tables.cores": "analysis.formatting.format_cores",
+    "analysis.report.tables.get_paired_throughputs": "_compat.functions.get_paired_throughputs",
     "analysis.report.tables.gib": "_internal.number_formatting.format_gib",
     "analysis.report.tables.more_connections": "analysis.statistics.bottleneck.tabulate_larger_pool_effects",
     "analysis.report.tables.number": "_internal.number_formatting.format_measurement",
+    "analysis.statistics.compare.cache_frame_per_run": "analysis.frames.per_run_cache.cache_frame_per_run",
     "analysis.statistics.compare.distribution": "analysis.frames.request_stats.compute_latency_distribution",
     "analysis.statistics.compare.figures": "analysis.frames.request_stats.compute_request_stats",
     "analysis.statistics.compare.groups": "analysis.frames.measured_blocks.group_blocks_by_workload_and_arm",
