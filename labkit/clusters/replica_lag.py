@@ -6,18 +6,17 @@ pg_stat_replication.replay_lag keeps its last value for such a replica, and afte
 from __future__ import annotations
 
 import contextlib
-import datetime as dt
 import re
 
 from labkit._internal.lsn import parse_lsn
-from labkit.clusters import wal
+from labkit.clusters import server_log, wal
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 
 _RECENT_FEEDBACK_S = 0.2  # A replica that receives WAL reports its position at once.
 _OVERDUE_FEEDBACK_S = 11.0  # An idle replica reports every wal_receiver_status_interval, by default 10 s.
-_TRANSACTION_END = re.compile(r"desc: (?:COMMIT|ABORT)\D*(?:\d+: )?(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC")
+_TRANSACTION_END = re.compile(r"desc: (?:COMMIT|ABORT)\D*(?:\d+: )?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ UTC")
 _FEEDBACK_QUERY = """
 SELECT replay_lsn::text, extract(epoch FROM clock_timestamp() - reply_time)::float8
 FROM pg_stat_replication WHERE application_name = %s AND replay_lsn IS NOT NULL"""
@@ -86,6 +85,7 @@ def _read_missing_commit_age_s(primary: Node, replay_lsn: int) -> float | None:
         )
     except ClusterError:
         return None
-    if (match := _TRANSACTION_END.search(records)) is None:
+    match = _TRANSACTION_END.search(records)
+    if match is None or (ended_s := server_log.parse_timestamp(match[0])) is None:
         return None if "desc:" in records else 0.0
-    return max(0.0, float(now_s) - dt.datetime.fromisoformat(match[1]).replace(tzinfo=dt.UTC).timestamp())
+    return max(0.0, float(now_s) - ended_s)

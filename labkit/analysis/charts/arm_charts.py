@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import numpy as np
 import pandas as pd
 
 from labkit.analysis import frames
@@ -37,9 +36,8 @@ def throughput_chart(run: Run) -> Chart:
 def _build_throughput_bars(title: str, rounds: pd.DataFrame) -> BarChart:
     bars = []
     for arm, tone in assign_arm_colours(rounds["arm"]).items():
-        rates = rounds.loc[rounds["arm"] == arm, "requests_per_s"]
-        pooled = np.average(rates, weights=rounds.loc[rates.index, "measured_s"] if "measured_s" in rounds else None)
-        limits = intervals.move_estimate(intervals.mean_with_interval(rates), pooled)
+        arm_rounds = rounds[rounds["arm"] == arm]
+        limits = intervals.pooled_rate_with_interval(arm_rounds["requests_per_s"], arm_rounds.get("measured_s"))
         mean, low, high = (formatting.finite_or_none(float(limit)) for limit in limits)
         bars.append(Bar(arm_label(arm), mean, low=low, high=high, tone=tone))
     return BarChart(title, bars, hint="requests/s")

@@ -16,7 +16,7 @@ import pandas as pd
 
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.service_periods import list_tenures
-from labkit.results.schema import LoadBlock
+from labkit.results.schema import CANNOT_CONNECT, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES, LoadBlock
 from labkit.results.schema.events import ProbeRecovered, UserOperation
 from labkit.results.store import Run
 
@@ -26,7 +26,7 @@ _SIGNAL_TOLERANCE_NS = 250_000_000  # The time of an operation may be read just 
 _NEVER = sys.maxsize
 
 # The groups of errors below hold SQLSTATEs, or classes of them. docs/run_format.md lists those of class LK.
-_TIMEOUTS = ("LK001", "LK002", "LK004", "57014", "55P03", "53300", "08001")
+_TIMEOUTS = (*TIMEOUT_SQLSTATES, SQLSTATE_DROPPED, "LK004", "55P03", "53300", CANNOT_CONNECT)
 """Errors from waiting: timeouts, dropped requests, a cancelled wait for a replica, and connections that run out."""
 _UNAVAILABLE = ("08", "57P01", "57P02", "57P03", *_TIMEOUTS)
 _READ_ONLY = ("25006",)
@@ -42,7 +42,7 @@ _ERRORS_BY_SETTING = {
     "hot_standby_feedback": ("40001", "40P01"),
     "max_standby_streaming_delay": ("40001", "40P01"),
     "max_standby_archive_delay": ("40001", "40P01"),
-    "max_connections": ("53300", "08001"),
+    "max_connections": ("53300", CANNOT_CONNECT),
     "max_locks_per_transaction": ("53200",),
     "temp_file_limit": ("53400",),
     "synchronous_standby_names": _TIMEOUTS,

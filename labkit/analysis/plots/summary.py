@@ -38,9 +38,8 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
     arms = sort_arms(frame["arm"])
     top = 0.0
     for index, arm in enumerate(arms):
-        rates = frame.loc[frame["arm"] == arm, "requests_per_s"]
-        pooled = np.average(rates, weights=frame.loc[frame["arm"] == arm].get("measured_s"))
-        limits = intervals.move_estimate(intervals.mean_with_interval(rates), pooled)
+        arm_rounds = frame[frame["arm"] == arm]
+        limits = intervals.pooled_rate_with_interval(arm_rounds["requests_per_s"], arm_rounds.get("measured_s"))
         mean, low, high = (float(limit) for limit in limits)
         (bar,) = ax.bar(index, mean, width=0.62, color=arm_colour(arm), label=arm_label(arm))
         interval = "" if np.isnan(low) else f" ({low:,.0f} … {high:,.0f})"

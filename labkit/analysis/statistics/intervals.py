@@ -240,6 +240,12 @@ def move_estimate(limits: Interval, estimate: npt.ArrayLike) -> Interval:
     return moved, low * np.minimum(1, moved / middle), high * np.maximum(1, moved / middle)
 
 
+def pooled_rate_with_interval(rates: npt.ArrayLike, seconds: npt.ArrayLike | None) -> Interval:
+    """Return the rate over all rounds, with a confidence interval. Without `seconds`, rounds have equal weight."""
+    weights = None if seconds is None else np.asarray(seconds, dtype=np.float64)
+    return move_estimate(mean_with_interval(rates), np.average(np.asarray(rates, dtype=np.float64), weights=weights))
+
+
 def pooled_ratio(
     before: npt.ArrayLike, after: npt.ArrayLike, pooled: Sequence[float], widened_by: float = 1
 ) -> Interval:

@@ -39,15 +39,11 @@ def tabulate_results(run: Run) -> pd.DataFrame:
         rows[workload, label] = cells
         change = compare.compare_arm_pair(run, workload, REPLICAS, PRIMARY).get("requests_per_s")
         if label == tables.FIGURES["requests_per_s"] and change and change.source == "separate turns":
-            cells.pop("compared", None)
             rows[workload, f"{label} in separate turns"] = {
                 arm_label(PRIMARY): format_measurement(change.baseline),
                 arm_label(REPLICAS): format_measurement(change.other),
             } | {column: cells.pop(column) for column in ("paired difference", "95 % interval")}
-    result = pd.DataFrame.from_dict(rows, orient="index").reindex(columns=table.columns).fillna("")
-    if "compared" in result and not result["compared"].any():
-        result = result.drop(columns="compared")
-    return UntruncatedTable(result)
+    return UntruncatedTable(pd.DataFrame.from_dict(rows, orient="index").reindex(columns=table.columns).fillna(""))
 
 
 def filter_service_arms(frame: pd.DataFrame) -> pd.DataFrame:
