@@ -22,6 +22,7 @@ from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider
+from labkit.clusters.providers.attach.provider import AttachedCluster
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
 from labkit.clusters.reservation import (
@@ -141,7 +142,10 @@ def up_command(
 @provider_option
 @as_json_option
 def status_command(name: str | None, provider_name: str, as_json: bool) -> None:
-    """Show each cluster's nodes: role, port, process, LSN, lag and directory."""
+    """Show each cluster's nodes: role, port, process, LSN, lag and directory.
+
+    The exit code is 2 if an attached server refuses the login.
+    """
     provider = get_provider(provider_name)
     names = provider.list_cluster_names()
     if name is not None and name not in names:
@@ -158,6 +162,8 @@ def status_command(name: str | None, provider_name: str, as_json: bool) -> None:
     print_result(
         as_json, statuses, *(_format_cluster_status(statuses) if statuses else [f"there is no cluster; {hint}"])
     )
+    if refused := [node["name"] for status in statuses for node in status["nodes"] if node["login_refused"]]:
+        raise ClusterError(f"login refused by {', '.join(refused)}")
 
 
 @click.command("down")
@@ -259,6 +265,8 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
     else:
         try:
             lags = {lag.name: lag for lag in cluster.lag()}
+            if isinstance(cluster, AttachedCluster):  # without a primary, the error of `lag` lists these problems
+                problems += map(ClusterError, cluster.problems)
             problems += [] if interrupted_failover else cluster.find_non_replicating_nodes().values()
             primary = next(node for node in cluster.nodes if node.name not in lags)
             problems += _find_blocked_commit_errors(cluster, primary)
@@ -276,7 +284,8 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
         problems.append(interrupted_failover)
     if problems and (task := read_current_exercise(cluster)):
         problems = [_build_exercise_notice(cluster, task)]
-    nodes = [_describe_node(node, lags.get(node.name)) for node in cluster.nodes]
+    refused = cluster.refused_logins if isinstance(cluster, AttachedCluster) else ()
+    nodes = [_describe_node(node, lags.get(node.name), login_refused=node.name in refused) for node in cluster.nodes]
     manager = None
     if isinstance(cluster, ManagedCluster):
         roles = {node["name"]: node["role"] for node in nodes}
@@ -325,10 +334,10 @@ def _build_exercise_notice(cluster: Cluster, task: str) -> ClusterError:
     return ClusterError(f"the exercise {task}, stopped", remedy=build_start_exercise_remedy(task, cluster.name))
 
 
-def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
-    running = node.control.running()
+def _describe_node(node: Node, lag: ReplicaLag | None, *, login_refused: bool) -> dict[str, Any]:
+    running = login_refused or node.control.running()
     role = lsn = None
-    if running:
+    if running and not login_refused:
         try:
             position = node.lsn()
         except ClusterError:
@@ -338,6 +347,7 @@ def _describe_node(node: Node, lag: ReplicaLag | None) -> dict[str, Any]:
     return {
         "name": node.name,
         "running": running,
+        "login_refused": login_refused,
         "role": role,
         "host": node.host,
         "port": node.port,
@@ -382,19 +392,27 @@ def _format_cluster_status(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
             yield f"  the inactive {slot['type']} slot {slot['name']} {state}"
 
 
+def _format_role(node: Mapping[str, Any]) -> str:
+    if node["login_refused"]:
+        return "login refused"
+    return node["role"] or ("no reply" if node["running"] else "down")
+
+
 def _format_node_table(nodes: Sequence[dict[str, Any]], manager_states: Mapping[str, str]) -> Iterator[str]:
+    roles = [_format_role(node) for node in nodes]
+    width = max(10, *map(len, roles))
     yield (
-        f"  {'node':<5} {'role':<10} {'port':>5} {'pid':>8}  {'LSN':<12} {'lag bytes':>10} {'lag s':>8}  replication"
-        + ("   manager's view" if manager_states else "")
+        f"  {'node':<5} {'role':<{width}} {'port':>5} {'pid':>8}  {'LSN':<12} {'lag bytes':>10} {'lag s':>8}"
+        "  replication" + ("   manager's view" if manager_states else "")
     )
-    for node in nodes:
-        role = node["role"] or ("no reply" if node["running"] else "down")
+    for node, role in zip(nodes, roles, strict=True):
         lag_bytes = "-" if node["lag_bytes"] is None else f"{node['lag_bytes']:,}"
         lag_s = "-" if node["lag_s"] is None else f"{node['lag_s']:.3f}"
         replication = " ".join(word for word in (node["replication"], node["sync_state"]) if word) or "-"
         yield (
-            f"  {node['name']:<5} {role:<10} {node['port']:>5} {node.get('pid') or '-':>8}  {node['lsn'] or '-':<12} "
-            f"{lag_bytes:>10} {lag_s:>8}  {replication:<12}  {manager_states.get(node['name'], '')}".rstrip()
+            f"  {node['name']:<5} {role:<{width}} {node['port']:>5} {node.get('pid') or '-':>8}  "
+            f"{node['lsn'] or '-':<12} {lag_bytes:>10} {lag_s:>8}  {replication:<12}  "
+            f"{manager_states.get(node['name'], '')}".rstrip()
         )
     for node in nodes:
         if "data_directory" in node:

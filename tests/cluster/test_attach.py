@@ -316,6 +316,49 @@ def test_cli_inspects_attached_servers_but_refuses_to_change_them(attached: Clus
     assert server_pids(owned) == before
 
 
+@pytest.mark.parametrize(
+    ("login", "options", "cause"),
+    [
+        ({"password": "guessed"}, "", "password authentication failed"),
+        ({"user": "nobody"}, "", "password authentication failed"),
+        ({"database": "absent"}, "", "does not exist"),
+        ({}, "?replication=true", "pg_hba.conf"),
+        ({}, "?sslmode=require", "SSL"),
+    ],
+)
+def test_status_fails_if_a_running_server_refuses_the_login(
+    owned: Cluster, monkeypatch: pytest.MonkeyPatch, login: dict[str, str], options: str, cause: str
+) -> None:
+    for accepted in ([], [uri(owned, "pg1")]):
+        monkeypatch.setenv("LABKIT_ATTACH", " ".join([*accepted, uri(owned, "pg2", **login) + options]))
+        text, as_json = command("status"), command("status", "--json")
+        assert (text.exit_code, as_json.exit_code) == (2, 2)
+        assert re.search(rf"login refused +{owned.node('pg2').port}", text.stdout)
+        (status,) = json.loads(as_json.stdout)
+        assert status["problem"].count("login refused") == 1
+        assert cause in status["problem"]
+        states = [(node["running"], node["login_refused"]) for node in status["nodes"]]
+        assert states == [(True, False)] * len(accepted) + [(True, True)]
+
+
+def test_status_tells_a_connection_limit_from_a_stopped_server(
+    stranger: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = stranger.primary()
+    monkeypatch.setenv("LABKIT_ATTACH", node.url)
+    node.sql("ALTER ROLE labkit_app CONNECTION LIMIT 0")
+    limited = command("status")
+    assert limited.exit_code == 2
+    assert re.search("login refused.*too many connections", limited.stdout)
+    node.stop()
+    try:
+        stopped = command("status", "--json")
+    finally:
+        node.start()
+    (state,) = json.loads(stopped.stdout)[0]["nodes"]
+    assert (stopped.exit_code, state["running"], state["login_refused"]) == (0, False, False)
+
+
 def test_status_prints_why_attached_servers_are_unreachable(owned: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_ATTACH", uri(owned, "pg1", password="guessed"))
     shown = command("status").stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
@@ -17,6 +18,8 @@ from labkit.errors import ClusterError
 
 _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
 """TCP keepalives that detect an unreachable server within half a minute; the system default is two hours."""
+_TLS_FAILURE = re.compile(r"does not support SSL|certificate |SSL error: .*alert")
+"""libpq's messages for a server that responds, but fails the TLS negotiation. PQping reports these as no response."""
 
 
 class AttachedNode(Node):
@@ -71,6 +74,17 @@ class AttachedNode(Node):
         except ClusterError as error:
             raise ClusterError(f"{self.host}:{self.port}: {error.__cause__}", node=self.name) from error.__cause__
 
+    def refuses_login(self, error: ClusterError) -> bool:
+        """Return whether `error`, raised by `connect`, comes from a running server that does not accept this login.
+
+        Causes include a wrong password, an unknown role or database, pg_hba.conf, a connection limit and TLS. libpq
+        gives no SQLSTATE for a failed connection, and the server may translate its message. So this uses PQping, which
+        tells these causes from a server that is down, starting or stopping.
+        """
+        if isinstance(error.__cause__, psycopg.errors.ConnectionTimeout):
+            return False
+        return bool(_TLS_FAILURE.search(str(error.__cause__))) or _ping(self._dsn) == psycopg.pq.Ping.OK
+
     def reload(self) -> None:
         """Raise ClusterError: labkit does not reload an attached server."""
         refuse_operation(self.name, "reloaded")
@@ -112,14 +126,17 @@ class _AttachedControl:
 
     def running(self) -> bool:
         # A server that rejects connections is still running.
-        status = psycopg.pq.PGconn.ping(make_conninfo(self._dsn, connect_timeout=2).encode())
-        return status in (psycopg.pq.Ping.OK, psycopg.pq.Ping.REJECT)
+        return _ping(self._dsn) in (psycopg.pq.Ping.OK, psycopg.pq.Ping.REJECT)
 
     def log_tail(self, lines: int = 20) -> str:  # noqa: ARG002
         return ""
 
     def describe_location(self) -> Mapping[str, str | int | None]:
         return {}
+
+
+def _ping(dsn: str) -> int:
+    return psycopg.pq.PGconn.ping(make_conninfo(dsn, connect_timeout=2).encode())
 
 
 def refuse_operation(subject: str, verb: str) -> NoReturn:

@@ -131,6 +131,7 @@ class AttachProvider:
         facts: dict[str, _ServerFacts] = {}
         connections: list[psycopg.Connection[Any]] = []
         problems = []
+        refused_logins = []
         with contextlib.ExitStack() as stack:
             for tag, node in tags.items():
                 try:
@@ -142,6 +143,9 @@ class AttachProvider:
                     message = " ".join(str(error).split())
                     problems.append(f"{node.name}: the login succeeded, but a query failed: {message}")
                 except ClusterError as error:
+                    if node.refuses_login(error):
+                        refused_logins.append(node.name)
+                        error.reason = f"login refused by {error.reason}"
                     problems.append(
                         f"{' '.join(str(error).split())}; check this server, and its entry in {ATTACH_VARIABLE}: "
                         "host, port, database, user and password"
@@ -166,7 +170,7 @@ class AttachProvider:
                 node.application_name = None
         version = next((server.version.split()[0] for server in facts.values()), "unknown")
         cluster = AttachedCluster(name, self.name, [*nodes], binaries="", version=version)
-        cluster.problems = problems
+        cluster.problems, cluster.refused_logins = problems, refused_logins
         return cluster, facts
 
 
@@ -262,9 +266,15 @@ def _join_with_is_or_are(names: Sequence[str]) -> str:
 
 
 class AttachedCluster(Cluster):
-    """A primary and its replicas that labkit does not own. `problems` lists why servers could not be queried."""
+    """A primary and its replicas that labkit does not own.
+
+    Attributes:
+        problems: why servers could not be queried when the cluster was attached.
+        refused_logins: the names of the nodes that were running at that time, but refused the login.
+    """
 
     problems: Sequence[str] = ()
+    refused_logins: Sequence[str] = ()
 
     @property
     def stopped_error(self) -> ClusterError:
@@ -298,7 +308,7 @@ class AttachedCluster(Cluster):
         primaries = [node for node, role in self.roles().items() if role == "primary"]
         if len(primaries) == 1:
             return self.node(primaries[0])
-        problem = "no primary responds"
+        problem = "no primary accepts the login" if self.refused_logins else "no primary responds"
         if primaries:
             problem = f"more than one primary: {_join_with_is_or_are(primaries)} not in recovery"
         reasons = "; ".join([problem, *self.problems])
