@@ -15,6 +15,7 @@ from fix_cluster import write_wal
 from psycopg.sql import SQL, Literal
 
 import labkit
+from labkit._internal import paths
 from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.capabilities import (
     CpuLimitable,
@@ -33,7 +34,7 @@ from labkit.ha.failover.steps import FailoverSteps
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.metrics.server_probe import DISK_METRICS, USAGE_METRICS
-from labkit.results.store import Run
+from labkit.results.store import Run, RunStore
 
 HOSTS = ("127.0.0.1", "localhost")
 
@@ -412,6 +413,27 @@ def test_missing_sync_standby_and_apply_delay_are_reported_instead_of_waited_for
         for node, settings in changes.items():
             node.configure(dict.fromkeys(settings))
         owned.wait_for_catchup(CATCHUP_S)
+
+
+def test_writes_are_refused_before_anything_is_created_if_a_synchronous_replica_is_missing(
+    owned: Cluster, attached: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stall_diagnosis.check_enough_sync_replicas, "__defaults__", (0.0,))  # no grace period
+    primary, waiting = owned.primary(), {"synchronous_standby_names": "gone", "synchronous_commit": "on"}
+    tables = "SELECT array_agg(oid ORDER BY oid)::text AS oids FROM pg_class"
+    before = attached.primary().sql(tables).oids[0], RunStore(paths.runs_folder()).ids()
+    primary.configure(waiting)
+    try:
+        wait_until(lambda: primary.settings(waiting) == waiting, 30, "the setting")
+        for write in (
+            lambda: labkit.load_test(attached, "insert", duration_s=1),
+            labkit.background_load(attached, "insert").start,
+        ):
+            with pytest.raises(ClusterError, match=r"commits hang.*'gone'"):
+                write()
+        assert (attached.primary().sql(tables).oids[0], RunStore(paths.runs_folder()).ids()) == before
+    finally:
+        primary.configure(dict.fromkeys(waiting))
 
 
 def test_attach_honours_the_search_path_and_isolation_level_of_the_role(owned: Cluster, attached: Cluster) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Self
 
 from labkit._internal import interrupts, names
 from labkit._internal.progress import Progress, print_notice
-from labkit.clusters import connection_reuse, operation_events
+from labkit.clusters import connection_reuse, operation_events, stall_diagnosis
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
@@ -75,7 +75,8 @@ def load_test(
             ramps the users or the rate to 100 in 10 s, and then to 500 in 30 s.
 
     A request that fails is recorded, not raised. Raises BadInput listing all invalid arguments before anything
-    starts, and LoadError if the load cannot connect.
+    starts, and LoadError if the load cannot connect. On attached servers, a load that writes raises ClusterError if
+    its commits would wait for a disconnected synchronous replica.
     """
     arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
     request = validate_load_test(cluster, workload, on, arguments, in_background=False)
@@ -218,6 +219,9 @@ def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[Pr
     Until the with-block ends, operations on the cluster, such as a kill, are recorded as events of the run.
     """
     cluster, p = request.cluster, request.options
+    # On labkit's own servers, a load may be meant to demonstrate hanging commits.
+    if p.workload == names.INSERT and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        stall_diagnosis.check_enough_sync_replicas(cluster.primary())
     with contextlib.ExitStack() as stack:
         stack.enter_context(interrupts.raise_on_sigterm())
         generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
