@@ -182,6 +182,36 @@ def test_write_stall_that_ends_before_the_fault_command_exits_counts_as_an_outag
     assert run.answer.doubts[0].tag == "no failover"
 
 
+@pytest.mark.parametrize(
+    ("parameters", "by_itself"),
+    [({}, None), ({"return_s": 1}, False), ({"return_s": 1, "trials": 2}, False)],
+    ids=["single", "awaited", "several"],
+)
+def test_only_a_further_trial_needs_a_repair(
+    make_cluster: Callable[..., Cluster],
+    monkeypatch: pytest.MonkeyPatch,
+    parameters: dict[str, int],
+    by_itself: bool | None,
+) -> None:
+    """The fault command crashes the primary and promotes the replica. Nothing restarts the old primary."""
+    cluster = make_cluster(replicas=1)
+    old, new = cluster.nodes
+    attach(cluster, monkeypatch)
+    monkeypatch.setenv("REPLICA", uri(new))
+    promote = "import os, psycopg; psycopg.connect(os.environ['REPLICA']).execute('SELECT pg_promote()')"
+    fault = f"kill -QUIT {old.control.describe_location()['pid']}; {shlex.join([sys.executable, '-c', promote])}"
+    is_single = "trials" not in parameters
+    with contextlib.nullcontext() if is_single else pytest.raises(ClusterError, match=r"pg1 .*repair_command"):
+        run_trials(fault_command=fault, **parameters)
+    store = RunStore(paths.runs_folder())
+    run = max(map(store.open, store.ids("managed-failover")), key=lambda run: run.epoch_ns)
+    (block,) = run.blocks_of(ManagedFailoverBlock)
+    assert run.status == ("complete" if is_single else "failed")
+    assert (block.old, block.new, block.by_itself, block.back_ns) == (old.name, new.name, by_itself, None)
+    assert block.rto_ms is not None
+    assert block.counts is not None
+
+
 def test_client_address_that_leads_to_another_server_is_refused_before_the_fault_command_runs(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -16,9 +16,9 @@ from labkit.clusters import table_ownership
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.errors import BadInput, ClusterError, Declined, LabkitError
+from labkit.errors import BadInput, ClusterError, Declined, LabkitError, WaitTimeout
 from labkit.experiments.managed_failover import findings
-from labkit.ha.managers.external_cluster import SCRATCH_TABLE
+from labkit.ha.managers.external_cluster import SCRATCH_TABLE, attach_cluster, create_scratch_table
 from labkit.results.schema import ManagedFailoverBlock, trial_events
 from labkit.results.store import Run, RunStore
 
@@ -152,6 +152,17 @@ def test_existing_table_that_labkit_did_not_create_is_left_alone(external: Clust
             watch()
         assert connection.execute(f"SELECT * FROM {SCRATCH_TABLE}").fetchall() == [(42,)]
     assert RunStore(paths.runs_folder()).ids() == before, "a refusal leaves no run"
+
+
+def test_timeout_names_the_replica_that_does_not_stream(external: Cluster) -> None:
+    stalled = external.node("pg3")
+    stalled.configure({"primary_conninfo": ""})
+    wait_until(lambda: stalled.sql("SELECT pid FROM pg_stat_wal_receiver").empty, 30, "streaming to end")
+    with (
+        pytest.raises(WaitTimeout, match=rf"pg3 \([^)]*:{stalled.port}\): it does not stream"),
+        create_scratch_table(attach_cluster("attached"), deadline_s=0.5),
+    ):
+        pass
 
 
 def test_second_job_is_refused_even_after_a_failover(external: Cluster) -> None:

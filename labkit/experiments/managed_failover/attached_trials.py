@@ -72,6 +72,11 @@ def run_attached_trials(p: ManagedFailover) -> Run:
     fault = _COMMAND_FAULT if p.fault_command else _MANUAL_FAULT
     for command in list_user_commands(p):
         command.print_with_secrets_masked()
+    if p.fault_command and not p.repair_command and p.trials > 1:
+        print_notice(
+            f"there is no repair_command, so your HA manager must make every server healthy again within "
+            f"{p.return_s:g} s (return_s) after each fault; if it cannot, press Ctrl-C and specify a repair_command"
+        )
     with (
         table_ownership.reserve_table(cluster.nodes, SCRATCH_TABLE),
         run_on_existing_cluster(p, cluster) as run,
@@ -121,20 +126,29 @@ def _run_manual_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) 
 def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress) -> None:
     """Run a trial with the user's fault and repair commands, and record it.
 
-    Raises ClusterError if the cluster was not repaired, because the next trial needs a healthy cluster.
+    Raises ClusterError if the cluster is not healthy afterwards, unless this is the last trial and there is no
+    `repair_command`.
     """
+    p = observer.p
     trial = UserCommandTrial(observer, cluster)
     trial.execute()
     block = _stop_and_audit(observer, cluster).with_changes(healed_ns=trial.healed_ns)
     if block.new not in (None, block.old):
-        by_itself = None if observer.p.repair_command else trial.back_ns is not None
+        by_itself = None if p.repair_command or not trial.awaits_recovery else trial.back_ns is not None
         block = block.with_changes(back_ns=trial.back_ns, by_itself=by_itself)
     observer.run.record_blocks(block)
     outage = "writes did not resume" if block.rto_ms is None else f"no writes for {block.rto_ms / 1e3:.2f} s"
     print_notice(f"trial {observer.block}: {outage}; {block.new or 'no server'} is primary; {block.reason}")
     bar.update(observer.block + 1)
-    if trial.error:
+    if not trial.awaits_recovery:
+        print_notice(
+            "there is no repair_command: check your servers. To measure whether your HA manager restores them, "
+            "set return_s"
+        )
+    elif trial.error and (p.repair_command or observer.block + 1 < p.trials):
         raise trial.error
+    elif trial.error:
+        print_notice(f"{trial.error.reason}; check your servers")
 
 
 def _stop_and_audit(observer: TrialObserver, cluster: Cluster) -> ManagedFailoverBlock:
@@ -173,8 +187,7 @@ class UserCommandTrial:
     `execute` sets these attributes:
         healed_ns: when the repair command started.
         back_ns: when the cluster was healthy again.
-        error: set if the repair failed or the cluster stayed unhealthy. The caller audits this trial's rows, and then
-            raises the error.
+        error: set if the repair failed or the cluster stayed unhealthy. The caller still audits this trial's rows.
     """
 
     def __init__(self, observer: TrialObserver, cluster: Cluster) -> None:
@@ -183,6 +196,11 @@ class UserCommandTrial:
         self.healed_ns: int | None = None
         self.back_ns: int | None = None
         self.error: ClusterError | None = None
+
+    @property
+    def awaits_recovery(self) -> bool:
+        """Whether to wait for a healthy cluster. A single trial without a repair waits only if `return_s` is given."""
+        return bool(self._repair) or self._p.trials > 1 or "return_s" in self._p.model_fields_set
 
     def execute(self) -> None:
         """Run the fault command, wait, and repair. Once the fault command has started, the repair always runs.
@@ -210,7 +228,8 @@ class UserCommandTrial:
                 raise
         try:
             self._run_repair()
-            self._wait_until_healthy()
+            if self.awaits_recovery:
+                self._wait_until_healthy()
         except ClusterError as error:
             observer.run.record_event(events.ClusterHealthy(block=observer.block, lacks=error.reason))
             self.error = error

@@ -14,7 +14,7 @@ from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import stall_diagnosis, sync_replication, table_ownership
+from labkit.clusters import sql, stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE
@@ -184,12 +184,9 @@ def create_scratch_table(cluster: Cluster, deadline_s: float = 60.0) -> Iterator
             for statement in workload.create_table_statements:
                 connection.execute(statement)
             table_ownership.mark_as_created_by_labkit(connection, SCRATCH_TABLE, "rows of managed-failover")
+        created_lsn = sql.read_wal_position(connection).highest_lsn
     try:
-        wait_until(
-            lambda: all(map(_has_scratch_table, cluster.replicas())),
-            deadline_s,
-            f"every replica to have {SCRATCH_TABLE}",
-        )
+        _wait_for_scratch_table_on_replicas(cluster, created_lsn, deadline_s)
         yield workload
     finally:
         with interrupts.defer_sigterm():
@@ -232,6 +229,22 @@ def check_free_connections(cluster: Cluster, writers: int) -> None:
             f"{_MONITORING_CONNECTIONS} for monitoring, and uses at most half of the rest"
             f"{f'; use at most {max_writers}' * bool(max_writers)}"
         )
+
+
+def _wait_for_scratch_table_on_replicas(cluster: Cluster, created_lsn: int, deadline_s: float) -> None:
+    """Wait until every replica has labkit's table. Raises WaitTimeout, which names each replica that lacks it."""
+    try:
+        wait_until(
+            lambda: all(map(_has_scratch_table, cluster.replicas())),
+            deadline_s,
+            f"every replica to have {SCRATCH_TABLE}",
+        )
+    except WaitTimeout as error:
+        for node in [node for node in cluster.replicas() if not _has_scratch_table(node)]:
+            with node.session() as connection:
+                reason = stall_diagnosis.explain_replica_lag(connection, created_lsn, deadline_s)
+            error.reason += f"; {node.name} ({node.host}:{node.port}): {reason or 'its replay is behind'}"
+        raise
 
 
 def _has_scratch_table(node: Node) -> bool:
