@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
+from labkit._internal.missing_packages import NEEDS_POSIX
 from labkit._internal.remedies import make_env_variable_remedy
 from labkit.errors import BadInput, LabkitError
 
@@ -88,7 +89,7 @@ def hold_lock(file: Path, refusal: Callable[[str], LabkitError], deadline_s: flo
     Never delete the lock file: one process could lock the deleted file while another locks a new file of that name.
     """
     if not HAS_LOCKS:
-        raise LabkitError("this operation needs Linux or macOS; on this system labkit only reads and analyses runs")
+        raise LabkitError(NEEDS_POSIX)
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)

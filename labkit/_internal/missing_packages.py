@@ -6,9 +6,14 @@ about to fail, so successful imports are no slower.
 
 from __future__ import annotations
 
+import os
 import sys
 from types import TracebackType
 
+NEEDS_POSIX = (
+    "servers, load tests and the lab need Linux or macOS, or WSL2 on Windows; "
+    "on this system labkit only reads and analyses runs"
+)
 _IMPORTLIB_FILE = "<frozen importlib._bootstrap>"
 
 
@@ -42,8 +47,8 @@ def _build_install_hint(package: str) -> str:
 
     from labkit._internal import distribution, paths
 
-    if package in sys.stdlib_module_names or (package == "uvloop" and sys.platform == "win32"):
-        return "servers and load tests need Linux or macOS; on this system labkit only reads and analyses runs"
+    if package in sys.stdlib_module_names or (package == "uvloop" and not hasattr(os, "geteuid")):
+        return NEEDS_POSIX
     if (installed := distribution.find_installed_distribution()) and installed.name == distribution.SLIM_NAME:
         return (
             f"{distribution.SLIM_NAME} only analyses runs; install its extra `cluster` to start servers in tests, "

@@ -19,7 +19,7 @@ import psycopg
 from labkit._internal import distribution, paths
 from labkit._internal.number_formatting import GIB, format_gib, format_quantity
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit.clusters import resource_limits
+from labkit.clusters import private_folders, resource_limits
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.system import binaries, local_ports, server_account
 from labkit.errors import LabkitError, ProviderUnavailable
@@ -60,6 +60,7 @@ def run_checks() -> list[DoctorCheckResult]:
         _check_account,
         _check_ports,
         _check_disk,
+        _check_permissions,
         _check_memory,
         _check_open_files,
         _check_cores,
@@ -204,6 +205,11 @@ def _check_disk() -> DoctorCheckResult:
         description += f"; a million users on three nodes take {MIN_DISK_BYTES // GIB} GiB"
         return DoctorCheckResult("disk", "warn", description, startup_checks.DISK_FULL_REMEDIES)
     return DoctorCheckResult("disk", "ok", description)
+
+
+def _check_permissions() -> DoctorCheckResult:
+    private_folders.check_permissions_can_be_set(paths.clusters_folder())
+    return DoctorCheckResult("permissions", "ok", f"no problem with chmod found in {paths.data_folder()}")
 
 
 def _check_memory() -> DoctorCheckResult:

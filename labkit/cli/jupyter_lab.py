@@ -11,8 +11,9 @@ from pathlib import Path
 import click
 
 from labkit._internal import files, paths
+from labkit._internal.missing_packages import NEEDS_POSIX
 from labkit.course import outline
-from labkit.errors import BadInput
+from labkit.errors import BadInput, LabkitError
 
 _FIRST_LAB = f"{paths.LABS}/{outline.LABS[0]}"
 
@@ -32,6 +33,8 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
 
     Other options go to JupyterLab: `labkit lab --port=8890`.
     """
+    if not copy_only and not hasattr(os, "geteuid"):
+        raise LabkitError(NEEDS_POSIX)
     requested_folder = (
         Path(arguments[0]).expanduser().resolve() if arguments and not arguments[0].startswith("-") else None
     )
@@ -67,7 +70,7 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     # Set the shell of JupyterLab's terminals explicitly. When Jupyter's output is redirected, it starts a login shell
     # by default. A login shell resets PATH, and then cannot find `labkit`.
     options.append(f"--ServerApp.terminado_settings={{'shell_command': [{os.environ.get('SHELL', 'sh')!r}]}}")
-    if os.geteuid() == 0:
+    if _is_root():
         # Jupyter needs this flag to run as root. The PostgreSQL servers still run as an unprivileged user.
         options.append("--allow-root")
     os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *options, *arguments[1 if requested_folder else 0 :]])
@@ -79,12 +82,16 @@ def populate_work_folder(work_folder: Path) -> int:
     Return the number of notebooks copied.
     """
     # If labkit runs as root, the servers run as another user, who must be able to traverse this folder.
-    (work_folder / "data").mkdir(mode=0o700 if os.geteuid() else 0o711, parents=True, exist_ok=True)
+    (work_folder / "data").mkdir(mode=0o711 if _is_root() else 0o700, parents=True, exist_ok=True)
     _copy_missing_files(paths.docs_folder().iterdir(), work_folder / "docs")
     _copy_missing_files(paths.reference_data_folder().iterdir(), work_folder / "data" / "reference")
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
     lesson_count = _copy_missing_files(outline.list_lesson_notebooks(), notebooks_folder)
     return lesson_count + _copy_missing_files(outline.list_lab_notebooks(), notebooks_folder / paths.LABS)
+
+
+def _is_root() -> bool:
+    return hasattr(os, "geteuid") and os.geteuid() == 0
 
 
 def _copy_missing_files(originals: Iterable[Path], target: Path) -> int:

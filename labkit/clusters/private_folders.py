@@ -9,10 +9,13 @@ import contextlib
 import os
 import stat
 import sys
+import tempfile
 from pathlib import Path
 
 from labkit._internal import paths
 from labkit._internal.progress import print_notice
+from labkit._internal.remedies import make_env_variable_remedy
+from labkit.errors import ProviderUnavailable
 
 _LABKIT_ENTRIES = ("runs", "clusters", "docker", "attach", "balancers", "cache", "site", "checks.jsonl")
 
@@ -39,6 +42,28 @@ def create_private_folder(folder: Path) -> None:
             _restrict_mode(path, 0o711 if os.geteuid() == 0 and path in (data, paths.clusters_folder()) else 0o700)
         for lock in paths.clusters_folder().glob(".*.lock"):
             _restrict_mode(lock, 0o600)
+
+
+def check_permissions_can_be_set(folder: Path) -> None:
+    """Raise ProviderUnavailable if chmod cannot give a new folder in `folder` the mode 0700, which PostgreSQL requires.
+
+    `folder` need not exist yet. If it is not writable, nothing is raised: the next write to it reports that.
+    """
+    existing = next(path for path in (folder, *folder.absolute().parents) if os.path.isdir(path))  # noqa: PTH112
+    with contextlib.suppress(OSError), tempfile.TemporaryDirectory(prefix=".labkit-", dir=existing) as probe:
+        try:
+            Path(probe).chmod(0o700)
+        except OSError as error:
+            result = f"fails: {error.strerror}"
+        else:
+            if (mode := Path(probe).stat().st_mode & 0o777) == 0o700:
+                return
+            result = f"leaves the mode at {mode:o}"
+        raise ProviderUnavailable(
+            f"permissions cannot be set in {existing} (chmod 700 {result}), and PostgreSQL needs a private data "
+            "directory. Windows drives in WSL2, such as /mnt/c, have this limit, as do FAT disks and some shares",
+            remedy=make_env_variable_remedy("LABKIT_DATA", "a folder on a Linux file system, such as ~/labkit-data"),
+        )
 
 
 def _restrict_mode(path: Path, max_mode: int) -> None:

@@ -1,0 +1,29 @@
+"""A data folder whose file system ignores or refuses chmod, such as /mnt/c in WSL2, is detected by trying chmod."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from labkit._internal import paths
+from labkit.cli import doctor
+
+
+def ignore_chmod(path: Path, _mode: int) -> None:
+    os.chmod(path, 0o777)  # noqa: PTH101
+
+
+def refuse_chmod(_path: Path, _mode: int) -> None:
+    raise OSError(errno.EPERM, "Operation not permitted")
+
+
+@pytest.mark.parametrize(("chmod", "status"), [(Path.chmod, "ok"), (ignore_chmod, "fail"), (refuse_chmod, "fail")])
+def test_doctor_tries_chmod_and_leaves_nothing_behind(tmp_path, monkeypatch, chmod, status):
+    monkeypatch.setattr(Path, "chmod", chmod)
+    with paths.override_data_folder(tmp_path / "mnt" / "c"):
+        check = doctor._run_check(doctor._check_permissions)
+    assert (check.name, check.status) == ("permissions", status)
+    assert not any(tmp_path.iterdir())
