@@ -8,11 +8,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-# _LETTER matches a letter, `_` or any non-ASCII character, and WORD_PATTERN also matches digits. The character
-# classes are negated because the equivalent positive range takes 20 ms to compile.
-_LETTER, WORD_PATTERN = r"[^\x00-@\[-^`{-\x7f]", r"[^\x00-/:-@\[-^`{-\x7f]+"
-NAME_PATTERN = rf"{_LETTER}(?:{WORD_PATTERN})?"
-"""The pattern for the name of a column or script variable."""
+from labkit._internal.sql_tokens import NAME_PATTERN
+
 _FORM: Final = re.compile(
     rf"""expect(?:s|ed)?:?\s+(?:
         rows\s*(?P<comparison>=|<>|<=|>=|<|>)\s*(?P<number>\d+)

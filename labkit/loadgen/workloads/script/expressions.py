@@ -11,8 +11,8 @@ import re
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from labkit._internal.sql_tokens import NAME_PATTERN, WORD_PATTERN
 from labkit.loadgen.workloads.script.values import INT64_MAX, Value
-from labkit.results.checkers.expect_comments import NAME_PATTERN, WORD_PATTERN
 
 
 class ParseError(Exception):

@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Collection
 from typing import Final, Literal, cast
 
+from labkit._internal.sql_tokens import NAME_PATTERN
 from labkit.loadgen.workloads.script.expressions import (
     DEFAULT_SEED,
     Call,
@@ -35,7 +36,7 @@ from labkit.loadgen.workloads.script.steps import (
     Statement,
     ValuesFromQuery,
 )
-from labkit.results.checkers.expect_comments import NAME_PATTERN, match_expect_comment
+from labkit.results.checkers.expect_comments import match_expect_comment
 
 AUTOMATIC_VARIABLES: Final = ("client_id", "scale", "random_seed", DEFAULT_SEED)
 """Variables that every script has."""

@@ -11,12 +11,12 @@ from pathlib import Path
 
 from labkit._internal import paths
 from labkit._internal.input_files import read_text
+from labkit._internal.sql_tokens import NAME_PATTERN
 from labkit.errors import BadInput
 from labkit.loadgen.workloads.script.builtin_scripts import EXAMPLE_SCRIPTS, EXAMPLE_SETUPS, PGBENCH_BUILTIN_SCRIPTS
 from labkit.loadgen.workloads.script.parser import parse_script, parse_setup
 from labkit.loadgen.workloads.script.steps import Script
 from labkit.loadgen.workloads.script.values import Value
-from labkit.results.checkers.expect_comments import NAME_PATTERN
 
 MAX_SCRIPTS = 128
 MAX_SCRIPT_MIB, _MAX_SETUP_MIB = 16, 128

@@ -1,4 +1,4 @@
-"""Tokenizes the SQL in a script and splits it into statements, by the rules of PostgreSQL's psqlscan.l."""
+"""Splits the SQL in a script into statements, and replaces its variables with parameters."""
 
 from __future__ import annotations
 
@@ -8,44 +8,26 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from typing import Final
 
+from labkit._internal.sql_tokens import NAME_PATTERN, TOKEN, StatementNesting, find_end_of_block_comment
 from labkit.errors import BadInput
 from labkit.loadgen.workloads.script.expressions import ParseError
 from labkit.loadgen.workloads.script.steps import Statement, Step
-from labkit.results.checkers.expect_comments import NAME_PATTERN, WORD_PATTERN
 
-TOKEN: Final = re.compile(
-    rf"""(?P<comment>--[^\n]*)
-      | (?P<block>/\*)
-      | (?P<quoted>[eE]'(?:[^'\\]|\\.|'')*'|'(?:[^']|'')*'|"(?:[^"]|"")*"
-          | \$(?P<tag>(?:{NAME_PATTERN})?)\$.*?\$(?P=tag)\$)
-      | (?P<colons>::+)
-      | :(?P<variable>{NAME_PATTERN})
-      | (?P<psql>:(?=['"{{]))
-      | (?P<parameter>\$[0-9]+)
-      | (?P<end>;)
-      | (?P<command>\\)
-      | (?P<word>{NAME_PATTERN}(?:{WORD_PATTERN}|\$)*)
-      | (?P<blank>\s+)
-      | (?P<other>{WORD_PATTERN}|.)""",
-    re.VERBOSE | re.DOTALL,
-)
 _LINE: Final = re.compile(r"(?:\\\r?\n|[^\n])*")
-_ROUTINE: Final = re.compile(r"create (?:or replace )?(?:function|procedure)\b")
 _TYPED_LITERAL_NAMES: Final = ("date", "interval", "time", "timestamp", "timestamptz")
 """Types whose literals may be written as the type's name followed by a string, as in `date '2024-01-31'`."""
 
 
-class StatementBuilder:
+class StatementBuilder(StatementNesting):
     """Collects the tokens of one statement. Leading comments are kept, because some are planner hints."""
 
     def __init__(self) -> None:
+        super().__init__()
         self._pieces: list[str] = []
         self._length = 0
         self._source_map: list[tuple[int, int]] = []
         self._names: list[str] = []
         self._parameter_offsets: list[int] = []
-        self._first_words: list[str] = []
-        self._parentheses = self._blocks = self._brackets = 0
         self._begin: tuple[int, int] | None = None
         self._last_kind: str | None = None
         self._last_token, self._last_end = "", -1  # the last token so far, and where it ended in the script
@@ -54,10 +36,6 @@ class StatementBuilder:
     def last_word(self) -> str:
         """The last token if it is a keyword or identifier, otherwise an empty string."""
         return self._last_token if self._last_kind == "word" else ""
-
-    @property
-    def in_brackets(self) -> bool:
-        return self._brackets > 0
 
     def colon_follows_value(self, at: int) -> bool:
         """Return whether a colon at `at` follows a value or name, as in SQL's `a[1:n]` or `json_object('a':b)`."""
@@ -73,11 +51,6 @@ class StatementBuilder:
         """Whether the statement has any token other than comments."""
         return self._begin is not None
 
-    @property
-    def can_end_at_semicolon(self) -> bool:
-        """Whether a semicolon would end the statement, that is, outside parentheses and SQL function bodies."""
-        return not self._parentheses and not self._blocks
-
     def add_token(self, at: int, piece: str, kind: str | None) -> None:
         """Append a token whose offset in the script is `at`."""
         if kind in ("blank", "comment") and not self._pieces:
@@ -87,7 +60,7 @@ class StatementBuilder:
         if kind not in ("blank", "comment", "block"):
             self._begin = self._begin or (self._length, at)
             self._last_kind, self._last_token, self._last_end = kind, piece, at + len(piece)
-            self._track_nesting(piece, kind)
+            self.track(piece, kind)
         self._pieces.append(piece)
         self._length += len(piece)
 
@@ -111,21 +84,6 @@ class StatementBuilder:
             source_map=source_map,
             parameter_offsets=offsets,
         )
-
-    def _track_nesting(self, piece: str, kind: str | None) -> None:
-        if kind != "word":
-            self._parentheses = max(0, self._parentheses + (piece == "(") - (piece == ")"))
-            self._brackets = max(0, self._brackets + (piece == "[") - (piece == "]"))
-            return
-        word = piece.lower()
-        if len(self._first_words) < 4:
-            self._first_words.append(word)
-        if self._parentheses or not _ROUTINE.match(" ".join(self._first_words)):
-            return
-        if word == "begin" or (word == "case" and self._blocks):
-            self._blocks += 1
-        elif word == "end" and self._blocks:
-            self._blocks -= 1
 
 
 class SqlParser(ABC):
@@ -197,7 +155,9 @@ class SqlParser(ABC):
             if kind in ("comment", "parameter"):
                 self._inspect_token(match, builder)
             elif kind == "block":
-                at = self._find_end_of_block_comment(begin)
+                if (comment_end := find_end_of_block_comment(self._text, begin)) is None:
+                    raise ParseError(begin, "the comment that begins with /* is not closed")
+                at = comment_end
                 piece = self._text[begin:at]
             elif kind == "command":
                 self._finish_statement(builder, begin)
@@ -241,15 +201,6 @@ class SqlParser(ABC):
         if statement := builder.build(self._get_line_and_column):
             self._steps.append(statement)
         return at
-
-    def _find_end_of_block_comment(self, begin: int) -> int:
-        """Return the offset after the block comment that starts at `begin`. Block comments can be nested."""
-        depth = 0
-        for match in re.compile(r"/\*|\*/").finditer(self._text, begin):
-            depth += 1 if match[0] == "/*" else -1
-            if not depth:
-                return match.end()
-        raise ParseError(begin, "the comment that begins with /* is not closed")
 
 
 def _check_quoted_variables(quoted: str, word: str, variables: Collection[str]) -> tuple[int, str] | None:
