@@ -128,13 +128,17 @@ class Node:
             node.sql("SELECT city, count(*) FROM users WHERE first_name = %s GROUP BY city", ["Anna"])
 
         `params` fill the placeholders `%s` or `%(name)s`, as in psycopg. Without them, `query` may hold several
-        statements, which run as one transaction. Every call is a new session; for a lasting one, use `connect()`.
-        A `numeric` becomes an int or a float. Raises ClusterError with the server's message.
+        statements. They run as one transaction, unless one of them cannot, such as ALTER SYSTEM; then they run one by
+        one, up to the first error. Every call is a new session, so a transaction that it leaves open is rolled back;
+        for a lasting session, use `connect()`.
+
+        Notices and warnings are printed to stderr. A `numeric` becomes an int or a float, and LSNs sort as LSNs. Raises
+        ClusterError with the server's message.
         """
         from labkit.clusters.query_results import query_to_frame  # imported late, because it loads pandas
 
-        with self.session() as connection:
-            return query_to_frame(connection, query, params)
+        with contextlib.closing(self.connect()) as connection:
+            return query_to_frame(connection, query, params, self.name)
 
     def kill(self) -> None:
         """Crash the server, with SIGKILL to all its processes: `cluster.primary().kill()`.
