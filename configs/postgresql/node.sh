@@ -61,8 +61,9 @@ make_first() {
     --data-checksums --encoding=UTF8 --locale=C
   rm /run/labkit/admin
   configure "$data.new" primary
-  # The server accepts no network connections until its roles exist.
-  pg_ctl --pgdata="$data.new" --wait --silent --options="-c listen_addresses= -c unix_socket_directories=/tmp" start
+  # The server accepts no network connections until its roles exist. No replica could acknowledge their creation yet.
+  pg_ctl --pgdata="$data.new" --wait --silent --options="-c listen_addresses= -c unix_socket_directories=/tmp" \
+    --options="-c synchronous_standby_names= -c password_encryption=scram-sha-256" start
   query --host=/tmp <<-SQL
 	\set app \`sed -n 's/^.*:labkit_app://p' "\$PGPASSFILE"\`
 	\set replication \`sed -n 's/^.*:labkit_replication://p' "\$PGPASSFILE"\`
@@ -101,15 +102,38 @@ make_replica() {
     --dbname="host=$source user=labkit_replication application_name=$node sslmode=disable gssencmode=disable"
 }
 
-# The files in configs/postgresql/ are read where they are mounted; experiment.conf, beside the data, adds to them.
-# pg_hba.conf is copied, and its password rules for the container's subnet are widened to any address: Docker Desktop
+# Print a file as plain lines, even if it was saved with a byte-order mark, as UTF-16, or with CRLF.
+read_lines() {
+  case $(od -An -N2 -tx1 "$1" | tr -d ' ') in
+    fffe | feff) iconv -f UTF-16 -t UTF-8 "$1" ;;
+    *) cat "$1" ;;
+  esac | LC_ALL=C sed -e '1s/^\xef\xbb\xbf//' -e 's/\r$//' -e 's/\r/\n/g' -e '$a\'
+}
+
+# Copy the files in configs/postgresql/ by the rules of labkit/clusters/providers/config_files.py. experiment.conf,
+# beside the data, adds to them. The password rules for the container's subnet are widened to any address: Docker Desktop
 # may present connections from the host with an address outside that subnet. Ports are published on 127.0.0.1 only.
 configure() {
-  sed -E 's/[[:space:]]samenet([[:space:]]+scram-sha-256)/ all\1/' "/etc/labkit/$2/pg_hba.conf" >/run/labkit/pg_hba.conf
-  cat >"$1/postgresql.conf" <<-CONF
-	include '/etc/labkit/$2/postgresql.conf'
+  folder=/etc/labkit/$2
+  for file in postgresql.conf pg_hba.conf; do
+    [ -r "$folder/$file" ] || fail "configs/postgresql/$2/$file is missing, or not readable by all users"
+  done
+  { read_lines /etc/labkit/labkit_hba.conf && read_lines "$folder/pg_hba.conf"; } |
+    LC_ALL=C sed -E 's/[[:space:]]samenet([[:space:]]+scram-sha-256)/ all\1/' >/run/labkit/pg_hba.conf
+  ignored='data_directory|config_file|hba_file|ident_file|external_pid_file|port|listen_addresses'
+  ignored="$ignored|unix_socket_directories|cluster_name|primary_conninfo|primary_slot_name"
+  ignored="$ignored|logging_collector[[:space:]=']+(on|true|yes|1)"
+  [ -d "$folder/conf.d" ] || ignored="$ignored|include_dir[[:space:]=']+conf\.d"
+  read_lines "$folder/postgresql.conf" | LC_ALL=C sed -E -e "s/^[[:space:]]*($ignored)([[:space:]='#]|\$)/# &/I" \
+    -e "s,^([[:space:]]*include(_if_exists|_dir)?[[:space:]=]+')([^/]),\1$folder/\3,I" >"$1/postgresql.conf"
+  for default in log_timezone=UTC lc_messages=C; do
+    grep -Eiq "^[[:space:]]*${default%=*}[[:space:]=]" "$1/postgresql.conf" || echo "$default" >>"$1/postgresql.conf"
+  done
+  cat >>"$1/postgresql.conf" <<-CONF
 	include_if_exists '/var/lib/postgresql/experiment.conf'
+	data_directory = '$1'
 	hba_file = '/run/labkit/pg_hba.conf'
+	port = 5432
 	CONF
 }
 

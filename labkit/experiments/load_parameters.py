@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Annotated, ClassVar
 
@@ -13,7 +12,7 @@ from pydantic import Field
 from labkit._internal import deprecation, paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.remedies import make_text_remedy
+from labkit.clusters.providers import config_files
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
 from labkit.experiments.parameter_types import OneOrMore, build_choice_conversion, join_list
@@ -37,6 +36,7 @@ UserCount = Annotated[int, Field(ge=1)]
 
 SCRIPTS_HELP = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
 UNLIMITED_RATE_DESCRIPTION = "up to as much as the servers can serve"
+_DEFAULT_MAX_CONNECTIONS = 100
 SPARE_CONNECTIONS = 10  # connections per node left free for metrics sampling, replication and an ad hoc query
 OBSERVER_CONNECTIONS = 2
 """Connections per node for the observers of read-consistency: extra sessions that only read, to detect anomalies."""
@@ -341,13 +341,9 @@ def find_process_count_problems(processes: int, **shared: int) -> list[str]:
 
 
 def read_configured_max_connections() -> int:
-    """Return `max_connections` from labkit's postgresql.conf. Raises BadInput if the file does not set it."""
-    file = paths.configs_folder() / "postgresql" / "primary" / "postgresql.conf"
-    match = re.search(r"^max_connections\s*=\s*(\d+)", file.read_text(encoding="utf-8"), re.MULTILINE)
-    if not match:
-        remedy = make_text_remedy("set `max_connections = 300` in that file and in the replicas' configuration")
-        raise BadInput(f"{file} does not set max_connections", remedy=remedy)
-    return int(match[1])
+    """Return `max_connections` from the primary's postgresql.conf, or PostgreSQL's default. Raises ClusterError."""
+    value = config_files.read_settings("primary").get("max_connections", "")
+    return int(value) if value.isdecimal() else _DEFAULT_MAX_CONNECTIONS
 
 
 deprecation.support_legacy_names(__name__)

@@ -20,6 +20,7 @@ from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import providers, reservation
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.config_files import EXPERIMENT_FILE
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.clusters.providers.startup_checks import TooManyReplicas
@@ -75,6 +76,8 @@ def lease_cluster(
             cleanup.enter_context(ensure_teardown_if_killed(provider, run, name, purge=False))
             cleanup.callback(interrupts.defer_sigterm()(cluster_provider.down), name)
         cluster = _start_or_recreate_cluster(provider, spec, run)
+        if not read_run_id_marker(provider, name, "own"):
+            _print_kept_settings(cluster)
         if stays or by_hand:
             remove_markers(provider, name, "own")
         write_run_id_marker(provider, name, "unfinished", run)
@@ -84,6 +87,14 @@ def lease_cluster(
             remove_markers(provider, name, "unfinished")
             raise
     remove_markers(provider, name, "unfinished")
+
+
+def _print_kept_settings(cluster: Cluster) -> None:
+    """Print the settings that the cluster has from `labkit up`, because they apply to the run too."""
+    query = "SELECT name || ' = ' || current_setting(name) FROM pg_settings WHERE sourcefile LIKE %s ORDER BY name"
+    with contextlib.suppress(ClusterError), cluster.primary().session() as connection:  # the run reports a failure
+        if settings := [setting for (setting,) in connection.execute(query, [f"%/{EXPERIMENT_FILE}"])]:
+            print_notice(f"Cluster {cluster.name} keeps its settings for this run: {', '.join(settings)}.")
 
 
 def _start_or_recreate_cluster(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:

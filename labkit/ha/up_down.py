@@ -23,7 +23,7 @@ from labkit.clusters.reservation import (
     remove_markers,
     reserve_cluster,
 )
-from labkit.clusters.system import background_agents
+from labkit.clusters.system import background_agents, local_ports
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import managers
 from labkit.ha.managers import manager_record as record
@@ -53,7 +53,9 @@ def up(
     In an existing cluster, stopped nodes are started, and network delays and partitions are removed. The servers run
     until `labkit.down`, even after this process exits. `provider` is embedded (processes on this machine), docker
     (containers) or attach (the servers named in $LABKIT_ATTACH). `base_port` 0 picks free ports. `settings` are
-    PostgreSQL settings that override configs/postgresql/.
+    PostgreSQL settings that override configs/postgresql/. Without `settings`, an existing cluster keeps its own. With
+    them, they replace all its earlier ones, so `settings={}` clears them. If the servers cannot start with the new
+    settings, the cluster goes back to the old ones.
 
     `manager` (labkit, patroni, pg_auto_failover, repmgr) puts the cluster under that HA manager, which monitors it and
     fails over. An existing cluster keeps its data. `preset` selects the manager's timings (default, fastest), `timings`
@@ -69,7 +71,7 @@ def up(
     """
     cluster_provider, manager_record = providers.get_provider(provider), None
     if cluster_provider.declaration.owns_servers:
-        startup_checks.check_spec(ClusterSpec(name, replicas, base_port, settings or {}))
+        startup_checks.check_spec(ClusterSpec(name, replicas, base_port, settings))
         private_folders.create_private_folder(cluster_provider.declaration.root())
         cancel_teardown(cluster_provider.declaration.name, name)
     if provider == EMBEDDED.name:
@@ -82,7 +84,7 @@ def up(
             if value is not None
         ]:
             raise BadInput(problems, remedy=make_text_remedy("specify one with `manager`"))
-        cluster = cluster_provider.up(ClusterSpec(name, replicas, base_port, dict(settings or {}), makes_tables, seeds))
+        cluster = cluster_provider.up(ClusterSpec(name, replicas, base_port, settings, makes_tables, seeds))
         mark_as_user_owned(cluster.provider, name)
         return cluster
     if provider != EMBEDDED.name:
@@ -117,7 +119,8 @@ def up(
         agent.resume()
     # Putting a cluster under an HA manager restarts its servers, so reserve the cluster: an experiment may be using it.
     # A cluster that already has its manager needs no reservation.
-    with contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name):
+    reservation = contextlib.nullcontext() if manager_record else reserve_cluster(EMBEDDED.name, name)
+    with reservation, local_ports.hold_chosen_ports():
         mark_as_user_owned(EMBEDDED.name, name)
         return managers.get_manager(manager_record.manager if manager_record else str(manager)).up(
             replace(spec, replicas=replicas)

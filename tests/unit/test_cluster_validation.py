@@ -52,9 +52,9 @@ def test_escaped_setting_value_cannot_close_its_quotes(value: str) -> None:
 def test_port_in_use_error_names_the_node_and_the_process() -> None:
     with (
         taken_port() as port,
-        pytest.raises(ClusterError, match=rf"pg2: port {port} .*process \d+.*labkit\.down\(.*purge=True\)"),
+        pytest.raises(ClusterError, match=rf"pg2: port {port} .*process \d+.*labkit\.down\(.mine., purge=True\)"),
     ):
-        local_ports.check_port_free("pg2", port)
+        local_ports.check_port_free("pg2", port, "mine")
     local_ports.check_port_free("pg2", port)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
@@ -17,7 +17,8 @@ class ClusterSpec:
 
     Attributes:
         base_port: the port of pg1 on 127.0.0.1; the other nodes get the following ports. 0 picks free ports.
-        settings: PostgreSQL settings of an experiment, applied to every node on top of configs/postgresql/.
+        settings: PostgreSQL settings of an experiment, applied to every node on top of configs/postgresql/. They
+            replace the settings of an existing cluster; None keeps those.
         makes_tables: whether labkit will create tables. On attached servers, `up` then checks the privilege to do so.
         seeds: whether labkit will fill the table `users`, which also needs the privilege to run CHECKPOINT.
     """
@@ -25,7 +26,7 @@ class ClusterSpec:
     name: str = "lab"
     replicas: int = 2
     base_port: int = 0
-    settings: Mapping[str, str] = field(default_factory=dict)
+    settings: Mapping[str, str] | None = None
     makes_tables: bool = True
     seeds: bool = True
 

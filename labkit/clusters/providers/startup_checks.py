@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,8 +14,9 @@ from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.node import Node, find_upstream
-from labkit.clusters.providers import provider_metadata
+from labkit.clusters.providers import config_files, provider_metadata
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.system import local_ports
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def check_spec(spec: ClusterSpec) -> None:
         problems.append(f"replicas: {spec.replicas} is out of range, it must be between 0 and 8")
     if spec.base_port and not 1024 <= spec.base_port <= 65535 - 8:
         problems.append(f"base_port: {spec.base_port} is out of range, it must be 0 (any) or between 1024 and 65527")
-    if all_problems := problems + find_settings_problems(spec.settings):
+    if all_problems := problems + find_settings_problems(spec.settings or {}):
         raise BadInput(all_problems, subject="cluster specification")
 
 
@@ -119,8 +120,8 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
     """Start all nodes and wait until they are ready. If some fail, start the rest anyway, then raise the first error.
 
     Nodes in `without_data` have lost their data directory, and count as failed. If a primary is running, the error
-    suggests `labkit rejoin`. If only replicas are running, it suggests `labkit failover`. Raises ClusterError,
-    WaitTimeout.
+    suggests `labkit rejoin`. If only replicas are running, it suggests `labkit failover`. It suggests neither if the
+    configuration is at fault. Raises ClusterError, WaitTimeout.
     """
     problems = {name: ClusterError("its data is gone or damaged", node=name) for name in without_data}
     steps: Sequence[Callable[[Node], None]] = (
@@ -138,7 +139,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
         _repoint_to_sockets(cluster)
         return
     name, problem = next(iter(problems.items()))
-    if not problem.remedies:
+    if not config_files.explain_startup_error(problem) and not problem.remedies:
         other_roles = cluster.without(name).roles().values()
         if "primary" in other_roles:
             problem.remedies = (cluster.make_remedy("rejoin", "copies the primary's data to it", node=name),)
@@ -182,6 +183,18 @@ def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection
             sql.reload_configuration(connection)
             pending += [node] if sql.needs_restart(connection, differing) else []
     return pending
+
+
+@contextlib.contextmanager
+def guard_startup(folder: Path, cluster: str, deadline_s: float) -> Iterator[None]:
+    """Lock the cluster and hold its new ports during `up`. Add the cause to an error that the configuration causes."""
+    with lock_cluster(folder, cluster, deadline_s), local_ports.hold_chosen_ports():
+        try:
+            yield
+        except ClusterError as error:
+            if not error.remedies:
+                config_files.explain_startup_error(error)
+            raise
 
 
 def lock_cluster(folder: Path, cluster: str, deadline_s: float) -> contextlib.AbstractContextManager[None]:

@@ -79,7 +79,7 @@ class ContainerServer:
         """Start or unpause the container. The server keeps its previous role. Raises ClusterError."""
         container = self.container()
         mark_effect()
-        with engine.translate_errors(self.name):
+        with engine.translate_errors(self.name, self.cluster):
             if container.status == "paused":
                 container.unpause()
             elif container.status != "running":

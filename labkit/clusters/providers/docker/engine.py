@@ -342,7 +342,7 @@ def read_bytes(container: Container, path: str) -> bytes | None:
 
 
 @contextlib.contextmanager
-def translate_errors(node: str | None = None) -> Iterator[None]:
+def translate_errors(node: str | None = None, cluster: str = "") -> Iterator[None]:
     """Translate Docker API errors into ClusterError, and a lost connection to the engine into ProviderUnavailable."""
     try:
         yield
@@ -351,7 +351,7 @@ def translate_errors(node: str | None = None) -> Iterator[None]:
         raise ClusterError(f"{_format_api_error(error)}: it was removed", node=node, remedy=remedy) from error
     except APIError as error:
         reason = f"the Docker engine rejected the request: {_format_api_error(error)}"
-        raise ClusterError(reason, node=node, remedy=_suggest_remedies(error)) from error
+        raise ClusterError(reason, node=node, remedy=_suggest_remedies(error, cluster)) from error
     except (DockerException, requests.exceptions.RequestException) as error:
         reason = f"the Docker engine no longer responds ({error})"
         raise ProviderUnavailable(reason, node=node, remedy=make_text_remedy("start Docker and try again")) from error
@@ -441,8 +441,9 @@ def _format_api_error(error: APIError) -> str:
     return str(error.explanation or error).strip()
 
 
-def _suggest_remedies(error: APIError) -> list[Remedy]:
+def _suggest_remedies(error: APIError, cluster: str) -> list[Remedy]:
     if "port is already allocated" in _format_api_error(error) or "address already in use" in _format_api_error(error):
-        recreate = Remedy("recreate", "on other ports", name="NAME", provider="docker", base_port=0)
-        return [make_text_remedy("stop the process that holds the port"), recreate]
+        stop = make_text_remedy("stop the process that holds the port")
+        recreate = Remedy("recreate", "on other ports", name=cluster, provider="docker", base_port=0)
+        return [stop, recreate] if cluster else [stop]
     return []

@@ -17,7 +17,7 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
-from labkit.clusters.providers import startup_checks
+from labkit.clusters.providers import config_files, settings_change, startup_checks
 from labkit.clusters.providers.docker import compose_cli, container_limits
 from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer
 from labkit.clusters.providers.docker.engine import Container, Engine
@@ -49,7 +49,7 @@ class ComposeProvider:
         engine = Engine()
         compose = compose_cli.find_compose_command()
         container_limits.check_container_limits(os.environ, engine.read_capacity())
-        with startup_checks.lock_cluster(DOCKER.root(), spec.name, self.lock_deadline_s):
+        with startup_checks.guard_startup(DOCKER.root(), spec.name, self.lock_deadline_s):
             existing = engine.containers(spec.name)
             is_new = not existing and not engine.list_volumes(spec.name)
             shrink = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
@@ -88,9 +88,7 @@ class ComposeProvider:
             containers = engine.containers(name)
             engine.remove_sidecars(name)
             if containers and not purge:
-                servers = [ContainerServer(engine, name, node) for node in containers]
-                for server in sorted(servers, key=lambda server: not server.starts_as_primary()):
-                    server.stop()
+                _stop_servers([ContainerServer(engine, name, node) for node in containers])
             elif purge and (containers or engine.list_volumes(name)):
                 _compose_down(compose_cli.find_compose_command(), self._build_compose_environment(name, {}))
                 shutil.rmtree(_password_file_path(name).parent, ignore_errors=True)
@@ -133,18 +131,27 @@ class ComposeProvider:
     def _start_cluster(self, engine: Engine, spec: ClusterSpec) -> Cluster:
         cluster = self._build_cluster(engine, spec.name)
         cluster.heal()
-        startup_checks.check_one_primary(
-            cluster, [node.name for node in cluster.nodes if _get_container_server(node).starts_as_primary()]
-        )
-        settings_before = _apply_settings(cluster, spec.settings)
-        try:
+        servers = {node.name: _get_container_server(node) for node in cluster.nodes}
+        is_primary = {name: server.starts_as_primary() for name, server in servers.items()}
+        startup_checks.check_one_primary(cluster, [name for name in servers if is_primary[name]])
+        with_data = [name for name in servers if is_primary[name] is not None]
+        old_texts = {name: servers[name].read_experiment_settings() for name in with_data}
+        kept_text = next(iter(old_texts.values()), "")
+        text = kept_text if spec.settings is None else conf_files.render_settings(spec.settings)
+        is_changed = spec.settings is not None and any(old != text for old in old_texts.values())
+        if is_changed or not all(server.running() for server in servers.values()):  # a server will read the files
+            config_files.check_files(config_files.parse_settings(text), spec.replicas)
+        if is_changed:
+            _apply_settings(cluster, dict.fromkeys(servers, kept_text) | old_texts, text)
+        else:
+            for name in servers.keys() - with_data:
+                servers[name].write_settings(text)
+            if not with_data:
+                # Notice at once if the first node fails: the others would wait for it until their deadline.
+                for server in servers.values():
+                    server.start()
+                cluster.nodes[0].wait_ready(READY_DEADLINE_S)
             startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
-        except ClusterError:
-            # Restore the old settings. The new ones may have caused the failure: they were validated only on the nodes
-            # that were running.
-            for name, text in settings_before.items():
-                _get_container_server(cluster.node(name)).write_settings(text)
-            raise
         cluster = self._build_cluster(engine, spec.name)  # the servers can now report their version
         cluster.wait_streaming(READY_DEADLINE_S)
         return cluster
@@ -198,7 +205,8 @@ def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dic
         ports = existing | dict(zip(missing, free, strict=True))
     for node in spec.node_names:
         if node not in containers or containers[node].status == "exited":
-            local_ports.check_port_free(node, ports[node])
+            local_ports.claim_port(ports[node])
+            local_ports.check_port_free(node, ports[node], spec.name, DOCKER.name)
     return {node: ports[node] for node in spec.node_names}
 
 
@@ -208,33 +216,35 @@ def _read_published_port(container: Container) -> int | None:
     return int(bound[0]["HostPort"]) if bound else None
 
 
-def _apply_settings(cluster: Cluster, settings: Mapping[str, str]) -> dict[str, str]:
-    """Write the experiment's settings to every node, and stop the servers that need a restart to apply them.
+def _apply_settings(cluster: Cluster, old_texts: Mapping[str, str], text: str) -> None:
+    """Start every node with `text` as its experiment.conf. Raises ClusterError; `old_texts` then stay in effect."""
+    servers = [_get_container_server(node) for node in cluster.nodes]
 
-    Return the previous experiment.conf of each node whose settings changed. Raises ClusterError if a running server
-    rejects the settings; the old ones then stay in effect.
-    """
-    text = conf_files.render_settings(settings)
-    servers = {node.name: _get_container_server(node) for node in cluster.nodes}
-    previous_texts = {name: server.read_experiment_settings() for name, server in servers.items()}
-    previous_texts = {name: old for name, old in previous_texts.items() if old != text}
-    changed_lines = {line for old in previous_texts.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
-    names = {line.split(" = ")[0] for line in changed_lines}
-    if any(servers[name].starts_as_primary() is not None for name in previous_texts):
-        startup_checks.check_settings_can_be_changed(cluster, names)
-    for name in previous_texts:
-        servers[name].write_settings(text)
-    running = [node for node in cluster.nodes if node.name in previous_texts and node.control.running()]
-    try:
-        for node in running:
-            servers[node.name].check_settings()
-    except ClusterError:
-        for name, old in previous_texts.items():
-            servers[name].write_settings(old)
-        raise
-    for node in startup_checks.reload_and_find_pending_restart(running, names):
-        node.control.stop()
-    return previous_texts
+    def write_new() -> None:
+        for server in servers:
+            server.write_settings(text)
+            if server.running():
+                server.check_settings()
+
+    def write_old() -> None:
+        for server in servers:
+            server.write_settings(old_texts[server.name])
+
+    changed_lines = {line for old in old_texts.values() for line in set(old.splitlines()) ^ set(text.splitlines())}
+    settings_change.apply_and_start(
+        cluster,
+        {line.split(" = ")[0] for line in changed_lines},
+        write_new=write_new,
+        write_old=write_old,
+        stop_servers=lambda: _stop_servers(servers),
+        deadline_s=READY_DEADLINE_S,
+    )
+
+
+def _stop_servers(servers: Sequence[ContainerServer]) -> None:
+    """Stop the servers, primaries first so that they send their last WAL."""
+    for server in sorted(servers, key=lambda server: not server.starts_as_primary()):
+        server.stop()
 
 
 def _query_server_version(nodes: Sequence[Node]) -> str:

@@ -21,7 +21,7 @@ from labkit.clusters import sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
-from labkit.clusters.providers import startup_checks
+from labkit.clusters.providers import config_files, settings_change, startup_checks
 from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
@@ -39,6 +39,8 @@ from labkit.clusters.system import (
 from labkit.errors import ClusterError, WaitTimeout
 
 READY_DEADLINE_S = 60.0
+_ROLE_CREATION_SETTINGS = {"synchronous_standby_names": "", "password_encryption": "scram-sha-256"}
+"""Settings for creating labkit's roles, whatever the user has set: no replica exists yet, and labkit needs SCRAM."""
 
 
 class EmbeddedProvider:
@@ -63,7 +65,7 @@ class EmbeddedProvider:
         In an existing cluster, the servers that were running keep running.
         """
         startup_checks.check_spec(spec)
-        with startup_checks.lock_cluster(paths.clusters_folder(), spec.name, self.lock_deadline_s):
+        with startup_checks.guard_startup(paths.clusters_folder(), spec.name, self.lock_deadline_s):
             recorded = state.read_cluster_state(paths.clusters_folder(), spec.name)
             if recorded is not None and recorded.phase == "creating":
                 self._remove_cluster(recorded)
@@ -159,9 +161,11 @@ class EmbeddedProvider:
     # --- creating -------------------------------------------------------------------------------------------------
 
     def _create(self, spec: ClusterSpec) -> Cluster:
+        settings = {key: str(value) for key, value in (spec.settings or {}).items()}
+        config_files.check_files(settings, spec.replicas)
         account = server_account.choose_server_account()
         postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(self.extension), account)
-        ports = local_ports.find_free_ports(len(spec.node_names), spec.base_port, spec.node_names)
+        ports = local_ports.find_free_ports(len(spec.node_names), spec.base_port, spec.node_names, cluster=spec.name)
         clusters = paths.clusters_folder()
         servers = server_account.choose_server_folder(
             state.get_cluster_folder(clusters, spec.name) / "servers", account
@@ -174,7 +178,7 @@ class EmbeddedProvider:
             version=postgres.version,
             base_port=spec.base_port,
             extension=self.extension,
-            settings={key: str(value) for key, value in spec.settings.items()},
+            settings=settings,
             nodes=[NodeState(name, port, servers / name) for name, port in zip(spec.node_names, ports, strict=True)],
         )
         try:
@@ -186,7 +190,9 @@ class EmbeddedProvider:
             passwords = state.generate_and_save_passwords(clusters, spec.name, list(ROLE_NAMES.values()))
             admin = ROLE_NAMES["admin"]
             creation.run_initdb(recorded.nodes[0], postgres, account, admin, passwords[admin], sync=False)
-            initial_state = replace(recorded, settings=recorded.settings | creation.INITIALIZATION_SETTINGS)
+            initial_state = replace(
+                recorded, settings=settings | creation.INITIALIZATION_SETTINGS | _ROLE_CREATION_SETTINGS
+            )
             primary = self._build_cluster(initial_state, recorded.nodes[:1]).nodes[0]
             creation.initialize_primary(primary, passwords, READY_DEADLINE_S)
             creation.copy_data_directory(recorded.nodes[0], recorded.nodes[1:], account)
@@ -261,13 +267,16 @@ class EmbeddedProvider:
         # the ports cannot change, because they are stored in its DCS.
         if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
-        settings_changed = {key: str(value) for key, value in spec.settings.items()} != recorded.settings
+        settings = recorded.settings if spec.settings is None else {k: str(v) for k, v in spec.settings.items()}
         cluster = self._build_cluster(recorded, recorded.nodes)
         with_data = [node for node in cluster.nodes if node.name not in without_data]
         primaries = [node.name for node in with_data if get_embedded_server(node).starts_as_primary]
         startup_checks.check_one_primary(cluster, primaries)
-        if settings_changed and not without_data:
-            self._apply_settings(recorded, spec)
+        running = [node for node in cluster.nodes if node.control.running()]
+        if settings != recorded.settings or len(running) < len(spec.node_names):  # a server will read the files
+            config_files.check_files(settings, spec.replicas)
+        if settings != recorded.settings and not without_data:
+            self._apply_settings(recorded, settings)
         cluster = self._build_cluster(recorded, recorded.nodes)
         startup_checks.start_all_nodes(cluster, READY_DEADLINE_S, without_data)
         if postgres.major >= 16 and (
@@ -291,7 +300,7 @@ class EmbeddedProvider:
             if spec.base_port:
                 ports = [spec.base_port + spec.node_names.index(name) for name in missing]
                 for name, port in zip(missing, ports, strict=True):
-                    local_ports.check_port_free(name, port)
+                    local_ports.check_port_free(name, port, spec.name)
             else:
                 ports = local_ports.find_free_ports(len(missing), 0, missing, taken)
             added = [NodeState(name, port, recorded.servers / name) for name, port in zip(missing, ports, strict=True)]
@@ -314,6 +323,7 @@ class EmbeddedProvider:
         servers = [get_embedded_server(node) for node in self._build_cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
+                local_ports.claim_port(node.port)
                 local_ports.check_port_free(node.name, node.port)
             except ClusterError as error:
                 if spec.base_port:
@@ -331,29 +341,31 @@ class EmbeddedProvider:
                 with contextlib.redirect_stdout(sys.stderr):
                     print_notice(f"{node.name}: {error.reason}; it listens on {port} from now on")
 
-    def _apply_settings(self, recorded: ClusterState, spec: ClusterSpec) -> None:
-        """Apply the experiment's settings to every node, and stop the servers if a setting needs a restart.
+    def _apply_settings(self, recorded: ClusterState, settings: dict[str, str]) -> None:
+        """Start every node with `settings`, and record them. Raises ClusterError; the old ones then stay in effect."""
+        cluster, before = self._build_cluster(recorded, recorded.nodes), recorded.settings
+        servers = [get_embedded_server(node) for node in cluster.nodes]
 
-        Raises ClusterError if the servers would reject the settings; the old ones then stay in effect.
-        """
-        before, after = recorded.settings, {key: str(value) for key, value in spec.settings.items()}
-        differing = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
-        startup_checks.check_settings_can_be_changed(self._build_cluster(recorded, recorded.nodes), differing)
-        recorded.settings = after
-        nodes = self._build_cluster(recorded, recorded.nodes).nodes
-        try:
-            for node in nodes:
-                get_embedded_server(node).write_settings()
-        except ClusterError:
-            recorded.settings = before
-            for node in self._build_cluster(recorded, recorded.nodes).nodes:
-                get_embedded_server(node).write_settings()
-            raise
-        running = [node for node in nodes if node.control.running()]
-        nodes_to_restart = startup_checks.reload_and_find_pending_restart(running, differing)
+        def write_new() -> None:
+            for server in servers:
+                server.settings = settings
+                server.write_settings()
+
+        def write_old() -> None:
+            for server in servers:
+                server.settings = before
+                server.write_experiment_settings()
+
+        settings_change.apply_and_start(
+            cluster,
+            {name for name, _ in before.items() ^ settings.items()},
+            write_new=write_new,
+            write_old=write_old,
+            stop_servers=lambda: self._stop_servers(recorded),
+            deadline_s=READY_DEADLINE_S,
+        )
+        recorded.settings = settings
         state.write_cluster_state(paths.clusters_folder(), recorded)
-        if nodes_to_restart:
-            self._stop_servers(recorded)
 
     def _build_cluster(self, recorded: ClusterState, nodes: Sequence[NodeState]) -> Cluster:
         account = server_account.choose_server_account()
@@ -366,7 +378,7 @@ class EmbeddedProvider:
                 node.name,
                 local_ports.HOST,
                 node.port,
-                server := EmbeddedServer(node, recorded.binaries, account, recorded.settings),
+                server := EmbeddedServer(node, recorded.binaries, account, recorded.settings, recorded.name),
                 passwords,
                 startup_checks.CONNECTION_OPTIONS,
                 passfile=str(node.passfile),

@@ -14,12 +14,13 @@ from pathlib import Path
 
 import psutil
 
-from labkit._internal import deprecation, files, paths
+from labkit._internal import deprecation, files
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import mark_effect
+from labkit.clusters.providers import config_files
 from labkit.clusters.providers.embedded import cpu_quota, low_level_backup, resource_usage
 from labkit.clusters.providers.embedded.state import NodeState
 from labkit.clusters.system import conf_files, processes, shared_memory
@@ -59,8 +60,11 @@ class EmbeddedServer:
     can_change_port = True
     """Whether `labkit up` may move the server to another port. False if an HA manager has stored the port."""
 
-    def __init__(self, state: NodeState, binaries: Path, account: ServerAccount, settings: Mapping[str, str]) -> None:
+    def __init__(
+        self, state: NodeState, binaries: Path, account: ServerAccount, settings: Mapping[str, str], cluster: str = ""
+    ) -> None:
         self.state, self.binaries, self.account, self.settings = state, binaries, account, settings
+        self.cluster = cluster
         self._meter: resource_usage.UsageMeter | None = None
 
     @property
@@ -108,10 +112,11 @@ class EmbeddedServer:
         if (self.state.data_directory / _BACKUP_LABEL).exists():
             self.write_file("standby.signal", "")
         try:
-            check_port_free(self.state.name, self.state.port)
+            check_port_free(self.state.name, self.state.port, self.cluster)
         except ClusterError as error:
-            if self.can_change_port:
-                error.remedies = (Remedy("up", "moves it to another port with its data", name="NAME"), *error.remedies)
+            if self.can_change_port and self.cluster:
+                move = Remedy("up", "moves it to another port with its data", name=self.cluster)
+                error.remedies = (move, *error.remedies)
             raise
         self.write_settings()
         mark_effect()
@@ -131,20 +136,25 @@ class EmbeddedServer:
 
         Raises ClusterError with the server's own message if it would reject them.
         """
-        source = paths.configs_folder() / "postgresql" / ("primary" if self.starts_as_primary else "replica")
-        for name in ("postgresql.conf", "pg_hba.conf"):
-            self._restrict_to_server_account(shutil.copyfile(source / name, self.state.folder / name))
-        if (extra_hba := self.state.folder / _EXTRA_HBA_FILE).exists():
-            with (self.state.folder / "pg_hba.conf").open("a", encoding="utf-8") as hba:
-                hba.write(extra_hba.read_text(encoding="utf-8"))
-        experiment = self.state.folder / "experiment.conf"
-        experiment.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
-        self._restrict_to_server_account(experiment)
+        role, extra_hba = "primary" if self.starts_as_primary else "replica", self.state.folder / _EXTRA_HBA_FILE
+        extra_rules = extra_hba.read_text(encoding="utf-8") if extra_hba.exists() else ""
+        postgresql_conf, pg_hba_conf = config_files.render_postgresql_conf(role), config_files.render_pg_hba_conf(role)
+        self._write_config_file("postgresql.conf", postgresql_conf)
+        self._write_config_file("pg_hba.conf", pg_hba_conf + extra_rules)
+        self.write_experiment_settings()
         # Validate with `postgres -C`, which reads the whole configuration, prints one value and exits.
         command = [*self._command(), "-C", "max_connections"]
         result = processes.run_as_server_account(command, self.account, self.state.folder)
         if result.returncode:
             raise ClusterError("the server rejects its settings", node=self.state.name, log_tail=result.stderr)
+
+    def write_experiment_settings(self) -> None:
+        """Write `settings` to the node's experiment.conf, without validating them."""
+        self._write_config_file(config_files.EXPERIMENT_FILE, conf_files.render_settings(self.settings))
+
+    def _write_config_file(self, name: str, text: str) -> None:
+        (self.state.folder / name).write_text(text, encoding="utf-8")
+        self._restrict_to_server_account(self.state.folder / name)
 
     def add_hba_lines(self, lines: str) -> None:
         """Add permanent lines to pg_hba.conf, effective at the next reload. Can fail like `write_settings`."""
@@ -169,6 +179,7 @@ class EmbeddedServer:
     def _command(self) -> list[str]:
         folder = self.state.folder
         options = {
+            "data_directory": self.state.data_directory,  # overrides a file that postgresql.conf includes
             "config_file": folder / "postgresql.conf",
             "hba_file": folder / "pg_hba.conf",
             "port": self.state.port,

@@ -192,13 +192,15 @@ class PatroniDeployment:
         """Raise ClusterError if another process listens on the port of a component that is not running."""
         for node in self.cluster.nodes:
             if not self.cluster.agents[node.name].running():
-                local_ports.check_port_free(node.name, self.record.ports[f"{node.name}.rest"])
+                local_ports.check_port_free(node.name, self.record.ports[f"{node.name}.rest"], self.cluster.name)
                 if not node.control.running():
-                    local_ports.check_port_free(node.name, node.port)
+                    local_ports.check_port_free(node.name, node.port, self.cluster.name)
         for agent in self.etcd.member_processes:
             if not agent.running():
                 for role in ("client", "peer"):
-                    local_ports.check_port_free(agent.name, self.record.ports[f"{agent.name}.{role}"])
+                    local_ports.check_port_free(
+                        agent.name, self.record.ports[f"{agent.name}.{role}"], self.cluster.name
+                    )
 
     def _check_system_identifier(self) -> None:
         """Raise ClusterError if etcd records a different PostgreSQL system identifier for this cluster name."""

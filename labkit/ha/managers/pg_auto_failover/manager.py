@@ -201,10 +201,10 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
     Raises ClusterError before starting anything if a port is taken.
     """
     if not cluster.monitor.background_process.running():
-        local_ports.check_port_free(MONITOR, cluster.monitor.port)
+        local_ports.check_port_free(MONITOR, cluster.monitor.port, cluster.name)
     for node in cluster.nodes:
         if not node.control.running():
-            local_ports.check_port_free(node.name, node.port)
+            local_ports.check_port_free(node.name, node.port, cluster.name)
     cluster.monitor.set_timings(STARTUP_TIMINGS)
     cluster.start_dcs()
     began_s, primary = time.time(), cluster.leader()
