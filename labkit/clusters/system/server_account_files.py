@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 from pathlib import Path
+from typing import Any
 
 from labkit.clusters.system import background_agents, processes
 from labkit.clusters.system.server_account import ServerAccount
+from labkit.errors import ClusterError
 
 
 def create_private_node_folder(folder: Path, account: ServerAccount) -> None:
@@ -28,9 +32,61 @@ def write_secret(file: Path, text: str, account: ServerAccount) -> None:
 
 
 def kill_processes_and_delete_folder(folder: Path) -> None:
-    """Kill all agents and PostgreSQL processes in `folder`, which may hold several servers, and then delete it."""
+    """Kill all agents and PostgreSQL processes in `folder`, which may hold several servers, and then delete it.
+
+    Mount points are emptied, and stay.
+    """
     if not folder.exists():
         return
     background_agents.kill_all_agents(folder)
     processes.kill_processes_in_folder(folder)
-    shutil.rmtree(folder)
+    _delete_except_mount_points(folder)
+
+
+def delete_data_directory(folder: Path, account: ServerAccount) -> None:
+    """Delete a data directory. Mount points and a symlinked data directory are only emptied. Raises ClusterError."""
+    if not folder.exists():
+        return
+    if folder.is_symlink():  # `account` may have made the link, so follow it only with that account's rights
+        _run_as(account, folder.parent, "find", f"{folder}/", "-mindepth", "1", "-delete")
+        return
+    try:
+        _delete_except_mount_points(folder)
+    except OSError as error:
+        raise ClusterError(f"{folder} cannot be deleted: {error}", node=folder.parent.name) from error
+
+
+def move_data_directory(source: Path, target: Path, account: ServerAccount) -> None:
+    """Move a data directory to `target`, or into what `delete_data_directory` left of it. Raises ClusterError."""
+    if not target.exists():
+        source.rename(target)
+        return
+    try:
+        # Copy PG_VERSION last: without it, an interrupted copy does not count as a data directory.
+        entries = sorted(source.iterdir(), key=lambda entry: entry.name == "PG_VERSION")
+        _run_as(account, source.parent, "cp", "-Rp", *map(str, entries[:-1]), str(target))
+        _run_as(account, source.parent, "cp", "-p", str(entries[-1]), str(target))
+    finally:
+        shutil.rmtree(source, ignore_errors=True)
+
+
+def _run_as(account: ServerAccount, node_folder: Path, *command: str) -> None:
+    result = processes.run_as_server_account(command, account, node_folder)
+    if result.returncode:
+        reason = f"{command[0]} failed in the data directory"
+        raise ClusterError(reason, node=node_folder.name, log_tail=result.stderr)
+
+
+def _delete_except_mount_points(folder: Path) -> None:
+    mount_points: list[Path] = []
+
+    def handle_error(function: Any, name: str, details: Any) -> None:
+        path, error = Path(name), details[1]
+        if function is os.rmdir and error.errno == errno.EBUSY:  # unlike Path.is_mount(), this finds bind mounts too
+            mount_points.append(path)
+        elif path.name == "lost+found" and isinstance(error, PermissionError):
+            path.rmdir()  # only root may list this folder
+        elif not any(path in mount_point.parents for mount_point in mount_points):
+            raise error
+
+    shutil.rmtree(folder, onerror=handle_error)

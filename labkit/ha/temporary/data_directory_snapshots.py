@@ -90,7 +90,7 @@ class FolderSnapshot:
             if self._unchanged.get(entry.path) == _make_stat_fingerprint(status):
                 del saved[entry.name]
             elif not (stat.S_ISDIR(status.st_mode) and saved_entry and saved_entry.is_dir(follow_symlinks=False)):
-                Path(entry).rename(discarded / uuid.uuid4().hex)
+                shutil.move(entry.path, discarded / uuid.uuid4().hex)  # a rename, unless `folder` is a mount point
         for name, saved_entry in saved.items():
             path = f"{folder}/{name}"
             if saved_entry.is_dir(follow_symlinks=False):

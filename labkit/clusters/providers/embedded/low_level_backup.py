@@ -14,7 +14,7 @@ from pathlib import Path
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql, wal
-from labkit.clusters.system import conf_files
+from labkit.clusters.system import conf_files, server_account_files
 from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ClusterError
 
@@ -40,7 +40,7 @@ def take_base_backup(
     """Copy the primary's data directory to `target`, and configure the copy as a replica with `settings`.
 
     The caller must first call `check_no_tablespaces`, and create a replication slot that retains the WAL. The copy is
-    renamed to `target` once it is complete. It is not fsynced, because the server does that before recovery. After an
+    moved to `target` once it is complete. It is not fsynced, because the server does that before recovery. After an
     error, backup mode ends when the connection closes. Raises ClusterError, OSError.
     """
     source = Path(sql.read_settings(primary, ["data_directory"])["data_directory"])
@@ -61,7 +61,7 @@ def take_base_backup(
         with (staging / "postgresql.auto.conf").open("a", encoding="utf-8") as auto_conf:
             auto_conf.write(conf_files.render_settings(settings))
         _chown_tree(staging, account)
-        staging.rename(target)
+        server_account_files.move_data_directory(staging, target, account)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 
