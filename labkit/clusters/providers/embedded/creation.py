@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
+from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit.clusters import connection_reuse, sql
+from labkit.clusters import app_privileges, connection_reuse, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import DATABASE, Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
@@ -27,7 +30,7 @@ from labkit.clusters.system import conf_files, processes
 from labkit.clusters.system.binaries import PostgresBinaries
 from labkit.clusters.system.local_ports import HOST
 from labkit.clusters.system.server_account import ServerAccount
-from labkit.clusters.system.server_account_files import create_private_node_folder, write_secret
+from labkit.clusters.system.server_account_files import create_private_node_folder, move_data_directory, write_secret
 from labkit.errors import ClusterError
 
 DEADLINE_S = 1800.0
@@ -36,6 +39,8 @@ INITIALIZATION_SETTINGS = {"fsync": "off", "shared_buffers": "16MB", "wal_keep_s
 
 They turn fsync off for now. They also keep pg_wal small, because the data directory is copied to every replica next.
 """
+CTYPE_LOCALES = ("C.UTF-8", "en_US.UTF-8", "UTF-8")
+"""The candidates for LC_CTYPE, in order. Linux has C.UTF-8 without generating it, and macOS has UTF-8 (PEP 538)."""
 _FSYNC_THREADS = 8  # fsync in parallel, because a file system serves concurrent calls with one disk flush
 
 
@@ -50,7 +55,8 @@ def run_initdb(
 ) -> None:
     """Run initdb for a node, with data checksums and SCRAM authentication. Raises ClusterError.
 
-    With `sync`, wait until the files are flushed to disk.
+    Text sorts in byte order, and its case is folded for all of Unicode. With `sync`, wait until the files are
+    flushed to disk.
     """
     create_private_node_folder(node.folder, account)
     password_file = node.folder / "initdb.password"
@@ -65,12 +71,29 @@ def run_initdb(
             "--data-checksums",
             "--encoding=UTF8",
             # The C locale sorts the same in every version and on every system, and lets LIKE 'prefix%' use a plain
-            # index. Other locales depend on the operating system.
+            # index. The sort order of other locales depends on the operating system.
             "--locale=C",
             *([] if sync else ["--no-sync"]),
         ]
         with account.nss_wrapper_environment() as variables:
-            wait_for_programs([(node.name, start_program(command, account, node.folder, variables))])
+
+            def run_with(*options: str) -> None:
+                wait_for_programs([(node.name, start_program([*command, *options], account, node.folder, variables))])
+
+            for locale in CTYPE_LOCALES:
+                try:
+                    return run_with(f"--lc-ctype={locale}")
+                except ClusterError as error:
+                    if "invalid locale name" not in error.log_tail:  # initdb checks this before it creates any file
+                        raise
+            if binaries.major >= 17:  # the builtin provider sorts by code point, which in UTF-8 is the order of C
+                return run_with("--locale-provider=builtin", "--builtin-locale=C.UTF-8")
+            run_with()
+            with contextlib.redirect_stdout(sys.stderr):
+                print_notice(
+                    f"this machine has no locale {CTYPE_LOCALES[0]}, so ILIKE, lower() and upper() will fold only "
+                    "ASCII letters; install the locale, and create the cluster again"
+                )
     finally:
         password_file.unlink(missing_ok=True)
 
@@ -87,8 +110,13 @@ def run_pg_basebackup(
     sync: bool = True,
 ) -> None:
     """Run pg_basebackup for all `nodes` in parallel, each through its own replication slot. Raises ClusterError."""
-    running = []
+    running, staged = [], []
     for node in nodes:
+        target = node.data_directory
+        if any(target.glob("*")):  # pg_basebackup refuses a folder that contains a mount point, such as pg_wal
+            target = target.with_suffix(".new")
+            shutil.rmtree(target, ignore_errors=True)  # remove the remains of an interrupted backup
+            staged.append((target, node.data_directory))
         create_private_node_folder(node.folder, account)
         write_passfile(node, account, user, password)
         # pg_basebackup --write-recovery-conf stores this connection string as primary_conninfo.
@@ -102,7 +130,7 @@ def run_pg_basebackup(
         )
         command = [
             binaries.program_path("pg_basebackup"),
-            f"--pgdata={node.data_directory}",
+            f"--pgdata={target}",
             f"--dbname={source}",
             "--write-recovery-conf",
             f"--slot={node.name}",
@@ -113,6 +141,8 @@ def run_pg_basebackup(
         ]
         running.append((node.name, start_program(command, account, node.folder)))
     wait_for_programs(running)
+    for source_folder, target in staged:
+        move_data_directory(source_folder, target, account)
 
 
 def start_program(
@@ -187,6 +217,7 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
         sql.create_database_and_roles(connection, DATABASE, passwords)
     with primary.session() as connection:
         sql.grant_default_privileges(connection)
+        app_privileges.grant_create(connection)
         # Start a new WAL segment. A replica streams the current segment from its beginning, so it would otherwise
         # receive WAL that its copy of the data directory already contains.
         connection.execute("SELECT pg_switch_wal()")
@@ -199,7 +230,7 @@ def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account:
     for node in nodes:
         create_private_node_folder(node.folder, account)
     commands = [
-        (node, [*processes.COPY_COMMAND, str(stopped.data_directory), str(node.data_directory)]) for node in nodes
+        (node, [*processes.COPY_COMMAND, f"{stopped.data_directory}/.", str(node.data_directory)]) for node in nodes
     ]
     wait_for_programs([(node.name, start_program(command, account, node.folder)) for node, command in commands])
 
