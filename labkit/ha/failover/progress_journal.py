@@ -53,6 +53,7 @@ class RejoinState:
         stray: whether its WAL history has diverged from the primary's.
         raising: whether the rejoin is making the node a synchronous standby. New commits may already wait for the node,
             but it may still lack earlier ones.
+        own_files: the node's configuration files from before the rejoin, by name; None if they are not saved yet.
     """
 
     replication: SyncReplicationSetting | None = None
@@ -61,6 +62,7 @@ class RejoinState:
     kept: str | None = None
     stray: bool = False
     raising: bool = False
+    own_files: dict[str, str] | None = None
 
 
 def record_sync_setting(cluster: Cluster, node: str, replication: SyncReplicationSetting) -> None:
@@ -81,7 +83,7 @@ def read_rejoin_state(cluster: Cluster, node: str) -> RejoinState:
 def write_rejoin_state(cluster: Cluster, node: str, rejoin: RejoinState) -> None:
     file = _get_rejoin_state_path(cluster, node)
     file.parent.mkdir(parents=True, exist_ok=True)
-    files.write_atomically(file, json.dumps(asdict(rejoin)), durable=False)
+    files.write_atomically(file, json.dumps(asdict(rejoin)), mode=0o600, durable=False)
 
 
 def remove_rejoin_state(cluster: Cluster, node: str) -> None:

@@ -29,7 +29,7 @@ from labkit.clusters.capabilities import Isolatable, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import divergence, followers, offline_state, progress_journal, rules
+from labkit.ha.failover import divergence, followers, offline_state, own_configuration, progress_journal, rules
 from labkit.ha.failover.rules import SurveyedReplica
 from labkit.results.schema import trial_events
 
@@ -50,7 +50,7 @@ def rejoin(
 
     pg_rewind discards the changes that only the old primary had; `count_discarded_commits` counts them. If pg_rewind
     fails, or the new primary no longer has the WAL that the node needs afterwards, a base backup replaces all data.
-    `keep` names a new folder for a copy of the old data directory.
+    Either way, the node keeps its own configuration. `keep` names a new folder for a copy of the old data directory.
 
     Once the node streams, synchronous replication is set to `replication`, capped at the number of streaming replicas.
     The function returns when these replicas also have all earlier commits.
@@ -69,7 +69,8 @@ def rejoin(
         control.copy_data_directory_to(keep)
     copy_path = str(keep) if keep else progress.kept
     sync_setting = replication or pending_sync_config.read_pending_setting(cluster, old.name) or progress.replication
-    progress = replace(progress, replication=sync_setting, begun=True, kept=copy_path)
+    own_files = _read_own_files(old, progress)
+    progress = replace(progress, replication=sync_setting, begun=True, kept=copy_path, own_files=own_files)
     progress_journal.write_rejoin_state(cluster, old.name, progress)
     with new.session() as connection:
         flushed_lsn = sql.flush_wal(connection)
@@ -97,10 +98,10 @@ def rejoin(
             log(trial_events.RewindFailed.default_kind(), reason=str(error))
         new.role()  # raises if the new primary has failed meanwhile, before any data is deleted
         check_can_rebuild(old, new)
-        method = "a copy" if _lacks_program(old, "pg_basebackup") else "pg_basebackup"
         progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
-        _replace_with_base_backup(new, old, control)
+        method = _replace_with_base_backup(new, old, control)
         _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
+    own_configuration.restore_files(old, new, own_files, deadline_s)
     if progress.replication is not None:
         restore_sync_replication(cluster, new, progress.replication, flushed_lsn, old, deadline_s)
     progress_journal.remove_rejoin_state(cluster, old.name)
@@ -291,6 +292,24 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
     progress_journal.remove_rejoin_state(cluster, old.name)
 
 
+@contextlib.contextmanager
+def keep_own_configuration(cluster: Cluster, old: Node, new: Node, deadline_s: float = 120.0) -> Iterator[None]:
+    """Wrap code that rebuilds `old` from `new`. On exit, restore the node's own configuration files.
+
+    Use it inside `restore_sync_replication_on_exit`, which deletes the journal. Raises ClusterError, WaitTimeout.
+    """
+    progress = progress_journal.read_rejoin_state(cluster, old.name)
+    own_files = _read_own_files(old, progress)
+    progress_journal.write_rejoin_state(cluster, old.name, replace(progress, own_files=own_files))
+    yield
+    own_configuration.restore_files(old, new, own_files, deadline_s)
+
+
+def _read_own_files(old: Node, progress: progress_journal.RejoinState) -> dict[str, str]:
+    """Return the node's configuration files; from the journal if an interrupted rejoin may have replaced them."""
+    return own_configuration.read_files(old) if progress.own_files is None else progress.own_files
+
+
 def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
     """Stop the old primary, and return `old.control`, the object that reads and writes its data directory.
 
@@ -367,16 +386,27 @@ def _choose_no_sync_option(new: Node) -> list[str]:
     return ["--no-sync"] if new.settings(["fsync"])["fsync"] == "off" else []
 
 
-def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFileAccess) -> None:
+def _contains_mount_points(control: SupportsOfflineFileAccess) -> bool:
+    """Return whether folders remain in a deleted data directory. pg_basebackup refuses to write there."""
+    try:
+        return bool(control.list_files("."))
+    except ClusterError:
+        return False
+
+
+def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFileAccess) -> str:
+    """Replace the data of `old` with a base backup of `new`, and return the method that was used."""
     old.control.stop("immediate")
     control.delete_data_directory()
     with new.session() as connection:
         # Recreate the node's slot if it was invalidated. That can happen when the node requests WAL that the primary
         # has already removed, because the request moves the slot back to the removed WAL.
         sql.create_slot(connection, old.name)
-        if isinstance(control, SupportsBaseBackup) and not control.has_program("pg_basebackup"):
+        if isinstance(control, SupportsBaseBackup) and (
+            not control.has_program("pg_basebackup") or _contains_mount_points(control)
+        ):
             control.take_base_backup(connection, old.build_replication_settings(new))
-            return
+            return "a copy"
     source = conninfo_to_dict(old.source(new))
     parameters = {name: value for name, value in source.items() if name not in ("password", "passfile", "dbname")}
     control.run_program(
@@ -390,6 +420,7 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
         *_choose_no_sync_option(new),
         password=str(conninfo_to_dict(new.conninfo("replication"))["password"]),
     )
+    return "pg_basebackup"
 
 
 def _start_as_replica(
