@@ -109,6 +109,9 @@ LOGS: dict[str, Callable[[], str]] = {
     ),
     "syslog in docker": lambda: docker(syslog("<134>1 2026-01-01T10:00:00Z db postgres {pid} - - [8-{n}] ")),
     "heroku": lambda: syslog("2026-01-01T10:00:00+00:00 app[postgres.{pid}]: [RED] [8-{n}] ", HEROKU, "\t"),
+    "heroku with spaces": lambda: syslog(
+        "2026-01-01T10:00:00+00:00 app[postgres.{pid}]: [RED] [8-{n}] ", " database = app sql_error_code = 00000 ", "\t"
+    ),
     "heroku drain": lambda: syslog("9 <134>1 2026-01-01T10:00:00Z h app postgres.{pid} - [RED] [8-{n}] ", HEROKU, "\t"),
 }
 

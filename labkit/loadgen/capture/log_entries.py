@@ -38,6 +38,8 @@ _DATABASE_PATTERNS: Final = [
         ('"', r'\b(?:db|database|dbname|datname) ?= ?"([^"]*)"'),  # the log_line_prefix of Heroku
         ("=", r"\bdb=([^,=]*),user="),  # the prefix of Cloud SQL and pgBadger
         ("=", r"\b(?:db|database|dbname|datname)=[\[']?([^\s,;\]']*)"),
+        # `database = shop`, as in Heroku's older prefix. In `database =  user = app`, the name is empty.
+        ("=", r"\b(?:db|database|dbname|datname) += [\[']?([^\s,;\]']*+)(?! =)"),
         ("@", r"\S@(?![\d.]+\s)([^\s:,@/\[\]()]+)(?::\[\d+\]:| +)$"),  # the prefix of Debian and Amazon RDS
         ("@", r"[\w\]]@\[?(?![\d.]+(?![\w-])|local\])([\w$.-]++)(?!@)"),  # user@database, but not user@host
     )
