@@ -19,7 +19,7 @@ from labkit.cli import summary_output, threshold_options
 from labkit.cli.options import add_label_options, as_json_option, full_summary_option, no_report_option
 from labkit.errors import BadInput
 from labkit.experiments import catalogue
-from labkit.experiments.imported import findings, log_import, run_writer
+from labkit.experiments.imported import findings, log_import, other_tools, run_writer
 from labkit.experiments.imported.k6 import is_json_log
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
 from labkit.results import k6_summary, run_labels
@@ -133,9 +133,24 @@ def _reject_inapplicable_options(is_inapplicable: Callable[[str], bool], reason:
         raise BadInput(problems)
 
 
+def _read_k6_summary(file: Path) -> k6_summary.GeneratorSummary:
+    """Read a k6 summary. Raises BadInput, which names the tool if another load generator wrote the file."""
+    try:
+        return k6_summary.read_k6_summary(file)
+    except BadInput as error:
+        head = ""
+        with contextlib.suppress(BadInput, OSError):
+            if file.is_file():  # a pipe cannot be read again
+                with text_decoding.open_text(file) as opened:
+                    head = other_tools.peek_head(opened.stream)
+        if refusal := other_tools.identify_other_tool(file, head):
+            raise refusal from error
+        raise
+
+
 def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
     tests = {
-        escape_control_characters(str(Path(file))): k6_summary.read_k6_summary(paths.resolve_in_project(Path(file)))
+        escape_control_characters(str(Path(file))): _read_k6_summary(paths.resolve_in_project(Path(file)))
         for file in files
     }
     runs = [*map(open_run, run_names)] or list(filter(None, [k6_comparison.find_newest_comparable_run(workload)]))

@@ -12,7 +12,7 @@ from typing import TextIO
 
 from labkit._internal import paths, text_decoding
 from labkit.errors import BadInput
-from labkit.experiments.imported import jmeter, k6, parsed_log, pgbench, run_writer
+from labkit.experiments.imported import jmeter, k6, other_tools, parsed_log, pgbench, run_writer
 from labkit.experiments.imported.log_parsing import NotARequestLog
 from labkit.experiments.imported.parsed_log import DEFAULT_VARIANT_NAME, ParsedLog, RequestRecording, sanitize_name
 from labkit.results.store import Run
@@ -82,7 +82,13 @@ def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: 
 def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> ParsedLog:
     """Read one log file with the reader for `tool`. Raises BadInput."""
     with text_decoding.open_text(file, encoding) as opened:
-        log = READERS[tool](file, opened.stream, by)
+        head = other_tools.peek_head(opened.stream)
+        try:
+            log = READERS[tool](file, opened.stream, by)
+        except BadInput as error:
+            if refusal := other_tools.identify_other_tool(file, head):
+                raise refusal from error
+            raise
     if not opened.guessed_encoding:
         return log
     guessed = f"Warning: the encoding of {sanitize_name(file.name)} was guessed as {opened.guessed_encoding}"
