@@ -30,11 +30,18 @@ def _astray(cluster: Any) -> Callable[[], dict[str, str]]:
     return astray
 
 
+def _can_blackhole_sockets(_: Any) -> bool:
+    from labkit.clusters.relays import relay
+
+    return relay.can_blackhole_sockets()
+
+
 MEMBERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "Cluster.astray": ("Cluster.find_non_replicating_nodes", _astray),
     "Cluster.when_stopped": ("Cluster.stopped_error", lambda cluster: _format_for_terminal(cluster.stopped_error)),
     "ClusterError.message": ("ClusterError.reason", lambda error: error.reason),
     "ConcurrencySweep.user_levels": ("ConcurrencySweep.levels", lambda parameters: list(parameters.levels)),
+    "Relays.silent": ("labkit.clusters.relays.relay.can_blackhole_sockets()", _can_blackhole_sockets),
     "Run.abandoned": ("Run.state == 'cut off'", lambda run: run.state == "cut off"),
     "Run.event": ("Run.record_event(…)", _event),
     "Run.meta": ("Run.record", lambda run: run.record.as_json()),

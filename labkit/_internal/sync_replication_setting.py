@@ -25,6 +25,8 @@ ASYNC = "async"
     standby_names="format_standby_names",
     sync_states="expected_sync_states",
     check="check_satisfiable",
+    at="with_level",
+    promises="guaranteed_replicas",
 )
 @dataclass(frozen=True, eq=False)
 class SyncReplicationSetting(str):
@@ -63,6 +65,7 @@ class SyncReplicationSetting(str):
         return cls.parse(mode, level) if has_count else cls(cast("StandbySelectionMode", mode), k, level)
 
     @classmethod
+    @deprecation.accept_legacy_arguments(words="text")
     def parse(cls, text: str, level: str = "on") -> SyncReplicationSetting:
         """Parse `off`, `async`, `FIRST 1` or `ANY 2`. Raises BadInput."""
         match = re.fullmatch(r"\s*(?:(off|async)|(FIRST|ANY)\s+(\d+))\s*", text, re.IGNORECASE)

@@ -84,6 +84,7 @@ def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) ->
     return tag(f"div.{'in-line' if len(plots) <= _MAX_PER_ROW else 'wrapped'}", rendered_plots)
 
 
+@deprecation.accept_legacy_members(lines="footnotes", choose="as_tabs")
 @dataclass(frozen=True)
 class ChartTabs(Chart):
     """Several named charts, with `footnotes` below them.

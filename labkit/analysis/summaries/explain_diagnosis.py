@@ -46,7 +46,7 @@ _VACUUM_HINT = (
 )
 
 
-@deprecation.accept_legacy_members(bars="build_bar_chart")
+@deprecation.accept_legacy_members(bars="build_bar_chart", is_held_up="is_short_of_cpu")
 @dataclass(frozen=True)
 class TimingDiagnosis(Chart):
     """A statement's timing on the primary and on a replica, with the cause of any difference.

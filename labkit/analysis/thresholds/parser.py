@@ -42,7 +42,7 @@ _THOUSANDS = re.compile(r"[1-9][0-9]{0,2}(,[0-9]{3})+(\.[0-9]+)?")
 _MAX_LENGTH = 300
 
 
-@deprecation.accept_legacy_members(allows="is_met_by")
+@deprecation.accept_legacy_members(allows="is_met_by", is_counted="is_count_or_maximum")
 @dataclass(frozen=True)
 class Threshold:
     """A parsed threshold. `limit` is in ms, requests per second, rows or requests, or is a fraction from 0 to 1."""

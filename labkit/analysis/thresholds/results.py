@@ -67,7 +67,7 @@ class ThresholdResult:
         return f"{self.verdict}: {self.threshold.text}; {self.subject}: {self.formatted_value}{remark}"
 
 
-@deprecation.accept_legacy_members(worst_first="results_worst_first")
+@deprecation.accept_legacy_members(worst_first="results_worst_first", applied_to="waive_allowed_errors")
 @dataclass(frozen=True, repr=False)
 class ThresholdReport:
     """The verdicts of all thresholds on a run. It is truthy if `passed` is true, and prints like the CLI's output."""

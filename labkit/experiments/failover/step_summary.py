@@ -19,6 +19,7 @@ from labkit.results.schema.trial_events import SyncReplicationConfigured
 from labkit.results.store import Run
 
 
+@deprecation.accept_legacy_members(words="description")
 @dataclass(frozen=True)
 class SummaryLine:
     """One line of a step's summary.
@@ -31,6 +32,7 @@ class SummaryLine:
     took_ms: float | None = None
 
 
+@deprecation.accept_legacy_members(otherwise="empty_text")
 @dataclass(frozen=True)
 class StepSummary(deprecation.LegacyAttributeSupport):
     """The recorded events of one step, displayed as a table."""

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 import numpy as np
 import numpy.typing as npt
 
+from labkit._internal import deprecation
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
@@ -89,6 +90,7 @@ class DatasetSpec:
         return f"users {self.users}, locale {self.locale}, seed {self.seed}, format {_FORMAT_VERSION}, {versions}"
 
 
+@deprecation.accept_legacy_members(of="get_full_name")
 @dataclass(frozen=True)
 class UserNames:
     """The first and second names of all users, stored as indices into word lists.

@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from labkit._internal import names
+from labkit._internal import deprecation, names
 
 
+@deprecation.accept_legacy_members(least_replicas="min_replicas", nodes="count_nodes", connections="count_connections")
 @dataclass(frozen=True, eq=False)
 class Arm(str):
     """A set of nodes that serve reads: optionally the primary, plus a number of replicas or `all` of them.

@@ -21,6 +21,7 @@ NO_FSYNC_TAG = "fsync off"
 """The tag of the warning that commits were measured without fsync."""
 
 
+@deprecation.accept_legacy_members(shows="significant_direction")
 class KeyFigure(StoredModel):
     """A measured value that supports a run's conclusion. None means unknown, and integers are counts."""
 
