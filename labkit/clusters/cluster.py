@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import numbers
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -94,6 +94,9 @@ class Cluster(deprecation.LegacyAttributeSupport):
         self.name, self.provider, self.nodes = name, provider, nodes
         self.binaries, self.version, self.network = binaries, version, network
         self.lost_commits: int | None = 0
+        for node in nodes:
+            if len(nodes) > len(node.cluster_nodes):  # A view from `without` shares its nodes with the full cluster.
+                node.cluster_nodes = nodes
 
     when_stopped = deprecation.make_legacy_property("when_stopped")
 
@@ -299,30 +302,98 @@ class Cluster(deprecation.LegacyAttributeSupport):
         }
 
     @connection_reuse.reuse_connections()
+    def find_paused_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
+        """Map the name of each replica whose WAL replay is paused to a ClusterError with the cause and a remedy.
+
+        `nodes` are the nodes to check; the default is all. Unresponsive nodes are skipped.
+        """
+        paused = {}
+        for node in self.nodes if nodes is None else nodes:
+            with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+                if sql.read_role(connection) == "replica" and sql.is_replay_paused(connection):
+                    paused[node.name] = self._explain_replay_pause(node, connection)
+        return paused
+
+    def _explain_replay_pause(self, node: Node, connection: Connection) -> ClusterError:
+        with contextlib.suppress(ClusterError), self.primary().session() as primary:
+            return replay_blockers.explain_replay_pause(node.name, node.control, connection, primary)
+        return replay_blockers.explain_replay_pause(node.name, node.control, connection)
+
+    @connection_reuse.reuse_connections()
+    def find_paused_or_delayed_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
+        """Return `find_paused_replicas`, plus the replicas with a recovery_min_apply_delay of more than 5 s."""
+        replicas = [node for node in (self.nodes if nodes is None else nodes) if query_role_or_none(node) == "replica"]
+        delayed = {}
+        for node in replicas:
+            with contextlib.suppress(ClusterError), node.session() as connection:
+                if (delay_s := stall_diagnosis.read_apply_delay_s(connection)) > stall_diagnosis.MAX_AWAITED_DELAY_S:
+                    delayed[node.name] = ClusterError(stall_diagnosis.describe_apply_delay(delay_s), node=node.name)
+        return delayed | self.find_paused_replicas(replicas)
+
+    @connection_reuse.reuse_connections()
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Wait until the replicas have replayed all commits so far. Skip replicas that are down or partitioned.
 
-        Raises WaitTimeout; ClusterError if the primary is partitioned.
+        Raises WaitTimeout, after only 2 s if a replica's replay is paused or is delayed beyond the deadline. Raises
+        ClusterError if the primary is partitioned.
         """
+        self._wait_for_replicas(deadline_s, skip=())
+
+    @connection_reuse.reuse_connections()
+    def wait_for_undelayed_replicas(self, deadline_s: float = 60.0, required: Collection[str] = ()) -> None:
+        """Wait as `wait_for_catchup` does, but skip `find_paused_or_delayed_replicas`, with a warning for each.
+
+        The replicas named in `required` are never skipped.
+        """
+        skipped = {
+            name: cause for name, cause in self.find_paused_or_delayed_replicas().items() if name not in required
+        }
+        for cause in skipped.values():
+            log.warning("not waiting for a replica, which may lack the new data. %s", cause)
+        self._wait_for_replicas(deadline_s, skipped)
+
+    def _wait_for_replicas(self, deadline_s: float, skip: Collection[str]) -> None:
         self.check_not_partitioned(primary := self.primary(), "no replica catches up")
         with primary.session() as connection:
             target = sql.flush_wal(connection)
         deadline = time.monotonic() + deadline_s
-        partitioned = self.partitioned()
-        for node in [node for node in self.replicas() if node.name not in partitioned]:
+        skipped = {*self.partitioned(), *skip}
+        for node in [node for node in self.replicas() if node.name not in skipped]:
             with node.session() as connection:
-
-                def has_caught_up(connection: Connection = connection) -> bool:
-                    return (sql.read_wal_position(connection).replayed or 0) >= target
-
                 self._check_catches_up(node, connection, target, deadline_s)
-                try:
-                    left_s = max(0.0, deadline - time.monotonic())
-                    wait_until(has_caught_up, left_s, f"replay up to {format_lsn(target)}", node)
-                except WaitTimeout as error:
-                    if reason := stall_diagnosis.explain_replica_lag(connection, target, 0.0):
-                        error.reason += f": {reason}"
-                    raise
+                self._wait_for_replay(node, connection, target, max(0.0, deadline - time.monotonic()))
+
+    def _wait_for_replay(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
+        """Wait until a replica has replayed up to LSN `target`. Raises WaitTimeout, early if the wait is hopeless."""
+        awaited = f"replay up to {format_lsn(target)}"
+        diagnose_at = time.monotonic() + min(stall_diagnosis.GRACE_PERIOD_S, deadline_s)
+        is_delay_logged = False
+
+        def has_caught_up() -> bool:
+            nonlocal is_delay_logged
+            if (sql.read_wal_position(connection).replayed or 0) >= target:
+                return True
+            if time.monotonic() < diagnose_at:
+                return False
+            if sql.is_replay_paused(connection):
+                cause = self._explain_replay_pause(node, connection)
+            else:
+                delay_s = stall_diagnosis.read_apply_delay_s(connection)
+                cause = ClusterError(stall_diagnosis.describe_apply_delay(delay_s))
+                if delay_s <= deadline_s:
+                    if delay_s > stall_diagnosis.MAX_AWAITED_DELAY_S and not is_delay_logged:
+                        log.warning("waiting for %s: %s", node.name, cause.reason)
+                        is_delay_logged = True
+                    return False
+            reason = f"gave up waiting for {awaited}: {cause.reason}"
+            raise WaitTimeout(reason, node=node.name, remedy=cause.remedies, log_tail=node.control.log_tail())
+
+        try:
+            wait_until(has_caught_up, deadline_s, awaited, node)
+        except WaitTimeout as error:
+            if reason := stall_diagnosis.explain_replica_lag(connection, target, 0.0):
+                error.reason += "" if reason in error.reason else f": {reason}"
+            raise
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
         """Let subclasses raise ClusterError if `node` can never catch up. The default does nothing."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import numbers
 import os
-import re
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -17,14 +16,14 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import deprecation
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import connection_reuse, promotion, replay_blockers, sql
+from labkit.clusters import connection_reuse, promotion, reconfiguration, replay_blockers, sql
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
-from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.errors import BadInput, ClusterError
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -40,8 +39,6 @@ SCRAM = "scram-sha-256"
 _CONNECT_TIMEOUT_S = 5
 # Wait this long before checking why a replica is not streaming. Most start sooner, and the check competes for CPU.
 _DIAGNOSE_AFTER_S = 0.1
-_AUTO_CONF = "postgresql.auto.conf"
-_RECONNECT_S = 10.0
 _LABKIT_CONNECTION_OPTIONS = ("application_name", "connect_timeout")
 
 
@@ -82,6 +79,8 @@ class Node:
         self._options = dict(connection_options or {})
         self.application_name: str | None = name
         """This node's application_name in the primary's pg_stat_replication; None if several nodes share it."""
+        self.cluster_nodes: Sequence[Node] = ()
+        """All nodes of this node's cluster, itself included."""
 
     def __repr__(self) -> str:
         return f"Node({self.name!r}, {self.host!r}, {self.port})"
@@ -204,18 +203,22 @@ class Node:
         user of load tests.
         """
         conninfo, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.build_pg_env_overrides()
-        if user == "app":
+        if _resolve_role_name(user) == ROLE_NAMES["app"]:
             defaults.pop("options", None)
         return make_conninfo("", **defaults | conninfo_to_dict(conninfo))
 
     def conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """Return a connection string for `user`, with its password, valid for any libpq. `options` add keywords."""
+        """Return a connection string for `user`, with its password, valid for any libpq. `options` add keywords.
+
+        `user` is app, admin or replication, or the name of its role, such as labkit_app. Raises BadInput for any other.
+        """
+        role_name = _resolve_role_name(user)
         keywords: dict[str, Any] = {
             "host": self.host,
             "port": self.port,
             "dbname": DATABASE,
-            "user": ROLE_NAMES[user],
-            "password": self._passwords[ROLE_NAMES[user]],
+            "user": role_name,
+            "password": self._passwords[role_name],
             "application_name": "labkit",
             "connect_timeout": _CONNECT_TIMEOUT_S,
         }
@@ -275,54 +278,20 @@ class Node:
         with self.session() as connection:
             return sql.read_settings(connection, names)
 
-    def configure(self, settings: Mapping[str, str | float | None], *, restart: bool = False) -> None:
+    def configure(self, settings: Mapping[str, reconfiguration.SettingValue], *, restart: bool = False) -> None:
         """Change `settings` with ALTER SYSTEM, and reload. A value of None resets that setting.
 
-            node.configure({"work_mem": "64MB"})
+            node.configure({"work_mem": "64MB", "enable_seqscan": False, "search_path": ["shop", "public"]})
             node.configure({"shared_buffers": "16MB"}, restart=True)
 
-        Without `restart`, a warning names the settings that take effect only after a restart. Raises ClusterError if
-        the server rejects a setting. If the server fails to restart, it is started again with the earlier settings, and
-        ClusterError is raised too.
-        """
-        values = {name: None if value is None else str(value) for name, value in settings.items()}
-        # Show only single-word values: a longer one, such as a connection string, may hold a password.
-        descriptions = (
-            f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items()
-        )
-        with announce_operation(self, f"configure {self.name} {', '.join(descriptions)}"):
-            if restart:
-                self._restart_with_settings(values)
-                return
-            with self.session() as connection:
-                sql.alter_system_and_reload(connection, values)
-                pending = sql.list_pending_restart_settings(connection, values)
-        if pending:
-            problem = f"{self.name}: a change of {', '.join(pending)} takes effect only after a restart"
-            warnings.warn(f"{problem}; pass restart=True", stacklevel=2)
+        A call that fails changes nothing. Raises ClusterError, which lists every setting that the server rejects or
+        that cannot take effect, such as `port`. If the restart fails or is interrupted, the server is started again
+        with the earlier settings.
 
-    def _restart_with_settings(self, settings: Mapping[str, str | None]) -> None:
-        """Restart the server with new settings, and wait for its replicas to reconnect.
-
-        If the server does not start, restore the old settings, start it again, and raise ClusterError.
+        Warns if a setting needs a restart and `restart` is not given, or if the change pauses a replica's WAL replay.
         """
-        assert isinstance(self.control, SupportsOfflineFileAccess)
-        with self.session() as connection:
-            old_auto_conf = self.control.read_file(_AUTO_CONF, 0, 2**20).decode()
-            replicas = sql.list_streaming_replicas(connection, 0)
-            sql.alter_system_and_reload(connection, settings)
-        self.stop()
-        try:
-            self.start()
-        except ClusterError as error:
-            self.control.write_file(_AUTO_CONF, old_auto_conf)
-            self.start()
-            error.reason += "; the server is running with its earlier settings again"
-            raise
-        finally:
-            with contextlib.suppress(ClusterError, WaitTimeout), self.session() as connection:
-                awaited = "replicas to reconnect"
-                wait_until(lambda: sql.list_streaming_replicas(connection, 0) >= replicas, _RECONNECT_S, awaited)
+        for message in reconfiguration.configure_node(self, settings, restart=restart):
+            warnings.warn(message, stacklevel=2)
 
     def reload(self) -> None:
         """Reload the server's configuration files, with pg_reload_conf()."""
@@ -425,6 +394,14 @@ class Node:
             return False
 
         wait_until(is_streaming, deadline_s, f"WAL streaming from {to.name}", self)
+
+
+def _resolve_role_name(user: str) -> str:
+    """Return the database role of `user`, which is a key or a value of ROLE_NAMES. Raises BadInput."""
+    for short_name, role_name in ROLE_NAMES.items():
+        if user in (short_name, role_name):
+            return role_name
+    raise BadInput(f"user: {user!r} is not one of labkit's users; choose from {', '.join(ROLE_NAMES)}")
 
 
 def is_node_replay_paused(node: Node) -> bool:

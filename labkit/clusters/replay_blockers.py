@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.remedies import Remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql, wal
 from labkit.clusters.capabilities import NodeControl, SupportsOfflineFileAccess
 from labkit.errors import ClusterError
@@ -25,6 +25,8 @@ _REQUIRED_SETTINGS = {
     "max_prepared_xacts": "max_prepared_transactions",
     "max_locks_per_xact": "max_locks_per_transaction",
 }
+REQUIRED_SETTING_NAMES = tuple(_REQUIRED_SETTINGS.values())
+RECOVERY_TARGET_SETTINGS = tuple(f"recovery_target{suffix}" for suffix in ("", "_lsn", "_name", "_time", "_xid"))
 # Lists the sessions that WAL replay is waiting for. For a lock conflict they are found in pg_locks, because
 # pg_blocking_pids() ignores the startup process. For a snapshot, buffer pin or tablespace conflict PostgreSQL does not
 # name the session, so the query lists every session that holds a snapshot.
@@ -45,6 +47,12 @@ def find_settings_lower_than_pg_control(control: NodeControl, connection: sql.Co
 
     Return an empty dict if pg_controldata cannot be run.
     """
+    required = read_required_settings(control)
+    return find_settings_below_required(required, connection) if required else {}
+
+
+def read_required_settings(control: NodeControl) -> dict[str, int]:
+    """Return the primary's settings that a replica must match, from pg_control; empty if pg_controldata fails."""
     if not isinstance(control, SupportsOfflineFileAccess):
         return {}
     try:
@@ -52,8 +60,7 @@ def find_settings_lower_than_pg_control(control: NodeControl, connection: sql.Co
     except ClusterError:
         return {}
     recorded = dict(re.findall(r"^(\w+) setting:\s+(\d+)$", text, re.MULTILINE))
-    required = {name: int(recorded[field]) for field, name in _REQUIRED_SETTINGS.items() if field in recorded}
-    return _find_settings_below_required(required, connection)
+    return {name: int(recorded[field]) for field, name in _REQUIRED_SETTINGS.items() if field in recorded}
 
 
 def find_settings_too_low_for_pending_wal(
@@ -81,7 +88,7 @@ def find_settings_too_low_for_pending_wal(
         for control_name, name in _REQUIRED_SETTINGS.items()
     }
     required = {name: max(map(int, values)) for name, values in changes.items() if values}
-    return _find_settings_below_required(required, connection)
+    return find_settings_below_required(required, connection)
 
 
 def find_settings_lower_than_primary(primary: sql.Connection, replica: sql.Connection) -> dict[str, int]:
@@ -89,11 +96,12 @@ def find_settings_lower_than_primary(primary: sql.Connection, replica: sql.Conne
 
     Such a setting pauses replay once the primary's change reaches the replica.
     """
-    primary_values = sql.read_settings_fast(primary, _REQUIRED_SETTINGS.values())
-    return _find_settings_below_required({name: int(value) for name, value in primary_values.items()}, replica)
+    primary_values = sql.read_settings_fast(primary, REQUIRED_SETTING_NAMES)
+    return find_settings_below_required({name: int(value) for name, value in primary_values.items()}, replica)
 
 
-def _find_settings_below_required(needed: Mapping[str, int], connection: sql.Connection) -> dict[str, int]:
+def find_settings_below_required(needed: Mapping[str, int], connection: sql.Connection) -> dict[str, int]:
+    """Return the entries of `needed` that exceed the server's current values."""
     current = sql.read_settings_fast(connection, needed)
     return {name: value for name, value in needed.items() if int(current[name]) < value}
 
@@ -120,6 +128,25 @@ def make_resume_remedy(required: Mapping[str, int], effect: str, node: str = "")
     changes = "; ".join(f"ALTER SYSTEM SET {name} = {value}" for name, value in required.items())
     node_argument = {"node": node} if node else {}
     return Remedy("sql", f"and a restart of the node {effect}", statement=changes, **node_argument)
+
+
+def explain_replay_pause(
+    node: str, control: NodeControl, connection: sql.Connection, primary: sql.Connection | None = None
+) -> ClusterError:
+    """Return (not raise) an error with the cause of a replica's paused WAL replay, and the remedy.
+
+    `primary` is a connection to its primary. It is needed if pg_control cannot be read, as on an attached server.
+    """
+    required = find_settings_lower_than_pg_control(control, connection)
+    for name, value in find_settings_lower_than_primary(primary, connection).items() if primary else ():
+        required[name] = max(value, required.get(name, 0))
+    reason, remedy = describe_replay_pause(required), make_resume_remedy(required, "lets replay continue", node)
+    if not required:
+        targets = [name for name, value in sql.read_settings(connection, RECOVERY_TARGET_SETTINGS).items() if value]
+        reason += f" at its recovery target ({targets[0]})" if targets else " by pg_wal_replay_pause()"
+        if targets:  # At a recovery target, pg_wal_replay_resume() would promote the replica.
+            remedy = make_text_remedy(f"reset {targets[0]} and restart the node, to let replay continue")
+    return ClusterError(reason, node=node, remedy=remedy)
 
 
 def find_recovery_conflict(connection: sql.Connection, node: str) -> ClusterError | None:

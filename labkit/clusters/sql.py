@@ -138,11 +138,11 @@ def flush_wal(connection: Connection) -> int:
 def read_settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
     """Return current settings as SHOW formats them (`256MB`, `off`). Raises ClusterError for an unknown name."""
     wanted = list(names)
-    rows = connection.execute("SELECT name, current_setting(name) FROM pg_settings WHERE name = ANY(%s)", (wanted,))
-    values = {str(name): str(value) for name, value in rows}
-    if unknown := [name for name in wanted if name not in values]:
+    query = "SELECT lower(name), current_setting(name) FROM pg_settings WHERE lower(name) = ANY(%s)"
+    values = {str(name): str(value) for name, value in connection.execute(query, ([name.lower() for name in wanted],))}
+    if unknown := [name for name in wanted if name.lower() not in values]:
         raise ClusterError(f"no such setting: {', '.join(unknown)}")
-    return {name: values[name] for name in wanted}
+    return {name: values[name.lower()] for name in wanted}
 
 
 def read_settings_fast(connection: Connection, names: Iterable[str]) -> dict[str, str]:
@@ -158,19 +158,26 @@ def read_settings_fast(connection: Connection, names: Iterable[str]) -> dict[str
 def alter_system_and_reload(connection: Connection, changes: Mapping[str, str | None]) -> None:
     """Run ALTER SYSTEM for each change (None resets it), then reload. Raises ClusterError if one is rejected."""
     for name, value in changes.items():
-        items = [] if value is None else [value]
-        if value is not None and _QUOTED_LIST.fullmatch(name):
-            # Pass each item of a list separately, or ALTER SYSTEM would quote the whole list as one item.
-            items = [item.strip() for item in next(csv.reader([value], skipinitialspace=True))]
-            # For an empty list of libraries use RESET, because the server would take '' for the name of a library.
-            items = items or ([] if name.lower().endswith("_libraries") else [""])
-        assignment = SQL("ALTER SYSTEM SET {} = {}") if items else SQL("ALTER SYSTEM RESET {}")
-        statement = assignment.format(Identifier(name), SQL(", ").join(map(Quoted, items)))
-        try:
-            connection.execute(statement)
-        except psycopg.Error as error:
-            raise ClusterError(f"{name} cannot be set to {value!r}: {error.diag.message_primary or error}") from error
+        alter_system(connection, name, value)
     reload_configuration(connection)
+
+
+def alter_system(connection: Connection, name: str, value: str | None) -> None:
+    """Run ALTER SYSTEM SET, or RESET for None, without a reload. Raises ClusterError if the server rejects it."""
+    items = [] if value is None else [value]
+    if value is not None and _QUOTED_LIST.fullmatch(name):
+        # Pass each item of a list separately, or ALTER SYSTEM would quote the whole list as one item.
+        items = [item.strip() for item in next(csv.reader([value.replace("\n", " ")], skipinitialspace=True))]
+        # For an empty list of libraries use RESET, because the server would take '' for the name of a library.
+        items = items or ([] if name.lower().endswith("_libraries") else [""])
+    assignment = SQL("ALTER SYSTEM SET {} = {}") if items else SQL("ALTER SYSTEM RESET {}")
+    try:
+        connection.execute(assignment.format(Identifier(name), SQL(", ").join(map(Quoted, items))))
+    except psycopg.Error as error:
+        reason = error.diag.message_primary or str(error)
+        if explanation := error.diag.message_hint or error.diag.message_detail:
+            reason += f" ({explanation.rstrip('.')})"
+        raise ClusterError(f"{name} cannot be set to {value!r}: {reason}") from error
 
 
 _QUOTED_LIST = re.compile(r"\w+_libraries|search_path|temp_tablespaces|unix_socket_directories", re.IGNORECASE)

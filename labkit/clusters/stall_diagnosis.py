@@ -14,6 +14,8 @@ from labkit.errors import ClusterError, WaitTimeout
 
 GRACE_PERIOD_S = 2.0
 """How long to wait for a replica to connect or catch up before looking for a cause. A healthy one needs less time."""
+MAX_AWAITED_DELAY_S = 5.0
+"""The longest recovery_min_apply_delay that labkit waits out after it has loaded data."""
 _REPLICA_STATUS_QUERY = """
 SELECT pg_is_wal_replay_paused(),
        EXISTS (SELECT FROM pg_stat_wal_receiver WHERE coalesce(status = 'streaming', true)), -- NULL if unprivileged
@@ -44,6 +46,17 @@ def check_enough_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S
         )
 
 
+def read_apply_delay_s(connection: sql.Connection) -> float:
+    """Return the server's recovery_min_apply_delay, in seconds."""
+    query = "SELECT setting::float8 / 1000 FROM pg_settings WHERE name = 'recovery_min_apply_delay'"
+    ((delay_s,),) = connection.execute(query)
+    return float(delay_s)
+
+
+def describe_apply_delay(delay_s: float) -> str:
+    return f"the replica replays changes {delay_s:,.0f} s late (recovery_min_apply_delay)"
+
+
 def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float) -> bool:
     """Wait up to `deadline_s` for a replica to replay up to LSN `target`. Return whether it did."""
     with contextlib.suppress(WaitTimeout):
@@ -66,7 +79,7 @@ def explain_replica_lag(
     if paused:
         return "its WAL replay is paused"
     if delay_s >= deadline_s > 0:
-        return f"the replica replays changes {delay_s:,.0f} s late (recovery_min_apply_delay)"
+        return describe_apply_delay(delay_s)
     if not is_streaming and _read_replay_lsn(connection) == lsn_before:
         return "it does not stream, and its replay is stalled"
     if max_age_s is not None and age_s > max_age_s:
