@@ -97,9 +97,8 @@ def prepare_read_load(
             with show_step_in_notebook(
                 f"filling a table with {p.users:,} rows", about_s=2 + p.users / _SEED_ROWS_PER_S
             ):
-                run.update(dataset=dataset.seed(cluster, data))
-                cluster.wait_for_catchup(CATCHUP_TIMEOUT_S)
                 nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
+                run.update(dataset=dataset.seed(cluster, data, required=nodes))
                 dataset.warm_caches(nodes.values(), is_own=PROVIDER_DECLARATIONS[p.provider].owns_servers)
         bar = Progress(doing, seconds, "s")
         with start_measurement(p, run, cluster, generators, bar, serving, data, loads, beside) as reads, bar:
@@ -123,6 +122,7 @@ def start_measurement(
     scripts = next((load for load in loads.values() if isinstance(load, ScriptWorkload)), None)
     writes = scripts.writes if scripts else any(isinstance(load, InsertWorkload) for load in loads.values())
     run.update(configured=config_snapshot.read_configurations(running), load_writes=writes)
+    _record_replay_pauses(run, cluster, serving)
     pids = list(generators.pids)
     with sample_all_metrics(run, cluster, p.sample_interval_s, pids, beside) as sampler:
         if not pids:  # the generators were still starting
@@ -134,12 +134,22 @@ def start_measurement(
         finally:
             if live is not None:
                 live.close()
+    _record_replay_pauses(run, cluster, serving)
     run.update(comparisons=list_comparisons(run.experiment, run.blocks))
     run.set_status("measured")
     # A program that only plots its load tests shows no summary, and so would never show this warning.
     if run.experiment == names.LOAD_TEST and server_settings.measures_commits_without_fsync(run):
         remedy = 'For durable commits, create the cluster with settings={"fsync": "on"}'
         log.warning("%s: %s. %s.", run.id, server_settings.NO_FSYNC_WARNING, remedy)
+
+
+def _record_replay_pauses(run: Run, cluster: Cluster, serving: Mapping[Arm, ServingNodes]) -> None:
+    """Record and log each newly found replica that serves the load while its WAL replay is paused."""
+    nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
+    unchecked = [node for name, node in nodes.items() if name not in run.record.replay_pauses and not node.is_frozen()]
+    for name, cause in cluster.find_paused_replicas(unchecked).items():
+        run.update(replay_pauses=run.record.replay_pauses | {name: cause.reason})
+        log.warning("%s: reads may be stale. %s", run.id, cause)
 
 
 deprecation.support_legacy_names(__name__)

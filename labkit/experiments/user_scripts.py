@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from labkit._internal.names import INSERT
@@ -67,7 +67,8 @@ def prepare_workload(
     if isinstance(p, WorkloadOrScriptParameters):
         _announce_load(p, cluster)
         if p.script_mix is not None:
-            _save_scripts_and_create_tables(p, run, cluster)
+            serving_names = {node.name for arm_nodes in serving.values() for node in arm_nodes.nodes}
+            _save_scripts_and_create_tables(p, run, cluster, serving_names)
             load, serving = validate_and_route_scripts(p, cluster, serving)
             _announce_writes(p, load, cluster)
             return load, serving
@@ -116,13 +117,13 @@ def prepare_session_scripts(p: ScriptParameters, run: Run, cluster: Cluster) -> 
     Raises BadInput listing every statement that a server rejects, or if all scripts write.
     """
     _announce_load(p, cluster)
-    _save_scripts_and_create_tables(p, run, cluster)
+    _save_scripts_and_create_tables(p, run, cluster, [node.name for node in cluster.nodes])
     load = validate_session_scripts(p, cluster)
     _announce_writes(p, load, cluster)
     return load
 
 
-def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Cluster) -> None:
+def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Cluster, required: Collection[str]) -> None:
     assert p.script_mix is not None
     for name, text in p.script_mix.texts:
         save_script(run, name, text)
@@ -130,7 +131,7 @@ def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Clus
         if _is_attached(p):
             print_notice(f"creates tables on {cluster.primary().name} and leaves them there: {setup}")
         with show_step_in_notebook("creating the tables", about_s=3):
-            create_tables(setup, cluster)
+            create_tables(setup, cluster, required)
 
 
 def _choose_table_source(p: ScriptParameters, cluster: Cluster) -> str:
@@ -312,10 +313,11 @@ def _require_running_cluster(p: ScriptParameters) -> Cluster:
     return cluster
 
 
-def create_tables(setup: str, cluster: Cluster) -> None:
+def create_tables(setup: str, cluster: Cluster, required: Collection[str] = ()) -> None:
     """Create tables on the primary, and wait until the replicas have them. Raises BadInput and ClusterError.
 
-    `setup` is a pgbench scale, such as "10", or the path of an SQL file.
+    `setup` is a pgbench scale, such as "10", or the path of an SQL file. A replica whose replay is paused or delayed is
+    not waited for, unless `required` names it.
     """
     primary = cluster.primary()
     stall_diagnosis.check_enough_sync_replicas(primary)
@@ -325,6 +327,6 @@ def create_tables(setup: str, cluster: Cluster) -> None:
         owned = PROVIDER_DECLARATIONS[cluster.provider].owns_servers
         run_setup(read_setup_file(setup), primary, owned=owned, embedded=cluster.provider == "embedded")
         if owned:
-            cluster.wait_for_catchup(_CATCHUP_TIMEOUT_S)
+            cluster.wait_for_undelayed_replicas(_CATCHUP_TIMEOUT_S, required)
             mark_pages_all_visible(primary)
-    cluster.wait_for_catchup(_CATCHUP_TIMEOUT_S)
+    cluster.wait_for_undelayed_replicas(_CATCHUP_TIMEOUT_S, required)

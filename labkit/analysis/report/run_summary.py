@@ -81,6 +81,7 @@ def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answ
         "short": paired_changes.truncate_short_summary(answer.short),
         "problems": collect_validity_problems(run, findings),
         "doubts": [
+            *caveats.warn_about_paused_replay(run),
             *caveats.warn_about_disabled_fsync(run),
             *caveats.add_cpu_warnings(run, answer.doubts),
             *(caveats.warn_about_unflushed_commits(run) if run.record.load_writes else ()),

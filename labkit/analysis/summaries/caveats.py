@@ -142,6 +142,14 @@ def warn_about_disabled_fsync(*runs: Run) -> list[Caveat]:
     return []
 
 
+def warn_about_paused_replay(run: Run) -> list[Caveat]:
+    """Warn about each replica that served the load while its WAL replay was paused."""
+    return [
+        Caveat(phrase=f"Reads from {node} may be stale: {cause}", tag="replay paused")
+        for node, cause in run.record.replay_pauses.items()
+    ]
+
+
 def warn_about_unflushed_commits(run: Run) -> list[Caveat]:
     """Warn that commits on macOS skip flushing the drive's cache, unless `wal_sync_method` is `fsync_writethrough`."""
     record = run.record

@@ -170,9 +170,11 @@ def validate_load_test(
     problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
     seeded = None
     if values["workload"] in READ_WORKLOADS and targets:
+        unseeded_replicas = _explain_unseeded_replicas(cluster, targets)
+        problems += unseeded_replicas
         if seeded := dataset.find_seeded_users(next(iter(targets.values()))[0]):
             values["users"] = max(100, seeded.spec.users)
-        else:
+        elif not unseeded_replicas:
             hint = "`labkit.seed(cluster, users=100_000)` fills it"
             problems.append(f"workload: {values['workload']} needs an up-to-date users table; {hint}")
     values |= {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
@@ -211,6 +213,17 @@ def _convert_workload_to_options(workload: object) -> dict[str, Any]:
     if isinstance(workload, str) and is_script_text(workload):
         return {"workload": INLINE_SCRIPT_NAME, "script": workload}
     return {"workload": _convert_to_plain_value(workload) or repr(workload)}
+
+
+def _explain_unseeded_replicas(cluster: Cluster, targets: Mapping[str, Sequence[Node]]) -> list[str]:
+    """Return a problem for each target replica that lacks the primary's users table because its replay is held back."""
+    nodes = {node.name: node for target_nodes in targets.values() for node in target_nodes}
+    return [
+        f"on: {name} has not replayed the seeding of the users table. {cause}"
+        for name, cause in cluster.find_paused_or_delayed_replicas(nodes.values()).items()
+        if (on_primary := dataset.find_seeded_users(cluster.primary()))
+        and getattr(dataset.find_seeded_users(nodes[name]), "spec", None) != on_primary.spec
+    ]
 
 
 def _resolve_targets(

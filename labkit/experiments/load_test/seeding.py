@@ -39,6 +39,7 @@ def seed(
             the load generator, so that the first load test does not differ from later ones.
         progress: a factory for the progress bars.
 
+    A replica whose WAL replay is paused, or delayed by more than 5 s, is not waited for; a warning names it.
     If the table already has these rows, they are not loaded again. If seeding is interrupted, the next call repeats it.
     Raises BadInput for an invalid argument, or ClusterError if the disk is too small or a server returns an error.
     """
@@ -50,9 +51,9 @@ def seed(
     seeded = dataset.seed(cluster, data := DatasetSpec(int(rows), locale, seed), progress)
     start_spare_generators()
     precompute_user_keys(data, "ids", "names")
-    dataset.warm_caches(
-        [cluster.primary(), *cluster.replicas()], is_own=PROVIDER_DECLARATIONS[cluster.provider].owns_servers
-    )
+    skipped = cluster.find_paused_or_delayed_replicas()
+    nodes = [cluster.primary(), *(node for node in cluster.replicas() if node.name not in skipped)]
+    dataset.warm_caches(nodes, is_own=PROVIDER_DECLARATIONS[cluster.provider].owns_servers)
     return seeded
 
 

@@ -6,7 +6,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
@@ -55,8 +55,12 @@ class _HasLocalDataDirectory(Protocol):
     data_directory: Path
 
 
-def seed(cluster: Cluster, spec: DatasetSpec, progress: _ProgressFactory = Progress) -> SeedingStats:
+def seed(
+    cluster: Cluster, spec: DatasetSpec, progress: _ProgressFactory = Progress, required: Collection[str] = ()
+) -> SeedingStats:
     """Load exactly the rows of `spec` into the users table, and wait until every node is ready to be measured.
+
+    A replica whose replay is paused or delayed is not waited for, unless `required` names it.
 
     The table is replaced in one transaction. The spec is written to the table labkit_dataset last, so if seeding is
     interrupted, the next call starts again. Seeding the same spec again changes nothing. Raises ClusterError if the
@@ -65,7 +69,7 @@ def seed(cluster: Cluster, spec: DatasetSpec, progress: _ProgressFactory = Progr
     primary = cluster.primary()
     with primary.connect() as connection:
         try:
-            return _seed_primary(cluster, connection, spec, progress)
+            return _seed_primary(cluster, connection, spec, progress, required)
         except psycopg.errors.LockNotAvailable as error:
             raise ClusterError(
                 f"the users table is in use, so it could not be replaced within {_LOCK_TIMEOUT}",
@@ -97,7 +101,11 @@ def find_seeded_users(node: Node) -> SeedingStats | None:
 
 
 def _seed_primary(
-    cluster: Cluster, connection: psycopg.Connection[Any], spec: DatasetSpec, progress: _ProgressFactory
+    cluster: Cluster,
+    connection: psycopg.Connection[Any],
+    spec: DatasetSpec,
+    progress: _ProgressFactory,
+    required: Collection[str],
 ) -> SeedingStats:
     recorded_spec = RecordedDataset(**asdict(spec))
     # There is no need to wait for synchronous standbys: seeding waits for all replicas at the end.
@@ -107,7 +115,7 @@ def _seed_primary(
     check_replaceable(connection, "users")
     if _read_recorded_fingerprint(connection) == spec.fingerprint:
         if not _have_replicas_caught_up(cluster, connection):
-            cluster.wait_for_catchup(CATCHUP_DEADLINE_S)
+            cluster.wait_for_undelayed_replicas(CATCHUP_DEADLINE_S, required)
         return SeedingStats(spec=recorded_spec, already_there=True, **_read_relation_sizes(connection))
     check_disk_space(cluster, spec)
     stopwatch = _Stopwatch()
@@ -143,7 +151,7 @@ def _seed_primary(
         connection.execute("CHECKPOINT")
         checkpoint_s = stopwatch.lap()
         bar.update(2)
-        cluster.wait_for_catchup(CATCHUP_DEADLINE_S)
+        cluster.wait_for_undelayed_replicas(CATCHUP_DEADLINE_S, required)
         bar.update(3)
     return SeedingStats(
         spec=recorded_spec,

@@ -253,6 +253,7 @@ class RunRecord(StoredModel, Generic[B]):
     setting_changes: list[SettingChange] = []
     load_writes: bool | None = None  # whether the workload of the load blocks writes; None: not recorded
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
+    replay_pauses: dict[str, str] = {}  # read loads only: serving replica -> why its WAL replay was paused
     dataset: SeedingStats | None = None
     comparisons: list[ArmComparison] = []  # the pairs of compared arms; if empty, they are derived from the blocks
     # Measurements that alternate between the arms in short time slices, used to compare the arms' throughput.
@@ -304,6 +305,7 @@ class UpdatableRunFields(TypedDict, total=False):
     setting_changes: Sequence[SettingChange]
     load_writes: bool
     configured: Mapping[str, ServerConfiguration]
+    replay_pauses: Mapping[str, str]
     dataset: SeedingStats
     comparisons: Sequence[ArmComparison]
     interleaved: Sequence[InterleavedResult]
