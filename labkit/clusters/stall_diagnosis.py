@@ -10,7 +10,7 @@ from labkit._internal.sync_replication_setting import ASYNC
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.errors import ClusterError, WaitTimeout
+from labkit.errors import Declined, WaitTimeout
 
 GRACE_PERIOD_S = 2.0
 """How long to wait for a replica to connect or catch up before looking for a cause. A healthy one needs less time."""
@@ -24,7 +24,7 @@ SELECT pg_is_wal_replay_paused(),
 
 
 def check_enough_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S) -> None:
-    """Raise ClusterError if commits would hang, because too few synchronous replicas connect by the deadline."""
+    """Raise Declined if commits would hang, because too few synchronous replicas connect by the deadline."""
     with primary.session() as connection:
         needed = sync_replication.read_sync_setting(connection).guaranteed_replicas
 
@@ -35,7 +35,7 @@ def check_enough_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S
             wait_until(lambda: not needed or count_standbys() >= needed, deadline_s, "synchronous replicas")
             return
         (names,) = sql.read_settings(connection, ["synchronous_standby_names"]).values()
-        raise ClusterError(
+        raise Declined(
             f"commits hang: each commit waits for {format_quantity(needed, 'replica')} "
             f"(synchronous_standby_names = '{names}'), "
             f"and the primary has {count_standbys() or 'none'} of them",

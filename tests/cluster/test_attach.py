@@ -428,6 +428,10 @@ def test_writes_are_refused_before_anything_is_created_if_a_synchronous_replica_
         for write in (
             lambda: labkit.load_test(attached, "insert", duration_s=1),
             labkit.background_load(attached, "insert").start,
+            lambda: labkit.seed(attached, users=123),
+            lambda: labkit.load_test(attached, "select-only", setup="1", duration_s=1),
+            lambda: labkit.load_test(attached, "CREATE TABLE notes (id int);", setup="none", duration_s=1),
+            lambda: run_read_scaling(users=123),
         ):
             with pytest.raises(ClusterError, match=r"commits hang.*'gone'"):
                 write()

@@ -17,7 +17,8 @@ from psycopg.sql import SQL, Identifier
 from labkit._internal.number_formatting import GIB, format_gib, format_quantity
 from labkit._internal.progress import Progress
 from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
-from labkit.clusters import sql, table_ownership
+from labkit.clusters import sql, stall_diagnosis, table_ownership
+from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.clusters.table_ownership import check_replaceable, is_created_by_labkit, mark_as_created_by_labkit
 from labkit.errors import ClusterError, Declined
 from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, generate_copy_text
@@ -120,6 +121,8 @@ def _seed_primary(
     check_disk_space(cluster, spec)
     stopwatch = _Stopwatch()
     table_ownership.check_not_reserved(connection, "users", spec.fingerprint)
+    if not PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
+        stall_diagnosis.check_enough_sync_replicas(cluster.primary())
     with connection.transaction():
         connection.execute(_CREATE_SPEC_TABLE)
         connection.execute("DELETE FROM labkit_dataset")
