@@ -4,7 +4,8 @@
 #   node.sh healthy   whether the server accepts queries in that role
 #
 # The data is created once: by initdb on the first node of a new cluster, on all others by pg_basebackup from the node
-# that is primary. The image must have PostgreSQL's programs on PATH, user postgres, sh, and setpriv.
+# that is primary. The image must have PostgreSQL's programs on PATH, user postgres, sh, setpriv,
+# and the locale C.UTF-8.
 set -eu
 
 node=$(cat /etc/hostname)
@@ -56,9 +57,9 @@ make_data() {
 make_first() {
   say "making the first primary"
   (umask 077 && password labkit_admin >/run/labkit/admin)
-  # Text sorts in byte order, the same in every version and on every system.
+  # Text sorts in byte order, the same in every version and on every system. LC_CTYPE folds the case of all letters.
   initdb --pgdata="$data.new" --username=labkit_admin --pwfile=/run/labkit/admin --auth=scram-sha-256 \
-    --data-checksums --encoding=UTF8 --locale=C
+    --data-checksums --encoding=UTF8 --locale=C --lc-ctype=C.UTF-8
   rm /run/labkit/admin
   configure "$data.new" primary
   # The server accepts no network connections until its roles exist. No replica could acknowledge their creation yet.
@@ -71,11 +72,11 @@ make_first() {
 	CREATE ROLE labkit_replication LOGIN REPLICATION PASSWORD :'replication';
 	CREATE DATABASE labkit TEMPLATE template0;
 	REVOKE ALL ON DATABASE labkit FROM PUBLIC;
-	GRANT CONNECT ON DATABASE labkit TO labkit_app;
+	GRANT CONNECT, CREATE, TEMPORARY ON DATABASE labkit TO labkit_app;
 	GRANT pg_read_all_stats TO labkit_app; -- who streams: Pgpool-II takes a replica back once it does
 	\connect labkit
 	REVOKE ALL ON SCHEMA public FROM PUBLIC;
-	GRANT USAGE ON SCHEMA public TO labkit_app;
+	GRANT USAGE, CREATE ON SCHEMA public TO labkit_app;
 	ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO labkit_app;
 	ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT USAGE ON SEQUENCES TO labkit_app;
 	SQL

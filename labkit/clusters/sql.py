@@ -382,7 +382,7 @@ def ensure_login_role(connection: Connection, name: str, password: str, attribut
 
 
 def create_database_and_roles(connection: Connection, database: str, passwords: Mapping[str, str]) -> None:
-    """Create the database and its roles: labkit_app may only read and write rows, labkit_replication only replicate."""
+    """Create the database and its roles: labkit_app may connect to it, and labkit_replication may only replicate."""
     ensure_login_role(connection, "labkit_admin", passwords["labkit_admin"])
     ensure_login_role(connection, "labkit_app", passwords["labkit_app"])
     ensure_login_role(connection, "labkit_replication", passwords["labkit_replication"], "REPLICATION")

@@ -9,7 +9,7 @@ from typing import Protocol, runtime_checkable
 
 from labkit._internal import names, paths
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import private_folders, providers
+from labkit.clusters import app_privileges, private_folders, providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
@@ -86,6 +86,8 @@ def up(
             raise BadInput(problems, remedy=make_text_remedy("specify one with `manager`"))
         cluster = cluster_provider.up(ClusterSpec(name, replicas, base_port, settings, makes_tables, seeds))
         mark_as_user_owned(cluster.provider, name)
+        if cluster_provider.declaration.owns_servers:
+            app_privileges.upgrade_older_cluster(cluster)
         return cluster
     if provider != EMBEDDED.name:
         raise BadInput(f"manager: {manager} can manage only clusters of provider {EMBEDDED.name}, not of {provider}")

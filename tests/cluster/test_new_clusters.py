@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from fix_cluster import MakeCluster
-from fix_new_clusters import check_folds_case_and_sorts_bytes
+from fix_new_clusters import check_folds_case_and_sorts_bytes, check_url_creates_tables
 
 import labkit
 from labkit.clusters.providers.embedded import creation
@@ -46,3 +46,11 @@ def test_prefix_search_uses_the_built_in_index_and_a_plain_one(make_cluster: Mak
         assert "Index Cond: ((second_name ~>=~ 'Смир'" in explain_search()
         connection.execute("DROP INDEX users_names; CREATE INDEX plain ON users (second_name, first_name)")
         assert "Index Cond: ((second_name >= 'Смир'" in explain_search()
+
+
+def test_up_grants_create_in_a_cluster_of_an_earlier_release(make_cluster: MakeCluster) -> None:
+    primary = make_cluster(replicas=0).primary()
+    primary.sql(
+        "REVOKE CREATE, TEMP ON DATABASE labkit FROM labkit_app; REVOKE CREATE ON SCHEMA public FROM labkit_app"
+    )
+    check_url_creates_tables(labkit.up("own", replicas=0).primary())

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from fix_cluster import insert, paused, rows, taken_port
+from fix_new_clusters import check_folds_case_and_sorts_bytes, check_url_creates_tables
 
 from labkit._internal import paths
 from labkit.clusters.capabilities import Killable, SupportsReplicaRebuild, SupportsUsageMetrics
@@ -32,6 +33,15 @@ def test_up_starts_one_primary_and_streaming_replicas(each_cluster: Cluster) -> 
     with each_cluster.primary().connect() as connection:
         slots = connection.execute("SELECT slot_name, active FROM pg_replication_slots ORDER BY 1").fetchall()
     assert slots == [("pg2", True), ("pg3", True)]
+
+
+def test_every_node_folds_case_and_sorts_bytes(each_cluster: Cluster) -> None:
+    for node in each_cluster.nodes:
+        check_folds_case_and_sorts_bytes(node)
+
+
+def test_url_creates_tables(each_cluster: Cluster) -> None:
+    check_url_creates_tables(each_cluster.primary())
 
 
 def test_committed_rows_reach_every_read_only_replica(each_cluster: Cluster) -> None:

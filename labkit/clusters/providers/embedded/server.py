@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import re
-import shutil
 import signal
 import subprocess
 import time
@@ -23,7 +22,7 @@ from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.providers import config_files
 from labkit.clusters.providers.embedded import cpu_quota, low_level_backup, resource_usage
 from labkit.clusters.providers.embedded.state import NodeState
-from labkit.clusters.system import conf_files, processes, shared_memory
+from labkit.clusters.system import conf_files, edited_files, processes, server_account_files, shared_memory
 from labkit.clusters.system.binaries import has_program
 from labkit.clusters.system.local_ports import HOST, check_port_free
 from labkit.clusters.system.processes import signal_simultaneously
@@ -59,6 +58,7 @@ class EmbeddedServer:
 
     can_change_port = True
     """Whether `labkit up` may move the server to another port. False if an HA manager has stored the port."""
+    _manager_hba_rules = ""
 
     def __init__(
         self, state: NodeState, binaries: Path, account: ServerAccount, settings: Mapping[str, str], cluster: str = ""
@@ -134,13 +134,16 @@ class EmbeddedServer:
     def write_settings(self) -> None:
         """Install configs/postgresql/ and the experiment's settings in the node's folder, and validate them.
 
-        Raises ClusterError with the server's own message if it would reject them.
+        The user's edits of the installed files are kept. Raises ClusterError with the server's own message if it would
+        reject them.
         """
         role, extra_hba = "primary" if self.starts_as_primary else "replica", self.state.folder / _EXTRA_HBA_FILE
         extra_rules = extra_hba.read_text(encoding="utf-8") if extra_hba.exists() else ""
         postgresql_conf, pg_hba_conf = config_files.render_postgresql_conf(role), config_files.render_pg_hba_conf(role)
-        self._write_config_file("postgresql.conf", postgresql_conf)
-        self._write_config_file("pg_hba.conf", pg_hba_conf + extra_rules)
+        pg_hba_conf += extra_rules + self._manager_hba_rules
+        for name, text in (("postgresql.conf", postgresql_conf), ("pg_hba.conf", pg_hba_conf)):
+            edited_files.install_keeping_edits(self.state.folder / name, text.encode())
+            self._restrict_to_server_account(self.state.folder / name)
         self.write_experiment_settings()
         # Validate with `postgres -C`, which reads the whole configuration, prints one value and exits.
         command = [*self._command(), "-C", "max_connections"]
@@ -150,11 +153,9 @@ class EmbeddedServer:
 
     def write_experiment_settings(self) -> None:
         """Write `settings` to the node's experiment.conf, without validating them."""
-        self._write_config_file(config_files.EXPERIMENT_FILE, conf_files.render_settings(self.settings))
-
-    def _write_config_file(self, name: str, text: str) -> None:
-        (self.state.folder / name).write_text(text, encoding="utf-8")
-        self._restrict_to_server_account(self.state.folder / name)
+        file = self.state.folder / config_files.EXPERIMENT_FILE
+        file.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
+        self._restrict_to_server_account(file)
 
     def add_hba_lines(self, lines: str) -> None:
         """Add permanent lines to pg_hba.conf, effective at the next reload. Can fail like `write_settings`."""
@@ -390,8 +391,7 @@ class EmbeddedServer:
             raise ClusterError("the server is running", node=self.state.name, remedy=remedy)
         # A killed labkit process may have left a program, such as pg_basebackup, running in the node's folder.
         processes.kill_processes_in_folder(self.state.folder)
-        if self.state.data_directory.exists():
-            shutil.rmtree(self.state.data_directory)
+        server_account_files.delete_data_directory(self.state.data_directory, self.account)
 
     # --- SupportsFileDamage ---------------------------------------------------------------------------------------
 

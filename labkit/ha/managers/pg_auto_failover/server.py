@@ -130,6 +130,8 @@ class PgAutoctlKeeper:
 class KeeperManagedServer(EmbeddedServer):
     """A server that pg_autoctl starts, keeps running, and stops."""
 
+    _manager_hba_rules = _HBA_RULES
+
     def __init__(self, keeper: PgAutoctlKeeper, settings: Mapping[str, str]) -> None:
         super().__init__(keeper.state, keeper.binaries, keeper.user, settings)
         self.keeper = keeper
@@ -187,13 +189,11 @@ class KeeperManagedServer(EmbeddedServer):
         """Write labkit's settings, pg_auto_failover's pg_hba.conf rules, and the server.conf that refers to both."""
         super().write_settings()
         folder = self.state.folder
-        hba_file = folder / "pg_hba.conf"
-        hba_file.write_text(hba_file.read_text(encoding="utf-8") + _HBA_RULES, encoding="utf-8")
         settings = {
             # Keep pg_autoctl from preloading pg_stat_statements, which is not loaded under the other HA managers.
             "shared_preload_libraries": "",
             "include": folder / "postgresql.conf",
-            "hba_file": hba_file,
+            "hba_file": folder / "pg_hba.conf",
             "cluster_name": self.state.name,
             # After a crash pg_autoctl starts the server without TCP, and connects through this socket.
             "unix_socket_directories": folder,
