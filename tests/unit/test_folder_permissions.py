@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
+import labkit
 from labkit._internal import paths
 from labkit.cli import doctor
+from labkit.errors import ProviderUnavailable
 
 
 def ignore_chmod(path: Path, _mode: int) -> None:
@@ -27,3 +29,12 @@ def test_doctor_tries_chmod_and_leaves_nothing_behind(tmp_path, monkeypatch, chm
         check = doctor._run_check(doctor._check_permissions)
     assert (check.name, check.status) == ("permissions", status)
     assert not any(tmp_path.iterdir())
+
+
+def test_up_reports_the_same_cause_as_doctor_before_it_creates_a_cluster(tmp_path, monkeypatch):
+    monkeypatch.setattr(Path, "chmod", ignore_chmod)
+    with paths.override_data_folder(tmp_path):
+        with pytest.raises(ProviderUnavailable) as refusal:
+            labkit.up("refused", replicas=0)
+        assert refusal.value.reason == doctor._run_check(doctor._check_permissions).found
+        assert not (paths.clusters_folder() / "refused").exists()

@@ -17,7 +17,7 @@ from labkit._internal import interrupts, paths
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import sql
+from labkit.clusters import private_folders, sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
@@ -65,6 +65,7 @@ class EmbeddedProvider:
         In an existing cluster, the servers that were running keep running.
         """
         startup_checks.check_spec(spec)
+        private_folders.check_permissions_can_be_set(paths.clusters_folder())
         with startup_checks.guard_startup(paths.clusters_folder(), spec.name, self.lock_deadline_s):
             recorded = state.read_cluster_state(paths.clusters_folder(), spec.name)
             if recorded is not None and recorded.phase == "creating":
