@@ -107,7 +107,10 @@ def _reserve_ports(count: int) -> Iterator[range]:
     for first in random.SystemRandom().sample(starts, len(starts)):
         with contextlib.ExitStack() as sockets:
             ports = range(first, first + count)
-            if all(_try_bind_port(sockets.enter_context(socket.socket()), port) for port in ports):
+            if all(
+                local_ports.claim_port(port, sockets) and _try_bind_port(sockets.enter_context(socket.socket()), port)
+                for port in ports
+            ):
                 if sys.platform != "linux":
                     sockets.close()
                 yield ports
