@@ -81,6 +81,7 @@ def reserve_existing_cluster(name: str, provider_name: str) -> Iterator[Cluster]
 @click.option("--replicas", type=int, help="Number of replicas.  [default: the current number, at least 2]")
 @click.option("--base-port", default=0, show_default=True, help="Port of the first node; 0 picks free ports.")
 @click.option("--set", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a PostgreSQL setting on every node.")
+@click.option("--clear-settings", is_flag=True, help="Remove the settings of an earlier --set.")
 @click.option(
     "--manager",
     type=click.Choice([name for name in get_args(names.Manager) if name != "external"]),
@@ -96,6 +97,7 @@ def up_command(
     replicas: int | None,
     base_port: int,
     pairs: tuple[str, ...],
+    clear_settings: bool,
     manager: names.Manager | None,
     preset: str | None,
     timings: tuple[str, ...],
@@ -104,6 +106,8 @@ def up_command(
     as_json: bool,
 ) -> None:
     """Start a cluster. If it is already running, start or add any missing nodes.
+
+    An existing cluster keeps its settings. --set replaces all of them, and --clear-settings removes them.
 
     A cluster with an HA manager, such as Patroni, is started by that manager, with its previous timeouts.
 
@@ -127,7 +131,7 @@ def up_command(
         replicas,
         provider=provider_name,
         base_port=base_port,
-        settings=parse_assignments(pairs) or None,
+        settings=parse_assignments(pairs) if pairs or clear_settings else None,
         manager=manager,
         preset=preset,
         timings=manager_status.parse_timing_options(parse_assignments(timings)) or None,
