@@ -24,6 +24,7 @@ from labkit.experiments.imported.k6 import is_json_log
 from labkit.loadgen.workloads import SERVICE_ENDPOINTS
 from labkit.results import k6_summary, run_labels
 from labkit.results.checkers import completeness
+from labkit.results.schema import GeneratorSummary
 from labkit.results.store import open_run
 
 _SUMMARY_OPTIONS = ("workload", "run_names")
@@ -133,7 +134,7 @@ def _reject_inapplicable_options(is_inapplicable: Callable[[str], bool], reason:
         raise BadInput(problems)
 
 
-def _read_k6_summary(file: Path) -> k6_summary.GeneratorSummary:
+def _read_k6_summary(file: Path) -> GeneratorSummary:
     """Read a k6 summary. Raises BadInput, which names the tool if another load generator wrote the file."""
     try:
         return k6_summary.read_k6_summary(file)
