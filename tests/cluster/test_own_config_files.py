@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import psycopg
 import pytest
-from fix_cluster import from_scratch
+from fix_cluster import MakeCluster, from_scratch
 
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import config_files
-from labkit.errors import ClusterError, WaitTimeout
+from labkit.errors import ClusterError
 
 TUTORIAL_CONF = """data_directory = '/nonexistent/16/main'\t\t# каталог данных
 hba_file = '/nonexistent/pg_hba.conf'
@@ -62,17 +63,18 @@ def test_tutorial_files_work_however_they_are_saved(configs: Path, make_each: Ca
     ("name", "text", "cause"),
     [
         ("postgresql.conf", "fsync = off\nwork_mem = 4 MB\n", "postgresql.conf line 2"),
+        ("postgresql.conf", "work_mem = 4mb\n", "work_mem.*4mb"),
         ("pg_hba.conf", "# mine\nhost all all 127.0.0.1/32 trusted\n", 'line 2 of pg_hba.conf: .*"trusted"'),
     ],
-    ids=["postgresql.conf", "pg_hba.conf"],
+    ids=["syntax", "value", "pg_hba.conf"],
 )
-def test_syntax_error_is_reported_with_its_line(
-    configs: Path, make_each: Callable[..., Cluster], name: str, text: str, cause: str
+def test_error_in_a_file_is_reported_with_its_cause(
+    configs: Path, make_cluster: MakeCluster, name: str, text: str, cause: str
 ) -> None:
     (configs / "primary" / name).write_text(text, "utf-8")
-    with pytest.raises(ClusterError, match=cause) as refused:
-        make_each(replicas=1)
-    assert not isinstance(refused.value, WaitTimeout)
+    with pytest.raises(ClusterError) as refused:
+        make_cluster(replicas=1)
+    assert re.search(cause, refused.value.reason)
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,7 @@ _SETTING_LINE = re.compile(r"\s*([\w.]+)(?:\s*=\s*|\s+)(?:'((?:[^'\\]|\\.|'')*)'
 _FALSE = re.compile(r"off?|f(a(l(se?)?)?)?|no?|0", re.IGNORECASE)
 _CONFIGURATION_ERROR = re.compile(
     r"FATAL: +(.*(?:wal_level|max_\w+|parameter|configuration file|could not (?:load|access file|map anonymous)).*)"
+    r"(?:\n.*DETAIL: +(.*))?"
 )
 _LINE_ERROR = re.compile(
     r"LOG: +(.*)\n(?:.*(?:DETAIL|HINT): .*\n)*.*CONTEXT: +line (\d+) of configuration file .*pg_hba"
@@ -128,15 +129,16 @@ def _find_problems(role: str, settings: Mapping[str, str], replicas: int) -> dic
 def explain_startup_error(error: ClusterError) -> bool:
     """If the log in `error` blames the configuration, add the cause to the error and return True."""
     log = error.log_tail.rpartition("database system is ready to accept")[2]  # skip the errors of an earlier start
-    fatal = _CONFIGURATION_ERROR.findall(log)
+    fatal = list(_CONFIGURATION_ERROR.finditer(log))
     if not fatal:
         return False
-    cause = fatal[-1]
-    if "pg_hba.conf" in cause and (lines := _LINE_ERROR.findall(log)):
+    cause, preceding = ": ".join(filter(None, fatal[-1].groups())).removesuffix("."), log[: fatal[-1].start()]
+    # For an error in a file, the FATAL message names only the file. The LOG message before it has the cause.
+    if "pg_hba.conf" in cause and (lines := _LINE_ERROR.findall(preceding)):
         message, number = lines[-1]
         cause = f"line {int(number) - len(_read_labkit_rules())} of pg_hba.conf: {message}"
-    elif "contains errors" in cause and (details := re.findall(r"LOG: +(.*(?:parameter|syntax error|open).*)", log)):
-        cause = details[-1]
+    elif "contains errors" in cause and (messages := re.findall(r"LOG: +(.*)", preceding)):
+        cause = messages[-1]
     # Name the file as the user knows it: the server reads a copy.
     cause = re.sub(r'"[^"]*/(postgresql\.conf)"', r"\1", cause)
     error.reason = f"the server cannot start with its configuration: {cause}"
