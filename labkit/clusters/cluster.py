@@ -309,9 +309,12 @@ class Cluster(deprecation.LegacyAttributeSupport):
         """
         paused = {}
         for node in self.nodes if nodes is None else nodes:
-            with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
-                if sql.read_role(connection) == "replica" and sql.is_replay_paused(connection):
-                    paused[node.name] = self._explain_replay_pause(node, connection)
+            with contextlib.suppress(ClusterError):
+                if node.is_frozen():
+                    continue
+                with node.session(connect_timeout=2) as connection:
+                    if sql.read_role(connection) == "replica" and sql.is_replay_paused(connection):
+                        paused[node.name] = self._explain_replay_pause(node, connection)
         return paused
 
     def _explain_replay_pause(self, node: Node, connection: Connection) -> ClusterError:

@@ -54,7 +54,7 @@ def read_apply_delay_s(connection: sql.Connection) -> float:
 
 
 def describe_apply_delay(delay_s: float) -> str:
-    return f"the replica replays changes {delay_s:,.0f} s late (recovery_min_apply_delay)"
+    return f"the replica replays changes {delay_s:,.10g} s late (recovery_min_apply_delay)"
 
 
 def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float) -> bool:

@@ -14,7 +14,7 @@ from labkit._internal.sync_replication_setting import REMOTE_LEVELS, SyncReplica
 from labkit.clusters import server_log, sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
-from labkit.errors import WaitTimeout
+from labkit.errors import ClusterError, WaitTimeout
 
 _SHORT_STATEMENT_S = 1.0
 SYNC_STANDBY_LOG_LINE = re.compile(
@@ -55,7 +55,11 @@ def apply_sync_setting(
     def configure_node(node: Node, setting: SyncReplicationSetting) -> None:
         node.configure(build_node_settings(setting, [name for name in standby_order if name != node.name]))
 
-    with primary.session() as connection, restore_sync_settings_on_timeout(running) as previous:
+    with (
+        primary.session() as connection,
+        restore_sync_settings_on_timeout(running) as previous,
+        _restore_primary_on_abort(primary, replicas),
+    ):
         states_before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
         flushed_lsn = sql.read_wal_position(connection).flushed or 0
         # The order of the changes matters. A failover cannot query a dead primary, so it reads
@@ -176,6 +180,29 @@ def wait_until_enforced(
 def _is_sync_candidate(row: Mapping[str, object]) -> bool:
     """Return whether the replica in a pg_stat_replication row is in synchronous_standby_names and has a flush LSN."""
     return bool(row["sync_priority"] and row["flush_lsn"])
+
+
+@contextlib.contextmanager
+def _restore_primary_on_abort(primary: Node, replicas: Sequence[Node]) -> Iterator[None]:
+    """Restore the previous synchronous replication settings if the block is interrupted, or a node rejects a change.
+
+    A replica must never require more replicas than the primary enforces. So the replicas are restored first, and one
+    whose number has been lowered keeps the lower number.
+    """
+    before = {node: node.settings(_SETTINGS) for node in [*replicas, primary]}
+    try:
+        yield
+    except WaitTimeout:
+        raise
+    except (ClusterError, KeyboardInterrupt) as error:
+        with contextlib.suppress(ClusterError):
+            for node, settings in before.items():
+                current = node.settings(_SETTINGS)
+                is_raise = _parse_settings(settings).guaranteed_replicas > _parse_settings(current).guaranteed_replicas
+                if current != settings and (node is primary or not is_raise):
+                    node.configure(settings)
+            error.add_note("The primary has its previous synchronous replication settings.")
+        raise
 
 
 @contextlib.contextmanager

@@ -146,7 +146,7 @@ def start_measurement(
 def _record_replay_pauses(run: Run, cluster: Cluster, serving: Mapping[Arm, ServingNodes]) -> None:
     """Record and log each newly found replica that serves the load while its WAL replay is paused."""
     nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
-    unchecked = [node for name, node in nodes.items() if name not in run.record.replay_pauses and not node.is_frozen()]
+    unchecked = [node for name, node in nodes.items() if name not in run.record.replay_pauses]
     for name, cause in cluster.find_paused_replicas(unchecked).items():
         run.update(replay_pauses=run.record.replay_pauses | {name: cause.reason})
         log.warning("%s: reads may be stale. %s", run.id, cause)

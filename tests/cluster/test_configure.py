@@ -10,7 +10,7 @@ from fix_cluster import MakeCluster
 from psycopg.conninfo import conninfo_to_dict
 
 import labkit
-from labkit.clusters import sql
+from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
@@ -81,6 +81,22 @@ def test_python_values_interrupts_and_overriding_files(
     with pytest.raises(ClusterError, match="wrok_mem"):
         node.configure({"work_mem": "5MB"})
     assert read_state(node) == before
+
+
+def test_interrupted_synchronous_restores_the_settings(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(replicas=1)
+    names = ["synchronous_standby_names", "synchronous_commit"]
+    before = [node.settings(names) for node in cluster.nodes]
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(sync_replication, "wait_until_enforced", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        cluster.synchronous("ANY", 1)
+    wait_until(lambda: [node.settings(names) for node in cluster.nodes] == before, 20, "the earlier settings")
 
 
 def test_replay_paused_by_configure_is_reported_with_its_cause(make_cluster: MakeCluster) -> None:
