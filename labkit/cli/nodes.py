@@ -54,10 +54,7 @@ def rebuild_replicas_command(node: str | None, name: str, provider_name: str) ->
             rejoining.check_can_rebuild(target, primary)
             if (discarded := rejoining.count_discarded_commits(cluster, target, primary)) != 0:
                 confirm_discarding_commits(target, primary, discarded)
-            with (
-                rejoining.restore_sync_replication_on_exit(cluster, target, primary),
-                rejoining.keep_own_configuration(cluster, target, primary),
-            ):
+            with rejoining.restore_sync_replication_on_exit(cluster, target, primary):
                 rebuilder.rebuild_replica(name, replica_name)
             click.echo(f"{replica_name} is a new replica of {primary.name}")
 

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from fix_cli import on_own
@@ -15,7 +16,7 @@ from fix_cluster import MakeCluster, insert, rows
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.errors import ClusterError
-from labkit.ha.failover import rejoining
+from labkit.ha.failover import own_configuration, rejoining
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 EDITS = {
@@ -62,7 +63,11 @@ def test_rewind_interrupted_rejoin_and_rebuild_keep_the_nodes_configuration(
         patch.setattr(rejoining, "_rewind", interrupt)
         with pytest.raises(KeyboardInterrupt):
             rejoining.rejoin(cluster, old, new)
-    assert rejoining.rejoin(cluster, old, new) == "pg_basebackup"
+    with monkeypatch.context() as patch:
+        patch.setattr(own_configuration, "restore_files", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            rejoining.rejoin(cluster, old, new)
+    cluster.rejoin(old)
     check_configuration()
 
     assert on_own("replicas", "rebuild", "pg1").exit_code == 0

@@ -23,6 +23,8 @@ _AT_LEAST_AS_ON_PRIMARY = re.compile(
 
 def read_files(node: Node) -> dict[str, str]:
     """Return pg_ident.conf and the node's ALTER SYSTEM settings by file name, leaving out a file that is unreadable."""
+    if not isinstance(node.control, SupportsOfflineFileAccess):
+        return {}
     found = {}
     for name in (_AUTO_CONF, _IDENT_CONF):
         with contextlib.suppress(ClusterError, UnicodeDecodeError):
@@ -31,7 +33,7 @@ def read_files(node: Node) -> dict[str, str]:
     return found
 
 
-def restore_files(node: Node, primary: Node, saved: Mapping[str, str], deadline_s: float) -> None:
+def restore_files(node: Node, primary: Node, saved: Mapping[str, str], deadline_s: float = 120.0) -> None:
     """Give a running replica the files that `read_files` saved, and restart it if they differ from its current ones.
 
     The saved settings override those copied from `primary`, except that a limit such as max_connections is never lower

@@ -280,29 +280,19 @@ def _can_acknowledge_commits(replica: Node, wanted: SyncReplicationSetting, new:
 def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> Iterator[None]:
     """Wrap code that makes `old` a replica. On exit, restore the synchronous replication that a failover lowered.
 
-    Raises ClusterError, WaitTimeout.
+    The node also gets back its own configuration, if a base backup replaced it. Raises ClusterError, WaitTimeout.
     """
     previous_setting = read_sync_setting_before_failover(cluster, old, new)
     progress = progress_journal.read_rejoin_state(cluster, old.name)
-    progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replication=previous_setting, begun=True))
+    own_files = _read_own_files(old, progress)
+    progress = replace(progress, replication=previous_setting, begun=True, own_files=own_files)
+    progress_journal.write_rejoin_state(cluster, old.name, progress)
     with new.session() as connection:
         flushed_lsn = sql.flush_wal(connection)
     yield
+    own_configuration.restore_files(old, new, own_files)
     restore_sync_replication(cluster, new, previous_setting, flushed_lsn, old)
     progress_journal.remove_rejoin_state(cluster, old.name)
-
-
-@contextlib.contextmanager
-def keep_own_configuration(cluster: Cluster, old: Node, new: Node, deadline_s: float = 120.0) -> Iterator[None]:
-    """Wrap code that rebuilds `old` from `new`. On exit, restore the node's own configuration files.
-
-    Use it inside `restore_sync_replication_on_exit`, which deletes the journal. Raises ClusterError, WaitTimeout.
-    """
-    progress = progress_journal.read_rejoin_state(cluster, old.name)
-    own_files = _read_own_files(old, progress)
-    progress_journal.write_rejoin_state(cluster, old.name, replace(progress, own_files=own_files))
-    yield
-    own_configuration.restore_files(old, new, own_files, deadline_s)
 
 
 def _read_own_files(old: Node, progress: progress_journal.RejoinState) -> dict[str, str]:
