@@ -281,6 +281,7 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
                 if PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
                     primaries = split_brain.find_competing_primaries(cluster)
             problems.append(split_brain.build_split_brain_error(cluster, primaries) if primaries else error)
+        problems += cluster.find_paused_replicas().values()
     if (run := find_killed_run_of_cluster(cluster.provider, cluster.name)) and _has_running_node(cluster):
         remedies = [cluster.make_remedy("down", "stops them"), cluster.make_remedy("up", "keeps them")]
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))

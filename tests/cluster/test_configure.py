@@ -10,6 +10,7 @@ from fix_cluster import MakeCluster
 from psycopg.conninfo import conninfo_to_dict
 
 import labkit
+from labkit.cli.clusters import read_cluster_status
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -110,7 +111,7 @@ def test_replay_paused_by_configure_is_reported_with_its_cause(make_cluster: Mak
     with pytest.raises(WaitTimeout, match=cause):
         cluster.wait_for_catchup(3600)
     assert replica.sql("SELECT pg_get_wal_replay_pause_state()").iloc[0, 0] == "paused"
-    assert cause in cluster.find_paused_replicas()["pg2"].reason
+    assert cause in read_cluster_status(cluster)["problem"]
     run = labkit.load_test(cluster, "SELECT 1", on="replicas", vus=1, duration_s=0.5, warmup_s=0)
     assert any(cause in warning for warning in run.warnings)
 

@@ -16,6 +16,7 @@ from labkit.clusters import sql
 from labkit.clusters.node import Node, find_upstream
 from labkit.clusters.providers import config_files, provider_metadata
 from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.reconfiguration import PER_NODE_SETTINGS
 from labkit.clusters.system import local_ports
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
@@ -23,16 +24,6 @@ if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
 DISK_BYTES_PER_NODE = 200 * MIB
 """Disk space for a new node: 40 MB of catalogs, and up to ten WAL segments before a checkpoint recycles them."""
-PER_NODE_SETTINGS = (
-    "port",
-    "listen_addresses",
-    "unix_socket_directories",
-    "cluster_name",
-    "config_file",
-    "hba_file",
-    "data_directory",
-)
-"""Settings that labkit passes on each node's command line; an experiment cannot set them."""
 
 CONNECTION_OPTIONS = {"sslmode": "disable", "gssencmode": "disable"}
 """libpq options that turn encryption off. Local traffic needs none, and negotiating it costs two round trips."""

@@ -14,6 +14,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
 from labkit.clusters.node import Node, User
+from labkit.clusters.reconfiguration import SettingValue
 from labkit.errors import ClusterError
 
 _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
@@ -89,7 +90,7 @@ class AttachedNode(Node):
         """Raise ClusterError: labkit does not reload an attached server."""
         refuse_operation(self.name, "reloaded")
 
-    def configure(self, settings: Mapping[str, str | float | None], *, restart: bool = False) -> None:  # noqa: ARG002
+    def configure(self, settings: Mapping[str, SettingValue], *, restart: bool = False) -> None:  # noqa: ARG002
         """Raise ClusterError: labkit does not configure an attached server."""
         refuse_operation(self.name, f"configured ({', '.join(settings)})")
 
