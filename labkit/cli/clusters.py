@@ -261,6 +261,7 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
     """Return a cluster's current status as JSON values. Values of an unresponsive node are None."""
     lags: dict[str, ReplicaLag] = {}
     problems: list[LabkitError] = []
+    paused: dict[str, ClusterError] = {}
     slots: list[sql.InactiveSlot] = []
     primaries: list[split_brain.CompetingPrimary] = []
     interrupted_failover = progress_journal.describe_unfinished_operation(cluster)
@@ -281,16 +282,20 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
                 if PROVIDER_DECLARATIONS[cluster.provider].owns_servers:
                     primaries = split_brain.find_competing_primaries(cluster)
             problems.append(split_brain.build_split_brain_error(cluster, primaries) if primaries else error)
-        problems += cluster.find_paused_replicas().values()
+        paused = cluster.find_paused_replicas()
+        problems += paused.values()
     if (run := find_killed_run_of_cluster(cluster.provider, cluster.name)) and _has_running_node(cluster):
         remedies = [cluster.make_remedy("down", "stops them"), cluster.make_remedy("up", "keeps them")]
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))
     if interrupted_failover:
         problems.append(interrupted_failover)
     if problems and (task := read_current_exercise(cluster)):
-        problems = [_build_exercise_notice(cluster, task)]
+        problems, paused = [_build_exercise_notice(cluster, task)], {}
     refused = cluster.refused_logins if isinstance(cluster, AttachedCluster) else ()
-    nodes = [_describe_node(node, lags.get(node.name), login_refused=node.name in refused) for node in cluster.nodes]
+    nodes = [
+        _describe_node(node, lags.get(node.name), login_refused=node.name in refused, replay_paused=node.name in paused)
+        for node in cluster.nodes
+    ]
     manager = None
     if isinstance(cluster, ManagedCluster):
         roles = {node["name"]: node["role"] for node in nodes}
@@ -339,7 +344,7 @@ def _build_exercise_notice(cluster: Cluster, task: str) -> ClusterError:
     return ClusterError(f"the exercise {task}, stopped", remedy=build_start_exercise_remedy(task, cluster.name))
 
 
-def _describe_node(node: Node, lag: ReplicaLag | None, *, login_refused: bool) -> dict[str, Any]:
+def _describe_node(node: Node, lag: ReplicaLag | None, *, login_refused: bool, replay_paused: bool) -> dict[str, Any]:
     running = login_refused or node.control.running()
     role = lsn = None
     if running and not login_refused:
@@ -360,6 +365,7 @@ def _describe_node(node: Node, lag: ReplicaLag | None, *, login_refused: bool) -
         "lag_bytes": lag.lag_bytes if lag else None,
         "lag_s": lag.lag_s if lag else None,
         "replication": lag.state if lag else None,
+        "replay_paused": replay_paused,
         "sync_state": lag.sync_state if lag else None,
         **node.control.describe_location(),
     }
@@ -414,6 +420,8 @@ def _format_node_table(nodes: Sequence[dict[str, Any]], manager_states: Mapping[
         lag_bytes = "-" if node["lag_bytes"] is None else f"{node['lag_bytes']:,}"
         lag_s = "-" if node["lag_s"] is None else f"{node['lag_s']:.3f}"
         replication = " ".join(word for word in (node["replication"], node["sync_state"]) if word) or "-"
+        if node["replay_paused"]:
+            replication += ", replay paused"
         yield (
             f"  {node['name']:<5} {role:<{width}} {node['port']:>5} {node.get('pid') or '-':>8}  "
             f"{node['lsn'] or '-':<12} {lag_bytes:>10} {lag_s:>8}  {replication:<12}  "

@@ -337,25 +337,26 @@ class Cluster(deprecation.LegacyAttributeSupport):
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Wait until the replicas have replayed all commits so far. Skip replicas that are down or partitioned.
 
-        Raises WaitTimeout, after only 2 s if a replica's replay is paused or is delayed beyond the deadline. Raises
-        ClusterError if the primary is partitioned.
+        If a replica's replay is paused or delayed, the cause is logged after 2 s. Raises WaitTimeout; ClusterError if
+        the primary is partitioned.
         """
-        self._wait_for_replicas(deadline_s, skip=())
+        self._wait_for_replicas(deadline_s, skip=(), fail_early=False)
 
     @connection_reuse.reuse_connections()
     def wait_for_undelayed_replicas(self, deadline_s: float = 60.0, required: Collection[str] = ()) -> None:
         """Wait as `wait_for_catchup` does, but skip `find_paused_or_delayed_replicas`, with a warning for each.
 
-        The replicas named in `required` are never skipped.
+        The replicas named in `required` are never skipped. If one of them is paused, or delayed beyond the deadline,
+        WaitTimeout is raised after 2 s.
         """
         skipped = {
             name: cause for name, cause in self.find_paused_or_delayed_replicas().items() if name not in required
         }
         for cause in skipped.values():
             log.warning("not waiting for a replica, which may lack the new data. %s", cause)
-        self._wait_for_replicas(deadline_s, skipped)
+        self._wait_for_replicas(deadline_s, skipped, fail_early=True)
 
-    def _wait_for_replicas(self, deadline_s: float, skip: Collection[str]) -> None:
+    def _wait_for_replicas(self, deadline_s: float, skip: Collection[str], *, fail_early: bool) -> None:
         self.check_not_partitioned(primary := self.primary(), "no replica catches up")
         with primary.session() as connection:
             target = sql.flush_wal(connection)
@@ -364,38 +365,43 @@ class Cluster(deprecation.LegacyAttributeSupport):
         for node in [node for node in self.replicas() if node.name not in skipped]:
             with node.session() as connection:
                 self._check_catches_up(node, connection, target, deadline_s)
-                self._wait_for_replay(node, connection, target, max(0.0, deadline - time.monotonic()))
+                left_s = max(0.0, deadline - time.monotonic())
+                self._wait_for_replay(node, connection, target, left_s, fail_early=fail_early)
 
-    def _wait_for_replay(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
-        """Wait until a replica has replayed up to LSN `target`. Raises WaitTimeout, early if the wait is hopeless."""
+    def _wait_for_replay(
+        self, node: Node, connection: Connection, target: int, deadline_s: float, *, fail_early: bool
+    ) -> None:
+        """Wait until a replica has replayed up to LSN `target`. Raises WaitTimeout."""
         awaited = f"replay up to {format_lsn(target)}"
-        diagnose_at = time.monotonic() + min(stall_diagnosis.GRACE_PERIOD_S, deadline_s)
-        is_delay_logged = False
+        diagnose_at = time.monotonic() + stall_diagnosis.GRACE_PERIOD_S
+        cause: ClusterError | None = None
 
         def has_caught_up() -> bool:
-            nonlocal is_delay_logged
+            nonlocal cause
             if (sql.read_wal_position(connection).replayed or 0) >= target:
                 return True
-            if time.monotonic() < diagnose_at:
+            if cause or time.monotonic() < diagnose_at:
                 return False
-            if sql.is_replay_paused(connection):
+            is_paused, delay_s = sql.is_replay_paused(connection), stall_diagnosis.read_apply_delay_s(connection)
+            if is_paused:
                 cause = self._explain_replay_pause(node, connection)
+            elif delay_s > stall_diagnosis.MAX_AWAITED_DELAY_S:
+                cause = ClusterError(stall_diagnosis.describe_apply_delay(delay_s), node=node.name)
             else:
-                delay_s = stall_diagnosis.read_apply_delay_s(connection)
-                cause = ClusterError(stall_diagnosis.describe_apply_delay(delay_s))
-                if delay_s <= deadline_s:
-                    if delay_s > stall_diagnosis.MAX_AWAITED_DELAY_S and not is_delay_logged:
-                        log.warning("waiting for %s: %s", node.name, cause.reason)
-                        is_delay_logged = True
-                    return False
-            reason = f"gave up waiting for {awaited}: {cause.reason}"
-            raise WaitTimeout(reason, node=node.name, remedy=cause.remedies, log_tail=node.control.log_tail())
+                return False
+            if fail_early and (is_paused or delay_s > deadline_s):
+                raise WaitTimeout(
+                    f"gave up waiting for {awaited}: {cause.reason}", node=node.name, remedy=cause.remedies
+                )
+            log.warning("waiting up to %.0f s for %s", deadline_s, cause)
+            return False
 
         try:
             wait_until(has_caught_up, deadline_s, awaited, node)
         except WaitTimeout as error:
-            if reason := stall_diagnosis.explain_replica_lag(connection, target, 0.0):
-                error.reason += "" if reason in error.reason else f": {reason}"
+            reason = cause.reason if cause else stall_diagnosis.explain_replica_lag(connection, target, 0.0)
+            if reason and reason not in error.reason:
+                error.reason += f": {reason}"
             raise
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:

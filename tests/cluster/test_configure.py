@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from fix_cluster import MakeCluster
@@ -109,9 +110,11 @@ def test_replay_paused_by_configure_is_reported_with_its_cause(make_cluster: Mak
     with pytest.warns(UserWarning, match=f"pg2: .*{cause}"):
         primary.configure(higher, restart=True)
     with pytest.raises(WaitTimeout, match=cause):
-        cluster.wait_for_catchup(3600)
+        cluster.wait_for_undelayed_replicas(3600, required=["pg2"])
     assert replica.sql("SELECT pg_get_wal_replay_pause_state()").iloc[0, 0] == "paused"
-    assert cause in read_cluster_status(cluster)["problem"]
+    status = read_cluster_status(cluster)
+    assert cause in status["problem"]
+    assert [node["replay_paused"] for node in status["nodes"]] == [False, True]
     run = labkit.load_test(cluster, "SELECT 1", on="replicas", vus=1, duration_s=0.5, warmup_s=0)
     assert any(cause in warning for warning in run.warnings)
 
@@ -139,7 +142,14 @@ def test_seed_skips_delayed_and_paused_replicas(own_cluster: Cluster, caplog: py
     labkit.seed(own_cluster, users=100)
     assert paused.sql("SELECT count(*) FROM users").iloc[0, 0] == 100
     with pytest.raises(WaitTimeout, match="recovery_min_apply_delay"):
-        own_cluster.wait_for_catchup(600)
+        own_cluster.wait_for_undelayed_replicas(600, required=["pg2"])
+
+    caplog.clear()
+    with ThreadPoolExecutor() as pool:  # wait_for_catchup keeps waiting, because the user may remove the cause
+        waiting = pool.submit(own_cluster.wait_for_catchup)
+        wait_until(lambda: "recovery_min_apply_delay" in caplog.text, 30, "the cause to be logged")
+        delayed.configure({"recovery_min_apply_delay": None})
+        waiting.result()
 
 
 def test_users_are_accepted_by_role_name_and_unknown_ones_are_refused(cluster: Cluster) -> None:
