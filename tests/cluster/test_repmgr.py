@@ -184,6 +184,14 @@ def survey_replicas(cluster: RepmgrCluster, old: Node, priorities: dict[str, int
 
 
 @pytest.mark.usefixtures("plain")
+def test_failed_change_of_settings_leaves_repmgr_and_replication_running(cluster: RepmgrCluster) -> None:
+    roles = cluster.roles()
+    with pytest.raises(ClusterError, match="wal_level"):
+        MANAGER.up(replace(SPEC, settings={"wal_level": "minimal"}))
+    cluster.wait_healthy()
+    assert cluster.roles() == roles
+
+
 def test_invalid_spec_or_missing_extension_is_rejected_before_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     for wrong, why in (
         (replace(SPEC, timings={"monitor_interval_secs": 0}), "1 or more"),

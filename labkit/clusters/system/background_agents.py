@@ -164,9 +164,12 @@ def find_agents(folder: Path) -> list[BackgroundAgent]:
     return [BackgroundAgent(record.stem, record.parent) for record in sorted(records)]
 
 
-def kill_all_agents(folder: Path) -> None:
-    """Kill all agents of a cluster, pausing them first so that none reacts to another's death. Servers keep running."""
-    agents = find_agents(folder)
+def kill_all_agents(folder: Path, spare: str = "") -> None:
+    """Kill all agents of a cluster, pausing them first so that none reacts to another's death. Servers keep running.
+
+    `spare` names an agent that keeps running too.
+    """
+    agents = [agent for agent in find_agents(folder) if agent.name != spare]
     for agent in agents:
         agent.pause()
     for agent in agents:

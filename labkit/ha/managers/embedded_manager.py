@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from typing import Generic, TypeVar
 
@@ -100,7 +100,14 @@ class EmbeddedManager(ABC, Generic[C]):
                     if managed := self.start_adopted_cluster(existing, stored):
                         manager_record.write(name, stored.with_changes(ready=True))
                         return managed
-            cluster = embedded.up(ClusterSpec(name, spec.replicas, settings=spec.settings))
+            try:
+                cluster = embedded.up(ClusterSpec(name, spec.replicas, settings=spec.settings))
+            except ClusterError:
+                if self.declaration.can_grow and existing is not None and stored is not None and stored.ready:
+                    # A failed change of settings has restarted the servers, but not the manager's processes.
+                    with suppress(ClusterError), _hold_lock(name):
+                        self.adopt(existing, stored)
+                raise
             try:
                 with _hold_lock(name):
                     ready = existing is not None and stored is not None and stored.ready

@@ -28,6 +28,7 @@ from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedd
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
+from labkit.clusters.relays.control import find_relays
 from labkit.clusters.system import (
     background_agents,
     binaries,
@@ -346,6 +347,7 @@ class EmbeddedProvider:
         """Start every node with `settings`, and record them. Raises ClusterError; the old ones then stay in effect."""
         cluster, before = self._build_cluster(recorded, recorded.nodes), recorded.settings
         servers = [get_embedded_server(node) for node in cluster.nodes]
+        relays = find_relays(recorded.servers)  # under an HA manager, the replicas need them to stream again
 
         def write_new() -> None:
             for server in servers:
@@ -362,7 +364,7 @@ class EmbeddedProvider:
             {name for name, _ in before.items() ^ settings.items()},
             write_new=write_new,
             write_old=write_old,
-            stop_servers=lambda: self._stop_servers(recorded),
+            stop_servers=lambda: self._stop_servers(recorded, spare_agent=relays.agent.name if relays else ""),
             deadline_s=READY_DEADLINE_S,
         )
         recorded.settings = settings
@@ -401,9 +403,10 @@ class EmbeddedProvider:
 
     # --- removing -------------------------------------------------------------------------------------------------
 
-    def _stop_servers(self, recorded: ClusterState, mode: StopMode = "fast") -> None:
+    def _stop_servers(self, recorded: ClusterState, mode: StopMode = "fast", spare_agent: str = "") -> None:
         """Stop every server, primaries first: in mode `fast` they send their last WAL before they end."""
-        background_agents.kill_all_agents(recorded.servers)  # an HA manager would restart the servers, or promote one
+        # Kill the agents first: an HA manager would restart the servers, or promote one.
+        background_agents.kill_all_agents(recorded.servers, spare_agent)
         account = server_account.choose_server_account()
         servers = [EmbeddedServer(node, recorded.binaries, account, recorded.settings) for node in recorded.nodes]
         for server in servers:
