@@ -12,6 +12,7 @@ import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.interface import ClusterSpec, Provider
 from labkit.clusters.system import local_ports
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
 from labkit.ha import cluster_for_run
 
@@ -65,6 +66,8 @@ def test_stopped_cluster_survives_bad_settings_and_a_run_reports_the_kept_ones(
     with cluster_for_run.lease_cluster("embedded", spec, "a-run", stays=True, by_hand=False) as leased:
         assert leased.primary().settings(["work_mem"]) == {"work_mem": "5MB"}
     assert "work_mem = 5MB" in "".join(capsys.readouterr())
+    labkit.command(f"up --name {cluster.name} --replicas 0 --clear-settings")
+    wait_until(lambda: leased.primary().settings(["work_mem"]) == {"work_mem": "8MB"}, 30, "the reload")
 
 
 def test_chosen_ports_are_not_chosen_again_before_their_servers_listen(monkeypatch: pytest.MonkeyPatch) -> None:
