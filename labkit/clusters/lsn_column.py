@@ -76,6 +76,9 @@ class LsnArray(ExtensionArray):
             return getattr(pd.arrays.NumpyExtensionArray(self._lsns), name)
         raise AttributeError(name)
 
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
+        return np.array(self._lsns, dtype=dtype or object)  # by default, NumPy would convert the values to text
+
     def __arrow_array__(self, type: object = None) -> Any:
         return pd.array(self._lsns, dtype="string[pyarrow]").__arrow_array__(type)
 

@@ -46,7 +46,7 @@ def query_to_frame(
     text = (query.decode() if isinstance(query, bytes) else query).removeprefix("\N{BYTE ORDER MARK}")
     statements = query_text.split_statements(text)
     if problems := query_text.find_unsupported_statements(statements, node):
-        raise ClusterError("\n  ".join(["nothing was run:", *problems]), node=node)
+        raise ClusterError("nothing was run: " + "\n  ".join(problems), node=node)
 
     query_values.register_loaders(connection)
     connection.add_notice_handler(lambda notice: _print_message(node, _format_notice(notice)))

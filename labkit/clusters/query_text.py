@@ -22,7 +22,6 @@ _NOT_IN_TRANSACTION = re.compile(
             rf"create subscription (?!.*\b(?:create_slot|connect) {_IS_OFF})",
             rf"alter subscription \S+ (?:refresh|set|add|drop) publication\b(?!.*\brefresh {_IS_OFF})",
             r"alter subscription \S+ set \( .*\b(?:failover|two_phase)\b",
-            r"do .*\b(?:commit|rollback)(?:\s+and\s+(?:no\s+)?chain)?\s*;",
         ]
     ),
     re.DOTALL,
@@ -33,6 +32,8 @@ They are recognized in advance. Running the text again after the server's error 
 does not undo, such as creating a replication slot.
 """
 _CREATES_LOGICAL_SLOT = re.compile(r"select .*\bpg_create_logical_replication_slot \(", re.DOTALL)
+_DO_BODY = re.compile(r"do\s+(?:language\s+\w+\s+)?(\$\w*\$)(.*)\1", re.DOTALL | re.IGNORECASE)
+_ENDS_TRANSACTION = re.compile(r"(?:^| )(?:commit|rollback)(?: and(?: no)? chain)?$")
 _CLIENT_COPY = re.compile(r"copy .*\b(from stdin|to stdout)\b", re.DOTALL)
 
 
@@ -99,9 +100,15 @@ def needs_separate_transactions(statements: list[Statement]) -> bool:
     if len(statements) < 2:
         return False
     # A logical slot cannot be created in a transaction that has already written.
-    return any(_NOT_IN_TRANSACTION.match(statement.tokens) for statement in statements) or any(
+    return any(map(_cannot_run_in_transaction, statements)) or any(
         _CREATES_LOGICAL_SLOT.match(statement.tokens) for statement in statements[1:]
     )
+
+
+def _cannot_run_in_transaction(statement: Statement) -> bool:
+    if block := _DO_BODY.match(statement.text):
+        return any(_ENDS_TRANSACTION.search(inner.tokens) for inner in split_statements(block[2]))
+    return _NOT_IN_TRANSACTION.match(statement.tokens) is not None
 
 
 def find_unsupported_statements(statements: list[Statement], node: str) -> list[str]:

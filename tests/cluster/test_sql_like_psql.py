@@ -119,6 +119,7 @@ CHANGES = [
     "ROLLBACK",
     "DELETE FROM pets; SELECT 1 / 0",
     "DELETE FROM pets WHERE name <> 'a; VACUUM'; /* ; VACUUM /* ; */ */ SELECT $x$; VACUUM$x$ AS \"; VACUUM\", 1 / 0",
+    "DELETE FROM pets; DO $$ BEGIN RAISE NOTICE 'no commit;'; -- commit;\nEND $$; SELECT 1 / 0",
     "INSERT INTO pets VALUES (1)",
     "SELECT nmae FROM pets",
     "SELECT 'unclosed; VACUUM \\x",
@@ -226,6 +227,8 @@ def test_lsns_sort_and_subtract_as_in_postgresql(own):
     assert pd.concat([frame[:1], frame[1:]]).lsn.max() == frame.groupby("timeline").lsn.max()[1] == "0/10004000"
     assert (frame.lsn > "0/FFF8000").tolist() == [False, True, False, False]
     assert frame.set_index("lsn").sort_index().node.tolist() == ["pg5", "pg2", "pg3", "pg4"]
+    assert max(frame.lsn[:2].to_numpy()) == max(frame[:2].to_dict("list")["lsn"]) == "0/10004000"
+    assert max(frame[:2].itertuples(), key=lambda row: row.lsn).node == "pg3"
     assert max(frame.lsn.dropna()) - frame.lsn[0] == 0xC000
     assert (frame.lsn.max() - frame.lsn).tolist() == [0xC000, 0, pd.NA, 0x10004000 - 9]
     assert own.primary().sql("SELECT %s::pg_lsn - %s", [frame.lsn[1], frame.lsn[0]]).iloc[0, 0] == 0xC000
