@@ -20,6 +20,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import replay_blockers, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation
+from labkit.clusters.system import conf_files
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
@@ -75,6 +76,7 @@ def configure_node(node: Node, settings: Mapping[str, SettingValue], *, restart:
                 _check_configuration_files(connection)
                 warnings = _check_replica_requirements(node, connection, values, restart=restart)
                 warnings += _warn_about_session_defaults(connection, values)
+                warnings += _warn_about_unknown_standbys(node, connection, values.get("synchronous_standby_names"))
                 if not restart and (pending := sql.list_pending_restart_settings(connection, values)):
                     problem = f"a change of {', '.join(pending)} takes effect only after a restart"
                     warnings.insert(0, f"{node.name}: {problem}; pass restart=True")
@@ -148,7 +150,13 @@ def _explain_why_ineffective(connection: sql.Connection, name: str, value: str |
     if value is None or value == current:
         return None
     if name in PER_NODE_SETTINGS:
-        return f"{name} cannot be set: labkit chooses it for each node"
+        return f"{name} cannot be set: labkit chooses it for each node, so leave it out"
+    if (
+        name == "hot_standby"
+        and value.lower() in ("off", "false", "no", "0")
+        and sql.read_role(connection) == "replica"
+    ):
+        return "hot_standby cannot be off: the replica would accept no connections"
     if source == "command line":
         return f"{name} cannot be set: the server's command line overrides it with {current!r}"
     return None
@@ -174,6 +182,22 @@ def _warn_about_session_defaults(connection: sql.Connection, values: Mapping[str
         f"ALTER {owner} SET {name} overrides the server's value of {name} in the sessions that it applies to"
         for name, owner in connection.execute(_SESSION_DEFAULTS_QUERY, (names,))
     ]
+
+
+def _warn_about_unknown_standbys(node: Node, connection: sql.Connection, standby_names: str | None) -> list[str]:
+    names = {name.lower() for name in list_standby_names(standby_names or "")}
+    if not names:
+        return []
+    known = {other.name for other in node.cluster_nodes} | sql.list_streaming_replicas(connection, 0)
+    if names & {"*", *map(str.lower, known)}:
+        return []
+    problem = f"synchronous commits will wait for {join_with_and(sorted(names))}"
+    return [f"{node.name}: {problem}, but the nodes are called {join_with_and(sorted(known))}"]
+
+
+def list_standby_names(standby_names: str) -> list[str]:
+    """Return the names in a value of synchronous_standby_names, without their quotation marks."""
+    return re.findall(r'[^\s,()"]+', standby_names.rpartition("(")[2])
 
 
 def _check_replica_requirements(
@@ -210,23 +234,34 @@ def _check_replica_requirements(
 
 def _find_settings_below_primary(replica: Node, new_values: Mapping[str, int]) -> dict[str, int]:
     """Return the primary's value of each setting that `new_values` would make too low on `replica`."""
+    if not (primary_values := _read_primary_requirements(replica)):
+        return _select_higher(replay_blockers.read_required_settings(replica.control), new_values)
+    return _select_higher(primary_values, new_values) or _wait_for_lower_pg_control(replica, new_values)
 
-    def select_higher(required: Mapping[str, int]) -> dict[str, int]:
-        return {name: required[name] for name, value in new_values.items() if value < required.get(name, 0)}
 
-    def compare_with_pg_control() -> dict[str, int]:
-        return select_higher(replay_blockers.read_required_settings(replica.control))
+def _select_higher(required: Mapping[str, int], values: Mapping[str, int]) -> dict[str, int]:
+    return {name: required[name] for name, value in values.items() if value < required.get(name, 0)}
 
+
+def _read_primary_requirements(replica: Node) -> dict[str, int]:
+    """Return the primary's values of the settings that a replica must match; empty if no primary responds."""
     for other in _list_other_nodes(replica):
         with contextlib.suppress(ClusterError), other.session(connect_timeout=2) as connection:
             if sql.read_role(connection) == "primary":
                 current = sql.read_settings_fast(connection, replay_blockers.REQUIRED_SETTING_NAMES)
-                if too_low := select_higher({name: int(value) for name, value in current.items()}):
-                    return too_low
-                # The replica's pg_control has the primary's lower values only once their WAL record is replayed.
-                wait_until(lambda: not compare_with_pg_control(), _PARAMETER_CHANGE_REPLAY_S, "replay")
-                return {}
-    return compare_with_pg_control()
+                return {name: int(value) for name, value in current.items()}
+    return {}
+
+
+def _wait_for_lower_pg_control(replica: Node, values: Mapping[str, int]) -> dict[str, int]:
+    """Wait until the replica has replayed the primary's change to `values`. Return what pg_control still requires."""
+
+    def find_higher() -> dict[str, int]:
+        return _select_higher(replay_blockers.read_required_settings(replica.control), values)
+
+    with contextlib.suppress(WaitTimeout):
+        wait_until(lambda: not find_higher(), _PARAMETER_CHANGE_REPLAY_S, "replay")
+    return find_higher()
 
 
 def _warn_about_lower_replicas(primary: Node, new_values: Mapping[str, int], *, restart: bool) -> list[str]:
@@ -239,6 +274,35 @@ def _warn_about_lower_replicas(primary: Node, new_values: Mapping[str, int], *, 
                 remedy = make_text_remedy(f"`{call}` lets it replay")
                 warnings.append(str(ClusterError(reason, node=other.name, remedy=remedy)))
     return warnings
+
+
+def start_replica_after_lowered_settings(replica: Node, deadline_s: float) -> bool:
+    """Start a replica that failed to start because a setting such as max_connections was lowered on all nodes.
+
+    Its pg_control still has the primary's earlier value. So it first runs with that value, until it has replayed the
+    WAL record of the change. Return False, and change nothing, if the failure has another cause. Raises ClusterError.
+    """
+    control = _get_file_access(replica)
+    if "insufficient parameter settings" not in replica.control.log_tail():
+        return False
+    required = replay_blockers.read_required_settings(replica.control)
+    own = {name: int(control.read_setting(name)) for name in required}
+    too_low = {name: value for name, value in required.items() if own[name] < value}
+    primary_values = _read_primary_requirements(replica)
+    if not too_low or not primary_values or _select_higher(primary_values, own):
+        return False
+    auto_conf = control.read_file(_AUTO_CONF, 0, _MAX_AUTO_CONF_BYTES).decode()
+    try:
+        control.write_file(_AUTO_CONF, f"{auto_conf}\n{conf_files.render_settings(too_low)}")
+        replica.control.start()
+        replica.wait_ready(deadline_s)
+    finally:
+        control.write_file(_AUTO_CONF, auto_conf)
+    if not _wait_for_lower_pg_control(replica, own):  # a delayed replica keeps the earlier values for now
+        replica.control.stop()
+        replica.control.start()
+        replica.wait_ready(deadline_s)
+    return True
 
 
 def _list_other_nodes(node: Node) -> list[Node]:

@@ -162,3 +162,13 @@ def test_users_are_accepted_by_role_name_and_unknown_ones_are_refused(cluster: C
     for method in (node.conninfo, node.own_conninfo, node.url_for, node.connect):
         with pytest.raises(BadInput, match="app, admin, replication"):
             method("postgres")
+
+
+def test_tutorial_settings_that_would_hang_get_their_cause_at_once(make_cluster: MakeCluster) -> None:
+    primary, replica = make_cluster(replicas=1).nodes
+    with pytest.raises(ClusterError, match="hot_standby"):
+        replica.configure({"hot_standby": False}, restart=True)
+    with warnings.catch_warnings(action="error"):
+        primary.configure({"synchronous_standby_names": "FIRST 1 (standby1, PG2)"})
+    with pytest.warns(UserWarning, match=r"standby1.*pg2"):
+        primary.configure({"synchronous_standby_names": "standby1"})

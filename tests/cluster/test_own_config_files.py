@@ -11,6 +11,7 @@ import psycopg
 import pytest
 from fix_cluster import MakeCluster, from_scratch
 
+import labkit
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers import config_files
@@ -81,6 +82,7 @@ def test_error_in_a_file_is_reported_with_its_cause(
     ("role", "content", "cause"),
     [
         ("replica", b"hot_standby = off", "hot_standby"),
+        ("primary", b"synchronous_standby_names = 'FIRST 1 (pg5)'", "wait for pg5,"),
         ("primary", b"max_wal_senders = 1", "max_wal_senders"),
         ("primary", b"synchronous_standby_names = 'ANY 1 (pg2, \"pgslave\")'", "wait for pgslave,"),
         ("replica", "fsync = on".encode("utf-16-le"), "UTF-8"),
@@ -90,3 +92,15 @@ def test_file_that_would_cause_a_timeout_is_refused(configs: Path, role: str, co
     (configs / role / "postgresql.conf").write_bytes(content)
     with pytest.raises(ClusterError, match=f"{role}/postgresql.conf.*{cause}"):
         config_files.check_files({}, replicas=2)
+
+
+def test_files_with_a_lower_max_connections_work_in_an_existing_cluster(
+    configs: Path, make_each: Callable[..., Cluster]
+) -> None:
+    cluster = make_each(replicas=1)
+    labkit.down(cluster.name, provider=cluster.provider)
+    for role in config_files.ROLES:
+        (configs / role / "postgresql.conf").write_text("max_connections = 20\nfsync = off")
+    for node in labkit.up(cluster.name, replicas=1, provider=cluster.provider).nodes:
+        assert node.settings(["max_connections"]) == {"max_connections": "20"}
+        assert len(node.sql("SELECT FROM pg_file_settings WHERE name = 'max_connections' AND applied")) == 1

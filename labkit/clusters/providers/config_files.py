@@ -15,6 +15,7 @@ from pathlib import Path
 from labkit._internal import paths
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
+from labkit.clusters.reconfiguration import list_standby_names
 from labkit.clusters.system import conf_files
 from labkit.errors import ClusterError
 
@@ -117,11 +118,14 @@ def _find_problems(role: str, settings: Mapping[str, str], replicas: int) -> dic
     senders = settings.get("max_wal_senders", _DEFAULT_MAX_WAL_SENDERS)
     if role == "primary" and senders.isdecimal() and int(senders) < replicas:
         problems["max_wal_senders"] = f"max_wal_senders is {senders}, but must be at least {replicas}, one per replica"
-    standbys = re.findall(r'[^\s,()"]+', settings.get("synchronous_standby_names", "").rpartition("(")[2])
-    if unknown := [name for name in standbys if not re.fullmatch(r"\*|pg\d", name, re.IGNORECASE)]:
+    standbys = list_standby_names(settings.get("synchronous_standby_names", ""))
+    unknown = [name for name in standbys if not re.fullmatch(r"\*|pg\d", name, re.IGNORECASE)]
+    if replicas and not {"*", *(f"pg{number + 1}" for number in range(replicas + 1))} & {*map(str.lower, standbys)}:
+        unknown = standbys
+    if unknown:
         problems["synchronous_standby_names"] = (
-            f"synchronous_standby_names makes commits wait for {', '.join(unknown)}, but the nodes are called pg1, "
-            "pg2 and so on"
+            f"synchronous_standby_names makes commits wait for {', '.join(unknown)}, but the nodes are called pg1 "
+            f"to pg{replicas + 1}"
         )
     return problems
 

@@ -16,7 +16,7 @@ from labkit.clusters import sql
 from labkit.clusters.node import Node, find_upstream
 from labkit.clusters.providers import config_files, provider_metadata
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.reconfiguration import PER_NODE_SETTINGS
+from labkit.clusters.reconfiguration import PER_NODE_SETTINGS, start_replica_after_lowered_settings
 from labkit.clusters.system import local_ports
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
@@ -126,6 +126,10 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
                     step(node)
                 except ClusterError as error:
                     problems[node.name] = error
+    for node in [node for node in cluster.nodes if node.name in problems and node.name not in without_data]:
+        with contextlib.suppress(ClusterError):  # the first error is the one to report
+            if start_replica_after_lowered_settings(node, deadline_s):
+                del problems[node.name]
     if not problems:
         _repoint_to_sockets(cluster)
         return
