@@ -45,11 +45,13 @@ _UNSUPPORTED_BLOCK_TAGS = {
 """Tags that are replaced by a newline, so that the words of adjacent blocks do not run together."""
 _MARKUP = re.compile(
     r"""<(?P<slash>/?)(?P<tag>[a-z][^\s/<>]*+)(?:=\s*+"[^"]*+"|=\s*+'[^']*+'|[^<>])*+>
-      | <!--(?:-?>|.*?--!?>) | <(?:!doctype|\?)[^<>]*+>
+      | <!---?> | (?P<comment><!--) | <(?:!doctype|\?)[^<>]*+>
       | <""",
     re.DOTALL | re.IGNORECASE | re.VERBOSE,
 )
-"""Matches a complete tag, comment or declaration, or else a lone `<`."""
+"""Matches a complete tag or declaration, the start of a comment, or else a lone `<`."""
+_COMMENT_END = re.compile("--!?>")
+_END_TAG = re.compile(rf"</({'|'.join(_NON_TEXT_TAGS)})(?:\s[^<>]*+)?>", re.IGNORECASE)
 
 
 def clean_html(element: object) -> str:
@@ -76,17 +78,25 @@ def _drop_unsupported_markup(html: str) -> Iterator[str]:
     nh3 parses as a browser does, so an unclosed `<title>`, `<textarea>` or `<!--` would consume the rest of the cell.
     This step only preserves text. Safety does not depend on it, because nh3 sanitizes the result.
     """
+    # Knowing where the last terminators are avoids a search to the end of the text for every unclosed start.
+    last_comment_end = max(html.rfind("-->"), html.rfind("--!>"))
+    last_end_tags = {match[1].lower(): match.start() for match in _END_TAG.finditer(html)}
     position = 0
     while markup := _MARKUP.search(html, position):
         yield html[position : markup.start()]
         position, tag = markup.end(), (markup["tag"] or "").lower()
         if markup[0] == "<":
             yield "&lt;"
+        elif markup["comment"]:
+            if position <= last_comment_end and (end := _COMMENT_END.search(html, position)):
+                position = end.end()
+            else:
+                yield "&lt;!--"
         elif tag in _TAGS:
             yield markup[0]
         elif tag in _UNSUPPORTED_BLOCK_TAGS:
             yield "\n"
-        elif tag in _NON_TEXT_TAGS and not markup["slash"]:
+        elif tag in _NON_TEXT_TAGS and not markup["slash"] and position <= last_end_tags.get(tag, -1):
             position = _find_element_end(html, markup)
     yield html[position:]
 
@@ -94,7 +104,7 @@ def _drop_unsupported_markup(html: str) -> Iterator[str]:
 def _find_element_end(html: str, start_tag: re.Match[str]) -> int:
     """Return the position after the element's end tag, or after `start_tag` if the element is never closed."""
     tag = start_tag["tag"].lower()
-    is_in_sentence = html[: start_tag.start()].rstrip(" \t")[-1:] not in ("", ">", "\n")
+    is_in_sentence = html[max(0, start_tag.start() - 200) : start_tag.start()].rstrip(" \t")[-1:] not in ("", ">", "\n")
     for following in re.compile(rf"</{tag}(?:\s[^<>]*)?>|<{tag}[\s>]", re.IGNORECASE).finditer(html, start_tag.end()):
         if following[0].startswith("</"):
             return following.end()
