@@ -50,7 +50,7 @@ SELECT concat_ws(': ', sourcefile || ', line ' || sourceline, error, name) FROM 
 WHERE error = 'unrecognized configuration parameter' OR (name IS NULL AND sourcefile IS NOT NULL)"""
 _SESSION_DEFAULTS_QUERY = """
 SELECT name, CASE WHEN setrole = 0 THEN 'DATABASE ' || current_database() ELSE 'ROLE ' || setrole::regrole END
-FROM pg_db_role_setting, unnest(setconfig) AS entry, lower(split_part(entry, '=', 1)) AS name
+FROM pg_db_role_setting, pg_catalog.unnest(setconfig) AS entry, lower(split_part(entry, '=', 1)) AS name
 WHERE name = ANY(%s) AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))"""
 
 

@@ -56,8 +56,9 @@ def test_tutorial_files_work_however_they_are_saved(configs: Path, make_each: Ca
     for node in cluster.nodes:
         assert node.settings(list(expected)) == expected
         psycopg.connect(node.conninfo(), user="student", password="secret", dbname="postgres").close()
-        with pytest.raises(psycopg.OperationalError, match="password"):
-            psycopg.connect(node.conninfo(), password="trust does not apply to labkit's roles")
+        for user in ("admin", "app", "replication"):
+            with pytest.raises(psycopg.OperationalError, match="password"):
+                psycopg.connect(node.conninfo(user), dbname="postgres", password="trust does not apply to these roles")
 
 
 @pytest.mark.parametrize(
