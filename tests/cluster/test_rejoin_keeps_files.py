@@ -13,6 +13,7 @@ import pytest
 from fix_cli import on_own
 from fix_cluster import MakeCluster, insert, rows
 
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.errors import ClusterError
@@ -27,15 +28,17 @@ EDITS = {
 
 
 def test_rewind_interrupted_rejoin_and_rebuild_keep_the_nodes_configuration(
-    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster = make_cluster(replicas=1)
     old, new = cluster.nodes
     files = {name: Path(path) for name, path in old.settings(list(EDITS)).items()}
     for name, line in EDITS.items():
         files[name].write_text(line + files[name].read_text())
-    own = {"work_mem": "7168", "shared_buffers": "2048", "recovery_min_apply_delay": "1"}
-    for name, value in own.items():
+    own = {"work_mem": "7168", "shared_buffers": "2048"}
+    blocking = {"hot_standby": "off", "recovery_min_apply_delay": "3600000", "default_transaction_read_only": "on"}
+    defaults = old.settings(list(blocking))
+    for name, value in (own | blocking).items():
         old.sql(f"ALTER SYSTEM SET {name} = {value}")
     new.configure({"work_mem": "5MB"})
 
@@ -52,7 +55,11 @@ def test_rewind_interrupted_rejoin_and_rebuild_keep_the_nodes_configuration(
     cluster.failover()
     assert rejoining.rejoin(cluster, old, new) == "pg_rewind"
     check_configuration()
+    assert old.settings(list(blocking)) == defaults
+    assert "shared_buffers, work_mem" in capsys.readouterr().err
 
+    own["recovery_min_apply_delay"] = "1"  # a replica keeps its delay
+    old.configure({"recovery_min_apply_delay": 1})
     old.sql("ALTER SYSTEM SET max_connections = 50")
 
     def interrupt(*_: object) -> None:
@@ -85,6 +92,25 @@ def test_rebuild_drops_settings_with_which_the_server_cannot_start(make_cluster:
     assert result.exit_code == 0
     assert "shared_preload_libraries" in result.output
     cluster.wait_streaming(30)
+
+
+def test_settings_that_refuse_connections_are_dropped_and_lowered_sync_is_reported(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster = make_cluster(replicas=1)
+    primary, replica = cluster.nodes
+    deadlines, wait_ready = iter([1, 60]), Node.wait_ready
+    with monkeypatch.context() as patch:
+        patch.setattr(Node, "wait_ready", lambda node, _: wait_ready(node, next(deadlines)))
+        saved = {"postgresql.auto.conf": "session_preload_libraries = 'missing'\n"}
+        own_configuration.restore_files(replica, primary, saved)
+    assert replica.settings(["session_preload_libraries"]) == {"session_preload_libraries": ""}
+
+    replica.configure({"recovery_min_apply_delay": "1h"})
+    rejoining.restore_sync_replication(cluster, primary, SyncReplicationSetting("ANY", 1, "remote_apply"), 0, replica)
+    warning = capsys.readouterr().err
+    assert "ANY 1" in warning
+    assert "recovery_min_apply_delay" in warning
 
 
 @contextlib.contextmanager

@@ -6,7 +6,7 @@ import contextlib
 import re
 from collections.abc import Mapping
 
-from labkit._internal.progress import print_notice
+from labkit._internal.progress import print_notice, print_to_stderr
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
@@ -16,6 +16,12 @@ _MAX_FILE_BYTES = 2**24
 _ASSIGNMENT = re.compile(r"^[ \t]*([A-Za-z_][\w.$]*).*", re.MULTILINE)
 # The rejoin sets where the node streams from, and synchronous replication. A recovery target would end streaming.
 _SET_BY_REJOIN = re.compile(r"primary_(conninfo|slot_name)|synchronous_(standby_names|commit)|recovery_target\w*")
+# Settings that fence a primary, or that have no effect on it and would delay it as a replica.
+_DROPPED_FROM_PRIMARY = re.compile(
+    r"(default_)?transaction_read_only|recovery_min_apply_delay|listen_addresses|(superuser_)?reserved_connections"
+)
+_UPSTREAM = re.compile(r"^primary_(conninfo|slot_name) = '[^']", re.MULTILINE)
+_PRIMARY_STATE = re.compile(r"^Database cluster state:\s+(in production|shut down)$", re.MULTILINE)
 _AT_LEAST_AS_ON_PRIMARY = re.compile(
     "max_(connections|worker_processes|wal_senders|prepared_transactions|locks_per_transaction)"
 )
@@ -29,33 +35,77 @@ def read_files(node: Node) -> dict[str, str]:
     for name in (_AUTO_CONF, _IDENT_CONF):
         with contextlib.suppress(ClusterError, UnicodeDecodeError):
             if (text := _read_file(node, name)) and "\0" not in text:
-                found[name] = "".join(_parse_own_settings(text).values()) if name == _AUTO_CONF else text
+                found[name] = text
+    if _AUTO_CONF in found:
+        found[_AUTO_CONF] = "".join(_parse_own_settings(_omit_blocking_settings(node, found[_AUTO_CONF])).values())
     return found
+
+
+def remove_blocking_settings(node: Node) -> None:
+    """Remove from a stopped node's postgresql.auto.conf the settings that would fence or delay it as a replica.
+
+    The node may have to start before pg_rewind, which also leaves the file in place if there is nothing to rewind.
+    """
+    assert isinstance(node.control, SupportsOfflineFileAccess)
+    with contextlib.suppress(ClusterError, UnicodeDecodeError):
+        text = _read_file(node, _AUTO_CONF)
+        if (remaining := _omit_blocking_settings(node, text)) != text:
+            node.control.write_file(_AUTO_CONF, remaining)
 
 
 def restore_files(node: Node, primary: Node, saved: Mapping[str, str], deadline_s: float = 120.0) -> None:
     """Give a running replica the files that `read_files` saved, and restart it if they differ from its current ones.
 
     The saved settings override those copied from `primary`, except that a limit such as max_connections is never lower
-    than the primary's. If the server does not start with them, they are dropped with a notice: they may be the reason
-    for the rebuild. Raises ClusterError, WaitTimeout.
+    than the primary's. If the server does not accept connections with them, they are dropped with a notice: they may be
+    the reason for the rebuild. Raises ClusterError, WaitTimeout.
     """
     copied = {name: _read_file(node, name) for name in saved}
     wanted = dict(saved)
     missing = _list_missing_settings(saved.get(_AUTO_CONF, ""), copied.get(_AUTO_CONF, ""), primary)
     if _AUTO_CONF in saved:
         wanted[_AUTO_CONF] = copied[_AUTO_CONF] + "".join(missing.values())
-    if wanted == copied:
-        return
-    try:
-        _restart_with_files(node, wanted, deadline_s)
-    except ClusterError:
-        if not missing or node.control.running():
-            raise
-        _restart_with_files(node, {_AUTO_CONF: copied[_AUTO_CONF]}, deadline_s)
-        print_notice(f"{node.name} does not start with its ALTER SYSTEM settings; dropped {', '.join(missing)}")
-    with node.session() as connection:
-        node.wait_following(primary, connection, deadline_s)
+    if wanted != copied:
+        try:
+            _restart_with_files(node, wanted, deadline_s)
+        except ClusterError:
+            if not missing:
+                raise
+            _restart_with_files(node, {_AUTO_CONF: copied[_AUTO_CONF]}, deadline_s)
+            print_notice(f"{node.name} does not start with its ALTER SYSTEM settings; dropped {', '.join(missing)}")
+        with node.session() as connection:
+            node.wait_following(primary, connection, deadline_s)
+    if saved.get(_AUTO_CONF):
+        own, current, on_primary = (
+            _parse_own_settings(text).items()
+            for text in (saved[_AUTO_CONF], _read_file(node, _AUTO_CONF), _read_file(primary, _AUTO_CONF))
+        )
+        if kept := sorted(name for name, _ in (own & current) - on_primary):
+            print_to_stderr(f"{node.name} keeps its own ALTER SYSTEM settings: {', '.join(kept)}")
+
+
+def _omit_blocking_settings(node: Node, auto_conf: str) -> str:
+    """Return `auto_conf` without hot_standby and, for a primary, without the settings that fence or delay it."""
+
+    def omit_if_blocking(line: re.Match[str]) -> str:
+        name = line[1].lower()
+        is_blocking = name == "hot_standby" or (_DROPPED_FROM_PRIMARY.fullmatch(name) and _was_primary(node, auto_conf))
+        return "" if is_blocking else line[0]
+
+    return _ASSIGNMENT.sub(omit_if_blocking, auto_conf)
+
+
+def _was_primary(node: Node, auto_conf: str) -> bool:
+    """Return whether the node has no upstream, or last ran as a primary. Fencing gives a primary standby.signal too."""
+    control = node.control
+    assert isinstance(control, SupportsOfflineFileAccess)
+    if not _UPSTREAM.search(auto_conf):
+        return True
+    with contextlib.suppress(ClusterError):  # pg_promote() leaves primary_conninfo in place
+        return bool(
+            _PRIMARY_STATE.search(control.run_program("pg_controldata", f"--pgdata={control.data_directory_path}"))
+        )
+    return False
 
 
 def _parse_own_settings(auto_conf: str) -> dict[str, str]:

@@ -14,6 +14,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal import sync_replication_setting
+from labkit._internal.progress import print_to_stderr
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import (
@@ -72,6 +73,7 @@ def rejoin(
     own_files = _read_own_files(old, progress)
     progress = replace(progress, replication=sync_setting, begun=True, kept=copy_path, own_files=own_files)
     progress_journal.write_rejoin_state(cluster, old.name, progress)
+    own_configuration.remove_blocking_settings(old)
     with new.session() as connection:
         flushed_lsn = sql.flush_wal(connection)
         sql.create_slot(connection, old.name)
@@ -219,11 +221,12 @@ def restore_sync_replication(
     responsive = [node for node in cluster.nodes if roles[node.name] is not None]  # a hung node cannot be configured
     with new.session() as source:
         streaming = sql.list_streaming_replicas(source, min_lsn) - cluster.nodes_partitioned_from(new)
-        sync_candidates = [
-            node.name
+        obstacles = {
+            node.name: _explain_missing_acknowledgements(node, wanted, new, source)
             for node in responsive
-            if node.name in streaming and _can_acknowledge_commits(node, wanted, new, source)
-        ]
+            if node.name in streaming
+        }
+        sync_candidates = [name for name, obstacle in obstacles.items() if obstacle is None]
         capped = rules.cap_sync_setting(wanted, len(sync_candidates))
         is_stricter = capped.guaranteed_replicas > sync_replication.read_sync_setting(source).guaranteed_replicas
         with (
@@ -236,6 +239,11 @@ def restore_sync_replication(
                 )
                 node.configure(sync_replication.build_node_settings(capped if node is new else wanted, others))
             sync_replication.wait_until_enforced(new, source, capped, deadline_s)
+    if capped.guaranteed_replicas < wanted.guaranteed_replicas:
+        warning = (
+            f"warning: replication stays {capped} instead of {wanted}, as too few replicas can acknowledge commits"
+        )
+        print_to_stderr("\n".join([warning, *(str(obstacle) for obstacle in obstacles.values() if obstacle)]))
 
 
 @contextlib.contextmanager
@@ -268,12 +276,14 @@ def restore_sync_if_lowered(cluster: Cluster, rejoined: Node, new: Node) -> None
             rejoined.wait_following(new, session)
 
 
-def _can_acknowledge_commits(replica: Node, wanted: SyncReplicationSetting, new: Node, source: sql.Connection) -> bool:
-    """Return whether a streaming replica can acknowledge commits. Under remote_apply it cannot while replay stalls."""
+def _explain_missing_acknowledgements(
+    replica: Node, wanted: SyncReplicationSetting, new: Node, source: sql.Connection
+) -> ClusterError | None:
+    """Return why a streaming replica cannot acknowledge commits, or None. Under remote_apply, replay must not stall."""
     if wanted.level != "remote_apply":
-        return True
+        return None
     with replica.session() as session:
-        return followers.explain_stalled_replay(replica, session, new, source) is None
+        return followers.explain_stalled_replay(replica, session, new, source)
 
 
 @contextlib.contextmanager
