@@ -13,15 +13,19 @@ def install_keeping_edits(file: Path, content: bytes) -> None:
     The edits are found by comparison with a baseline, a copy of the previous `content` that is stored beside `file`.
     """
     baseline = file.with_name(f"{file.name}.installed")
-    has_both = baseline.exists() and file.exists()
-    file.write_bytes(merge_edits(baseline.read_bytes(), file.read_bytes(), content) if has_both else content)
+    merged = content
+    if baseline.exists() and file.exists():
+        last_line_wins = file.name != "pg_hba.conf"
+        merged = merge_edits(baseline.read_bytes(), file.read_bytes(), content, last_line_wins=last_line_wins)
+    file.write_bytes(merged)
     baseline.write_bytes(content)
 
 
-def merge_edits(baseline: bytes, edited: bytes, new: bytes) -> bytes:
+def merge_edits(baseline: bytes, edited: bytes, new: bytes, *, last_line_wins: bool = False) -> bytes:
     """Apply the differences between `baseline` and `edited` to `new`, line by line.
 
-    An added line keeps its place, because the order of pg_hba.conf's rules matters.
+    In pg_hba.conf the first matching rule wins. So an added line precedes the lines that `new` has added in the same
+    place, and every rule that it preceded before. With `last_line_wins` (postgresql.conf), appended lines stay last.
     """
     old_lines, edited_lines, new_lines = baseline.splitlines(), edited.splitlines(), new.splitlines()
     new_position = {
@@ -36,8 +40,15 @@ def merge_edits(baseline: bytes, edited: bytes, new: bytes) -> bytes:
             continue
         deleted.update(new_position[index] for index in range(start, end) if index in new_position)
         # Insert after the last preceding line that `new` still has.
-        position = max((after + 1 for before, after in new_position.items() if before < end), default=0)
-        added[len(new_lines) if end == len(old_lines) else position] += edited_lines[first:last]
+        limit = end if last_line_wins else start
+        position = max((after + 1 for before, after in new_position.items() if before < limit), default=0)
+        if not last_line_wins:
+            later_rules = {line for line in old_lines[start:] if line.partition(b"#")[0].strip()}
+            later_rules -= set(old_lines[:start])
+            position = min([position, *(index for index, line in enumerate(new_lines) if line in later_rules)])
+        elif end == len(old_lines):
+            position = len(new_lines)
+        added[position] += edited_lines[first:last]
     merged = []
     for index, line in enumerate(new_lines):
         merged += added[index]
