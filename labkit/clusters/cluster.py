@@ -248,8 +248,11 @@ class Cluster(deprecation.LegacyAttributeSupport):
             return states
 
     @connection_reuse.reuse_connections()
-    def wait_streaming(self, deadline_s: float = 60.0) -> None:
+    def wait_streaming(self, deadline_s: float = 60.0, *, skip_delayed: bool = False) -> None:
         """Wait until every other node streams steadily from the primary.
+
+        After a restart, a replica with a recovery_min_apply_delay streams only once it has replayed the WAL that it
+        already has. With `skip_delayed`, such a replica is skipped with a warning if its delay is too long to wait for.
 
         Raises WaitTimeout, or ClusterError if a node can never stream.
         """
@@ -268,9 +271,20 @@ class Cluster(deprecation.LegacyAttributeSupport):
                     continue
                 if detached := self.find_non_replicating_nodes().get(node.name):
                     raise detached
+
+                def is_streaming_or_skipped(node: Node = node, remaining_s: float = deadline_s - grace_s) -> bool:
+                    if is_streaming():
+                        return True
+                    if skip_delayed and (cause := _explain_delayed_streaming(node, remaining_s)):
+                        log.warning("%s does not stream or acknowledge commits yet: %s", node.name, cause)
+                        return True
+                    return False
+
                 try:
-                    wait_until(is_streaming, deadline_s - grace_s, awaited, node)
+                    wait_until(is_streaming_or_skipped, deadline_s - grace_s, awaited, node)
                 except WaitTimeout as error:
+                    if cause := _explain_delayed_streaming(node, 0):
+                        error.reason += f": {cause}"
                     if node.control.running() and is_node_replay_paused(node):
                         with node.session() as replica:
                             low_settings = replay_blockers.find_settings_lower_than_pg_control(node.control, replica)
@@ -562,3 +576,13 @@ class Cluster(deprecation.LegacyAttributeSupport):
     def _operation_context(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that wraps every operation, such as a failover. A hook for subclasses."""
         return contextlib.nullcontext()
+
+
+def _explain_delayed_streaming(node: Node, min_delay_s: float) -> str | None:
+    """Return an explanation if a recovery_min_apply_delay above `min_delay_s` keeps the WAL receiver from starting."""
+    with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+        is_waiting = connection.execute("SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'").rowcount
+        delay_s = stall_diagnosis.read_apply_delay_s(connection)
+        if is_waiting and delay_s > min_delay_s and not sql.has_wal_receiver(connection):
+            return f"{stall_diagnosis.describe_apply_delay(delay_s)}, and streams once it has replayed its backlog"
+    return None

@@ -70,6 +70,24 @@ def test_stopped_cluster_survives_bad_settings_and_a_run_reports_the_kept_ones(
     wait_until(lambda: leased.primary().settings(["work_mem"]) == {"work_mem": "8MB"}, 30, "the reload")
 
 
+def test_up_warns_of_overridden_settings_and_of_a_delayed_replica(
+    make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster = make_cluster(replicas=1)
+    primary, replica = cluster.nodes
+    primary.configure({"work_mem": "5MB"})
+    replica.configure({"work_mem": "6MB", "recovery_min_apply_delay": "1h"})
+    primary.sql("CREATE TABLE unreplayed ()")
+    labkit.down(cluster.name)
+    cluster = make_cluster(replicas=1, settings={"work_mem": "5MB"})
+    assert cluster.roles() == {"pg1": "primary", "pg2": "replica"}
+    assert "recovery_min_apply_delay" in caplog.text
+    (warning,) = [message for message in caplog.messages if "RESET work_mem" in message]
+    assert "pg2" in warning
+    with pytest.raises(ClusterError, match="recovery_min_apply_delay"):
+        cluster.wait_streaming(0.2)
+
+
 def test_chosen_ports_are_not_chosen_again_before_their_servers_listen(monkeypatch: pytest.MonkeyPatch) -> None:
     (port,) = local_ports.find_free_ports(1, 0, [])
     monkeypatch.setenv("LABKIT_PORTS", f"{port}-{port}")

@@ -6,10 +6,21 @@ import contextlib
 from collections.abc import Callable, Collection, Sequence
 
 from labkit._internal import interrupts
+from labkit._internal.progress import log
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers import config_files, startup_checks
 from labkit.errors import ClusterError
+
+# The settings whose last value in postgresql.auto.conf differs from their last value in the other files.
+_OVERRIDDEN_SETTINGS_QUERY = """
+SELECT name, own FROM (
+    SELECT lower(name) AS name,
+        (array_agg(setting ORDER BY seqno DESC) FILTER (WHERE sourcefile ~ 'postgresql.auto.conf$'))[1] AS own,
+        (array_agg(setting ORDER BY seqno DESC) FILTER (WHERE sourcefile !~ 'postgresql.auto.conf$'))[1] AS shared
+    FROM pg_file_settings GROUP BY 1) AS settings
+WHERE name = ANY(%s) AND own IS NOT NULL AND own IS DISTINCT FROM shared ORDER BY name
+"""
 
 
 def apply_and_start(
@@ -41,7 +52,7 @@ def apply_and_start(
             # level invalidates the logical slots on its replicas.
             _start_nodes(replicas, deadline_s)
         startup_checks.start_all_nodes(cluster, deadline_s)
-        cluster.wait_streaming(deadline_s)
+        cluster.wait_streaming(deadline_s, skip_delayed=True)
     except BaseException as error:
         with interrupts.defer_sigterm():
             write_old()
@@ -50,7 +61,7 @@ def apply_and_start(
                 _start_nodes(running, deadline_s)
                 if len(running) == len(cluster.nodes):
                     with contextlib.suppress(ClusterError):  # a replica may not have been streaming before either
-                        cluster.wait_streaming(deadline_s)
+                        cluster.wait_streaming(deadline_s, skip_delayed=True)
             else:
                 for node in cluster.nodes:
                     if node in running:
@@ -63,6 +74,19 @@ def apply_and_start(
             error.reason += "; the cluster keeps its previous settings"
             error.remedies = tuple(remedy for remedy in error.remedies if remedy.verb != "failover")
         raise
+
+
+def warn_about_overrides(cluster: Cluster, names: Collection[str]) -> None:
+    """Log a warning for each setting in `names` that a node overrides with an ALTER SYSTEM value."""
+    for node in cluster.nodes if names else ():
+        with node.session() as connection:
+            overridden = connection.execute(_OVERRIDDEN_SETTINGS_QUERY, ([name.lower() for name in names],)).fetchall()
+        for name, value in overridden:
+            log.warning(
+                "%s keeps %s = %r, because ALTER SYSTEM overrides the cluster's settings. To reset it, run on %s: "
+                "ALTER SYSTEM RESET %s; SELECT pg_reload_conf()",
+                *(node.name, name, value, node.name, name),
+            )
 
 
 def _start_nodes(nodes: Sequence[Node], deadline_s: float) -> None:

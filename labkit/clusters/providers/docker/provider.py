@@ -153,7 +153,9 @@ class ComposeProvider:
                 cluster.nodes[0].wait_ready(READY_DEADLINE_S)
             startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
         cluster = self._build_cluster(engine, spec.name)  # the servers can now report their version
-        cluster.wait_streaming(READY_DEADLINE_S)
+        cluster.wait_streaming(READY_DEADLINE_S, skip_delayed=True)
+        if spec.settings is not None and with_data:
+            settings_change.warn_about_overrides(cluster, {*spec.settings, *config_files.parse_settings(kept_text)})
         return cluster
 
     def _build_cluster(self, engine: Engine, name: str) -> Cluster:

@@ -245,7 +245,7 @@ class EmbeddedProvider:
                 cluster.node(node.name).control.start()
         for node in nodes:
             cluster.node(node.name).wait_ready(READY_DEADLINE_S)
-        cluster.wait_streaming(READY_DEADLINE_S)
+        cluster.wait_streaming(READY_DEADLINE_S, skip_delayed=True)
         for node in recorded.nodes:
             node.ready = node.ready or node in nodes or node.name == primary.name
 
@@ -277,6 +277,7 @@ class EmbeddedProvider:
         running = [node for node in cluster.nodes if node.control.running()]
         if settings != recorded.settings or len(running) < len(spec.node_names):  # a server will read the files
             config_files.check_files(settings, spec.replicas)
+        set_or_cleared = set() if spec.settings is None else {*settings, *recorded.settings}
         if settings != recorded.settings and not without_data:
             self._apply_settings(recorded, settings)
         cluster = self._build_cluster(recorded, recorded.nodes)
@@ -313,8 +314,9 @@ class EmbeddedProvider:
             cluster = self._build_cluster(recorded, recorded.nodes)
             self._add_replicas(recorded, cluster, added, postgres, account)
         else:
-            cluster.wait_streaming(READY_DEADLINE_S)
+            cluster.wait_streaming(READY_DEADLINE_S, skip_delayed=True)
         state.write_cluster_state(clusters, recorded)
+        settings_change.warn_about_overrides(cluster, set_or_cleared)
         return cluster
 
     def reassign_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
