@@ -151,3 +151,8 @@ def choose_strictest_setting(settings: Sequence[SyncReplicationSetting]) -> Sync
     # that the result is no weaker than any of the settings.
     any_flushes_wal = any(setting.level != "off" for setting in settings)
     return strictest.with_level("local") if strictest.level == "off" and any_flushes_wal else strictest
+
+
+def list_standby_names(standby_names: str) -> list[str]:
+    """Return the names in a value of synchronous_standby_names, without their quotation marks."""
+    return re.findall(r'[^\s,()"]+', standby_names.rpartition("(")[2])

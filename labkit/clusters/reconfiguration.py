@@ -17,6 +17,7 @@ import psycopg
 
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.remedies import make_text_remedy
+from labkit._internal.sync_replication_setting import list_standby_names
 from labkit.clusters import replay_blockers, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation
@@ -193,11 +194,6 @@ def _warn_about_unknown_standbys(node: Node, connection: sql.Connection, standby
         return []
     problem = f"synchronous commits will wait for {join_with_and(sorted(names))}"
     return [f"{node.name}: {problem}, but the nodes are called {join_with_and(sorted(known))}"]
-
-
-def list_standby_names(standby_names: str) -> list[str]:
-    """Return the names in a value of synchronous_standby_names, without their quotation marks."""
-    return re.findall(r'[^\s,()"]+', standby_names.rpartition("(")[2])
 
 
 def _check_replica_requirements(

@@ -15,7 +15,7 @@ from pathlib import Path
 from labkit._internal import paths
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters.reconfiguration import list_standby_names
+from labkit._internal.sync_replication_setting import list_standby_names
 from labkit.clusters.system import conf_files
 from labkit.errors import ClusterError
 
