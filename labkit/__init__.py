@@ -21,16 +21,11 @@ from labkit._internal import (
 # isort: split
 import lazy_loader
 
-from labkit import _layer_hooks
-from labkit._internal import frozen_time as _frozen_time  # the name `labkit.frozen_time` is taken by a deprecated alias
+from labkit._compat import import_hook as _import_hook
+from labkit._internal import frozen_time as _frozen_time
 
-# isort: split
-from labkit._compat import audit as audit  # callable modules: `labkit.audit(…)` and `labkit.audit.NAME` both work
-from labkit._compat import compare as compare
-
-_layer_hooks.register_layer_hooks()
-
-__getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
+_get_public_name, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__ = _import_hook.install(_get_public_name)
 
 _SHOWN = (
     *("up", "seed", "load_test", "background_load", "audit", "plots", "down", "cluster", "Cluster", "Node", "Run"),

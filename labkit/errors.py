@@ -27,13 +27,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from labkit._internal import deprecation, error_text
+from labkit._internal import error_text
+from labkit._internal.listed_members import UserFacing
 from labkit._internal.remedies import Remedy
 
 _PACKAGE_FOLDER = Path(__file__).parent
 
 
-class LabkitError(deprecation.LegacyAttributeSupport, Exception):
+class LabkitError(UserFacing, Exception):
     """The base class of labkit's errors: what happened, where, and what to do next.
 
     Attributes:
@@ -46,7 +47,6 @@ class LabkitError(deprecation.LegacyAttributeSupport, Exception):
 
     exit_code = 2
 
-    @deprecation.accept_legacy_arguments(message="reason")
     def __init__(
         self,
         reason: str,
@@ -167,6 +167,3 @@ class RunDamaged(RunUnreadable):
     """A file of a run differs from what was recorded, so no result is derived from it. The message names the file."""
 
     exit_code = 1
-
-
-deprecation.support_legacy_names(__name__)

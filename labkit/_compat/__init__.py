@@ -1,5 +1,5 @@
-"""Keeps programs that were written for earlier releases working.
+"""Keeps programs that were written for earlier releases working. No other part of labkit mentions an old name.
 
-Old module paths, names and attributes are resolved here on first use, with a DeprecationWarning. Do not add features
-here. When a public name moves, add a line to `moved_names.py` or `legacy_attributes.py`.
+The old names are data in `old_names/`, and `import_hook.py` applies them to each module as it is imported. An old name
+resolves to today's, with a DeprecationWarning. When you move or rename something, add a line there.
 """

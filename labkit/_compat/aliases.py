@@ -1,4 +1,4 @@
-"""Resolves the module paths, names and arguments of earlier releases. `_internal/deprecation.py` calls it on demand."""
+"""Resolves the modules and module-level names of earlier releases. `import_hook.py` calls it on demand."""
 
 from __future__ import annotations
 
@@ -6,21 +6,30 @@ import functools
 import importlib
 import importlib.util
 import inspect
+import sys
 import types
-import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from typing import Any
 
 import labkit
-from labkit._compat.legacy_attributes import MEMBERS
-from labkit._compat.moved_names import MODULES, NAMES, PUBLIC
+from labkit._compat.import_hook import read_old_names, warn_renamed
 from labkit._internal import frozen_time
-from labkit._internal.deprecation import make_module_callable
+
+MODULES = {old: today for _, old, today in read_old_names("module")}
+NAMES = {old: today for _, old, today in read_old_names("name")}
+PUBLIC = {
+    "labkit.analysis.frames": "labkit.frames",
+    "labkit.analysis.plots": "labkit.plots",
+    "labkit.analysis.report.sentences": "labkit.sentences",
+    "labkit.analysis.report.tables": "labkit.tables",
+    "labkit.analysis.statistics.compare": "labkit.compare",
+}
+"""Internal module -> the name under which `labkit` exports it."""
 
 
-def find_legacy_module_spec(name: str) -> ModuleSpec | None:
+def find_old_module_spec(name: str) -> ModuleSpec | None:
     """Return the import spec for a module of an earlier release, or None if no release had that module."""
     is_package = not name.endswith(".__main__")
     return ModuleSpec(name, _Loader(), origin=__name__, is_package=is_package) if _current_modules(name) else None
@@ -41,14 +50,41 @@ class _Loader(Loader):
     def exec_module(self, module: types.ModuleType) -> None:
         module.__doc__ = f"Aliases from an earlier release for names in {', '.join(_current_modules(module.__name__))}."
         vars(module).update(
-            __getattr__=functools.partial(resolve_legacy_name, module.__name__),
+            __getattr__=functools.partial(resolve_old_name, module.__name__),
             __dir__=lambda: [] if frozen_time.is_time_frozen() else _list_names(module.__name__),
         )
-        # Importing an old module such as `labkit.cluster` replaces today's function `labkit.cluster` with the module.
-        # Make the module callable, so that calls to the function still work.
+        # Importing an old module such as `labkit.cluster` would replace today's function `labkit.cluster`.
         name = module.__name__.removeprefix("labkit.")
-        if name in vars(labkit)["__all__"] and inspect.isfunction(function := getattr(labkit, name)):
-            make_module_callable(module.__name__, function.__module__)
+        if name in vars(labkit)["__all__"] and inspect.isroutine(function := getattr(labkit, name)):
+            sys.modules[module.__name__] = add_old_module_names(inspect.unwrap(function), module.__name__)
+
+
+class _FunctionThatWasModule:
+    """One of today's functions, which also has the names of the module that it replaced."""
+
+    __wrapped__: Callable[..., Any]
+
+    def __init__(self, function: Callable[..., Any], module: str) -> None:
+        functools.update_wrapper(self, function)
+        self.__spec__, self.__path__ = ModuleSpec(module, _Loader(), is_package=True), list[str]()
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self.__wrapped__(*args, **kwargs)
+
+    def __get__(self, instance: object, owner: type) -> Any:  # with this method, `help()` takes it for a function
+        return self
+
+    def __getattr__(self, name: str) -> Any:
+        return resolve_old_name(self.__spec__.name, name, level=4)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return importlib.import_module, (self.__spec__.name,)  # picklable, so that a process pool can call it
+
+    def __repr__(self) -> str:
+        return repr(self.__wrapped__)
+
+
+add_old_module_names: Callable[[Callable[..., Any], str], Any] = functools.cache(_FunctionThatWasModule)
 
 
 @functools.cache
@@ -65,7 +101,7 @@ def _current_modules(module: str) -> tuple[str, ...]:
     return tuple(home for home in found if importlib.util.find_spec(home) is not None)
 
 
-def resolve_legacy_name(module: str, name: str, level: int = 3) -> Any:
+def resolve_old_name(module: str, name: str, level: int = 3) -> Any:
     """Return an attribute that `module` had in an earlier release, with a warning that gives today's name."""
     if name == "__all__":
         return _list_names(module)
@@ -112,31 +148,3 @@ def _list_names(module: str) -> list[str]:
     for home in map(importlib.import_module, _current_modules(module)):
         found |= set(getattr(home, "__all__", dir(home)))
     return sorted(name for name in found if not name.startswith("_") and "." not in name)
-
-
-def resolve_legacy_member(owner: object, name: str) -> Any:
-    """Return an attribute that the object's class had in an earlier release, with a warning."""
-    for kind in type(owner).__mro__:
-        if known := MEMBERS.get(f"{kind.__name__}.{name}"):
-            new, getter = known
-            warn_renamed(f"{kind.__name__}.{name}", new, level=4)
-            return getter(owner)
-    raise AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}")
-
-
-def rename_legacy_arguments(
-    function: Callable[..., Any], renamed: Mapping[str, str], named: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Translate old keyword arguments to today's names. Raises TypeError if an argument is given under both names."""
-    found = dict(named)
-    for old, new in renamed.items():
-        if old in found:
-            if new in found:
-                raise TypeError(f"{function.__name__}() got both {new} and {old}, which is the same")
-            warn_renamed(f"the argument {old} of {function.__qualname__.removesuffix('.__init__')}", new, level=4)
-            found[new] = found.pop(old)
-    return found
-
-
-def warn_renamed(old: str, new: str, level: int = 3) -> None:
-    warnings.warn(f"{old} is now {new}", DeprecationWarning, stacklevel=level)

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, cast, get_args
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 
@@ -20,14 +19,6 @@ ASYNC = "async"
 """The text form of mode `off`, in which commits wait for no replica."""
 
 
-@deprecation.accept_legacy_members(
-    from_setting="from_standby_names",
-    standby_names="format_standby_names",
-    sync_states="expected_sync_states",
-    check="check_satisfiable",
-    at="with_level",
-    promises="guaranteed_replicas",
-)
 @dataclass(frozen=True, eq=False)
 class SyncReplicationSetting(str):
     """A synchronous replication setting. Its string value, such as `ANY 1`, does not include synchronous_commit.
@@ -65,7 +56,6 @@ class SyncReplicationSetting(str):
         return cls.parse(mode, level) if has_count else cls(cast("StandbySelectionMode", mode), k, level)
 
     @classmethod
-    @deprecation.accept_legacy_arguments(words="text")
     def parse(cls, text: str, level: str = "on") -> SyncReplicationSetting:
         """Parse `off`, `async`, `FIRST 1` or `ANY 2`. Raises BadInput."""
         match = re.fullmatch(r"\s*(?:(off|async)|(FIRST|ANY)\s+(\d+))\s*", text, re.IGNORECASE)

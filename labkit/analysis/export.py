@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal import deprecation, files
+from labkit._internal import files
 from labkit.analysis.frames import failover_trials, managed_trials, routing_trials
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, read_measured_blocks
@@ -276,6 +276,3 @@ def export_run(run: Run, name: str, path: Path | None = None) -> Path:
     except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
         raise BadInput(f"{path} cannot be written: {error.strerror}") from error
     return path
-
-
-deprecation.support_legacy_names(__name__)

@@ -12,7 +12,7 @@ from typing import Any, get_args
 
 import click
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit._internal.lsn import format_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
@@ -430,6 +430,3 @@ def _format_node_table(nodes: Sequence[dict[str, Any]], manager_states: Mapping[
     for node in nodes:
         if "data_directory" in node:
             yield f"  {node['name']:<5} data {node['data_directory']}  log {node['log']}"
-
-
-deprecation.support_legacy_names(__name__)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import click
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
 from labkit.cli.options import as_json_option, print_result
@@ -52,6 +51,3 @@ def remove_dataset_command(name: str, provider_name: str, as_json: bool) -> None
     lines += [f"kept: {table}, which is not marked as made by labkit" for table in tables if table not in removed]
     rows = [{"table": table, "removed": was_dropped} for table, was_dropped in tables.items()]
     print_result(as_json, rows, *(lines or ["there is nothing to remove"]))
-
-
-deprecation.support_legacy_names(__name__)

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import click
 
-from labkit._internal import deprecation, paths
+from labkit._internal import paths
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.cli.options import as_json_option, print_result
@@ -241,6 +241,3 @@ def _format_model_solution(task: registry.AnyExercise) -> Iterator[str]:
 def _format_check_command(task: registry.AnyExercise) -> str:
     words = (f"'{word}'" if word in _QUOTED_ANSWERS else word for word in task.answer)
     return " ".join(["labkit check", task.name, *words])
-
-
-deprecation.support_legacy_names(__name__)

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, make_text_remedy
 from labkit.cli import error_text, manager_status
@@ -232,6 +231,3 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
     restored = f" as before the failover (it was {before}, {before.level})" if before != after else ""
     message = f"{node} is a replica of {new.name} ({method}); replication is {after}, {after.level}{restored}"
     print_result(as_json, content | {"discarded_commits": discarded, "kept": str(keep) if keep else None}, message)
-
-
-deprecation.support_legacy_names(__name__)

@@ -9,7 +9,6 @@ import click
 from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal import deprecation
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.remedies import Remedy
 from labkit.cli.clusters import add_cluster_options, require_cluster, reserve_existing_cluster
@@ -152,6 +151,3 @@ def _require_provider_with_rebuild(provider_name: str) -> SupportsReplicaRebuild
     if not isinstance(provider, SupportsReplicaRebuild):
         raise BadInput(f"provider {provider_name} does not own its servers: replicas cannot be added or removed")
     return provider
-
-
-deprecation.support_legacy_names(__name__)

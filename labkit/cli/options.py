@@ -11,8 +11,6 @@ from typing import Any
 
 import click
 
-from labkit._internal import deprecation
-
 as_json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
 full_summary_option = click.option("--full", is_flag=True, help="Print the full summary and the table of all figures.")
 _AGE_UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
@@ -64,6 +62,3 @@ def _parse_age(_context: click.Context, _option: click.Parameter, text: str | No
     if not (match := re.fullmatch(r"(\d{1,4})([mhdw])", text)):
         raise click.BadParameter(f"{text!r} is not an age; write up to four digits and m, h, d or w, as in 30d")
     return dt.timedelta(**{_AGE_UNITS[match[2]]: int(match[1])})
-
-
-deprecation.support_legacy_names(__name__)

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import click
 
-from labkit._internal import deprecation
 from labkit.course.playground.settings import DEFAULT_QUESTS, MANAGERS, QUESTS, SWITCHES, PlaygroundStartupOptions
 
 
@@ -58,6 +57,3 @@ def playground_command(
     from labkit.course.playground.ui.web_server import serve_playground
 
     serve_playground(options, browser=not no_browser, say=click.echo)
-
-
-deprecation.support_legacy_names(__name__)

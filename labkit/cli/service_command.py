@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 import click
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
 from labkit.cli.clusters import add_cluster_options, require_cluster
@@ -115,6 +115,3 @@ def _prepare_example_requests(cluster: Cluster, node: Node) -> tuple[str, str]:
     if row is None:
         raise ClusterError("the table `users` is empty", node=node.name)
     return row[0], urlencode({"first_name": row[1], "last_name": row[2]})
-
-
-deprecation.support_legacy_names(__name__)

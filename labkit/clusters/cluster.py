@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from labkit._internal import deprecation
+from labkit._internal.listed_members import UserFacing
 from labkit._internal.lsn import format_lsn
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
@@ -56,17 +56,7 @@ class ReplicaLag:
     sync_state: str | None
 
 
-@deprecation.accept_legacy_members(
-    source_for="find_rebuild_source",
-    stopped="stopped_error",
-    remedy="make_remedy",
-    check_owned="check_may_be_changed",
-    replication="read_pg_stat_replication",
-    detached_replicas="find_non_replicating_nodes",
-    cut_from="nodes_partitioned_from",
-    check_connected="check_not_partitioned",
-)
-class Cluster(deprecation.LegacyAttributeSupport):
+class Cluster(UserFacing):
     """A primary and its replicas, from `labkit.up()`. Roles are queried from the servers on every call.
 
     Operations take a node or its name. They return once the change is in effect, and raise ClusterError if it cannot be
@@ -80,6 +70,13 @@ class Cluster(deprecation.LegacyAttributeSupport):
         binaries: the folder or Docker image that has PostgreSQL's programs.
         lost_commits: how many commits the last `failover` lost; None if they could not be counted.
     """
+
+    _UNLISTED = (
+        *("check_may_be_changed", "check_not_partitioned", "find_non_replicating_nodes", "find_paused_replicas"),
+        *("find_paused_or_delayed_replicas", "find_rebuild_source", "make_remedy", "network", "nodes_partitioned_from"),
+        *("read_pg_stat_replication", "relays", "stopped_error", "wait_for_undelayed_replicas", "wait_streaming"),
+        "without",
+    )
 
     def __init__(
         self,
@@ -97,8 +94,6 @@ class Cluster(deprecation.LegacyAttributeSupport):
         for node in nodes:
             if len(nodes) > len(node.cluster_nodes):  # A view from `without` shares its nodes with the full cluster.
                 node.cluster_nodes = nodes
-
-    when_stopped = deprecation.make_legacy_property("when_stopped")
 
     @property
     def stopped_error(self) -> ClusterError:
@@ -455,14 +450,6 @@ class Cluster(deprecation.LegacyAttributeSupport):
         name = self._resolve_node_name(node)
         with self._operation(f"heal {name}".strip()):
             self._require_network("healed").heal(name)
-
-    def cut(self, node: Node | str) -> None:
-        """Alias of `partition`."""
-        self.partition(node)
-
-    def mend(self, node: Node | str) -> None:
-        """Alias of `heal`."""
-        self.heal(node)
 
     def partitioned(self) -> set[str]:
         """Return the names of the nodes that `partition` has separated from the others."""

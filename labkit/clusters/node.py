@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal import deprecation
+from labkit._internal.listed_members import UserFacing
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import connection_reuse, promotion, reconfiguration, replay_blockers, sql
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
@@ -42,10 +42,7 @@ _DIAGNOSE_AFTER_S = 0.1
 _LABKIT_CONNECTION_OPTIONS = ("application_name", "connect_timeout")
 
 
-@deprecation.accept_legacy_members(
-    following="build_replication_settings", upstream="replication_address", follow="repoint_without_waiting"
-)
-class Node:
+class Node(UserFacing):
     """One server of a cluster, such as `cluster.primary()` or `cluster.node("pg2")`.
 
     Attributes:
@@ -54,6 +51,11 @@ class Node:
         control: the provider's handle on the process or container, which `kill`, `stop` and the like use.
     """
 
+    _UNLISTED = (
+        *("addresses", "application_name", "build_replication_settings", "cluster_nodes", "own_conninfo", "passfile"),
+        *("peer", "relay", "replication_address", "repoint_without_waiting", "session", "source", "wait_following"),
+        "wait_ready",
+    )
     _honours_pgservice = False
 
     def __init__(

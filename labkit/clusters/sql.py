@@ -24,7 +24,6 @@ from psycopg.rows import class_row, dict_row
 from psycopg.sql import SQL, Identifier
 from psycopg.sql import Literal as Quoted
 
-from labkit._internal import deprecation
 from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.remedies import Remedy
 from labkit.clusters import connection_reuse
@@ -69,7 +68,6 @@ def hide_pgservice() -> Iterator[None]:
             os.putenv(SERVICE_VARIABLE, service)
 
 
-@deprecation.accept_legacy_members(furthest="highest_lsn")
 @dataclass(frozen=True)
 class WalPosition:
     """One server's WAL position, as integer LSNs.

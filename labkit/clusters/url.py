@@ -7,12 +7,9 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
-from labkit._internal import deprecation
-
 _PASSWORD = re.compile(r"(?<=://)([^:@/]*):[^@/]*@|(?<=password=)[^&]*")
 
 
-@deprecation.accept_legacy_members(of="from_libpq_keywords")
 class Url(str):
     """A connection URL, `postgresql://user:password@host:port/database`, for psycopg, asyncpg, psql and pg_dump.
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args
 from weakref import WeakKeyDictionary
 
-from labkit._internal import deprecation
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
@@ -248,6 +247,3 @@ def render_report_to(run: Run, html: Path) -> Path:
         except OSError as error:
             raise BadInput(f"path: {html} cannot be written ({error.strerror}); specify another file") from error
     return notebook_results.HtmlPagePath(page)
-
-
-deprecation.support_legacy_names(__name__)

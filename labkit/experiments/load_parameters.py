@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from pydantic import Field
 
-from labkit._internal import deprecation, paths
+from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
 from labkit._internal.number_formatting import format_quantity
 from labkit.clusters.providers import config_files
@@ -42,14 +42,6 @@ OBSERVER_CONNECTIONS = 2
 """Connections per node for the observers of read-consistency: extra sessions that only read, to detect anomalies."""
 
 
-@deprecation.accept_legacy_members(
-    named="builtin_workloads",
-    own="script_mix",
-    pace="rate_description",
-    tables_from="table_source",
-    asking="session_count",
-    to_each_node="session_connections_per_node",
-)
 class ScriptParameters(ClusterParameters):
     """Parameters for running the user's own pgbench scripts, on any tables."""
 
@@ -115,9 +107,6 @@ class ScriptParameters(ClusterParameters):
         return (define_problems or _collect_input_problems("workload", lambda: self.script_mix)) + setup_problems
 
 
-@deprecation.accept_legacy_members(
-    asked="workload_names", measured="measured_arms", picked_by="balancing_policy", generators="generator_count"
-)
 class ReadLoadParameters(ClusterParameters):
     """Parameters of a read load on the users table."""
 
@@ -344,6 +333,3 @@ def read_configured_max_connections() -> int:
     """Return `max_connections` from the primary's postgresql.conf, or PostgreSQL's default. Raises ClusterError."""
     value = config_files.read_settings("primary").get("max_connections", "")
     return int(value) if value.isdecimal() else _DEFAULT_MAX_CONNECTIONS
-
-
-deprecation.support_legacy_names(__name__)

@@ -9,7 +9,6 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.load_parameters import InterferenceRetryParameters
 from labkit.experiments.parameters import DefaultAdjustment, param
@@ -27,7 +26,6 @@ def reverse_in_odd_rounds(number: int, items: Iterable[T]) -> list[T]:
     return list(items)[:: -1 if number % 2 else 1]
 
 
-@deprecation.accept_legacy_members(least_s="min_block_s")
 class PairedRoundsParameters(InterferenceRetryParameters):
     """Parameters of a load whose `duration_s` is divided into `rounds` rounds, each of which measures every arm."""
 

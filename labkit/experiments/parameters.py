@@ -28,11 +28,12 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
-from labkit._internal import deprecation, input_files
+from labkit._internal import input_files
 from labkit._internal.secret_masking import mask_secrets
 from labkit.errors import BadInput, RunError
 from labkit.experiments import notebook_parameters, sensitive_parameters
 from labkit.experiments.parameter_types import TextConversion, join_list
+from labkit.results.schema.base import ModelType
 
 _TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a string"}
 FailIf = Literal["never", "invalid", "disturbed"]
@@ -60,17 +61,7 @@ def param_with_new_default(other: type[Parameters], name: str, default: Any, *, 
     return param(default, field.description or "", low=minimum if low is None else low, high=maximum)
 
 
-@deprecation.accept_legacy_members(
-    fitting="adjust_defaults",
-    adapted="list_adjustment_notices",
-    gave_way="overridden_defaults",
-    conflicts="find_conflicts",
-    outlook="describe_expected_duration",
-    checked_before="get_notebook_override",
-    in_notebooks="override_notebook_parameters",
-    warn_of_ignored="warn_about_ignored_edits",
-)
-class Parameters(BaseModel):
+class Parameters(BaseModel, metaclass=ModelType):
     """Base of every experiment's parameters; subclasses declare fields with `param`.
 
     Every way of creating an instance validates names, types, ranges and combinations, and raises BadInput listing every
@@ -405,6 +396,3 @@ def _get_field_bounds(field: FieldInfo) -> tuple[Any, Any]:
         for name in ("ge", "le")
     )
     return low, high
-
-
-deprecation.support_legacy_names(__name__)

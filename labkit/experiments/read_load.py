@@ -7,7 +7,7 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit._internal.progress import Progress, log, print_notice, show_step_in_notebook
 from labkit.clusters import config_snapshot
 from labkit.clusters.cluster import Cluster
@@ -150,6 +150,3 @@ def _record_replay_pauses(run: Run, cluster: Cluster, serving: Mapping[Arm, Serv
     for name, cause in cluster.find_paused_replicas(unchecked).items():
         run.update(replay_pauses=run.record.replay_pauses | {name: cause.reason})
         log.warning("%s: reads may be stale. %s", run.id, cause)
-
-
-deprecation.support_legacy_names(__name__)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from labkit._internal import deprecation, interrupts, paths, running_demos
+from labkit._internal import interrupts, paths, running_demos
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
@@ -289,6 +289,3 @@ def preserve_sync_replication(cluster: Cluster) -> Iterator[None]:
     yield
     if all(node.control.running() for node in cluster.nodes):
         cluster.synchronous(original.mode, original.k, original.level)
-
-
-deprecation.support_legacy_names(__name__)

@@ -6,7 +6,6 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
-from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import (
@@ -28,7 +27,6 @@ SyncMode = Annotated[
 """The synchronous replication mode, as in `synchronous_standby_names`. `synchronous_commit` is a separate parameter."""
 
 
-@deprecation.accept_legacy_members(needs="required_capabilities")
 class ServerParameters(Parameters):
     """Parameters that select a recorded run to read, or the servers for a new run."""
 
@@ -55,7 +53,6 @@ class ServerParameters(Parameters):
         return name_problems + describe_missing_capabilities(self.provider, self.required_capabilities())
 
 
-@deprecation.accept_legacy_members(makes_tables="creates_tables", seeds="seeds_users_table")
 class ClusterParameters(ServerParameters):
     """Parameters of an experiment on one cluster, which may already exist and may be kept afterwards."""
 
@@ -101,6 +98,3 @@ def list_required_capabilities(name: str, faults: Sequence[PrimaryFault]) -> dic
     return {
         REQUIRED_CAPABILITY.get(fault.does, SupportsServerControl): f"{name}: {fault}" for fault in reversed(faults)
     }
-
-
-deprecation.support_legacy_names(__name__)

@@ -1,4 +1,7 @@
-"""The analysis methods of `Run`. They delegate to the run's experiment."""
+"""The analysis methods of `Run`.
+
+Their results depend on the run's experiment, so they import the code of a higher layer when they are called.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from labkit.results import analysis_hook
 from labkit.results.schema.answer import Answer
 from labkit.results.schema.blocks import FailoverBlockBase
 
@@ -21,14 +23,18 @@ class AnalysisMixin:
     """The methods of `Run` whose results depend on the run's experiment."""
 
     @property
-    def answer(self) -> Answer:
+    def answer(self: Any) -> Answer:
         """The run's result, or why it is unknown. Raises RunUnreadable if a file that it needs is damaged."""
-        return analysis_hook.load_analysis_api().build_answer(self)
+        from labkit.experiments.run_analysis_methods import build_answer
+
+        return build_answer(self)
 
     @property
-    def warnings(self) -> list[str]:
+    def warnings(self: Any) -> list[str]:
         """All of the run's warnings as sentences, the most serious first. Reasons why it is not valid come first."""
-        return analysis_hook.load_analysis_api().list_warnings(self)
+        from labkit.experiments.run_analysis_methods import list_warnings
+
+        return list_warnings(self)
 
     @property
     def settings(self) -> dict[str, str]:
@@ -45,9 +51,11 @@ class AnalysisMixin:
         return self.problem is None
 
     @property
-    def problem(self) -> str | None:
+    def problem(self: Any) -> str | None:
         """The reason why the run did not pass; None if it passed."""
-        return analysis_hook.load_analysis_api().explain_failure(self)
+        from labkit.experiments.run_analysis_methods import explain_failure
+
+        return explain_failure(self)
 
     @property
     def trials(self) -> list[FailoverBlockBase]:
@@ -57,16 +65,18 @@ class AnalysisMixin:
         """
         return cast("list[FailoverBlockBase]", cast(Any, self).blocks_of(FailoverBlockBase))
 
-    def report(self, path: str | Path | None = None) -> Path:
+    def report(self: Any, path: str | Path | None = None) -> Path:
         """Write the run's report as one HTML page, and return its path.
 
         Without a `path` the page is written into the run's directory. If that directory is read-only, or the run is a
         sample that ships with an installed labkit, the page goes into `reports/` in the data folder. Raises
         RunUnreadable if nothing was measured, and BadInput if the page cannot be written.
         """
-        return analysis_hook.load_analysis_api().write_report(self, path)
+        from labkit.experiments.run_analysis_methods import write_report
 
-    def requests(self) -> pd.DataFrame:
+        return write_report(self, path)
+
+    def requests(self: Any) -> pd.DataFrame:
         """Return one row per measured request. Exclude the warm-up, and rounds that were discarded and rerun.
 
         workload, arm, node: category.
@@ -83,9 +93,11 @@ class AnalysisMixin:
         failover the phase is `before the fault` or `after the fault`. For a run without individual requests the frame
         is empty, and a warning says what the run has instead. Raises RunUnreadable if a file is damaged.
         """
-        return analysis_hook.load_analysis_api().tabulate_requests(self)
+        from labkit.experiments.run_analysis_methods import tabulate_requests
 
-    def per_second(self) -> pd.DataFrame:
+        return tabulate_requests(self)
+
+    def per_second(self: Any) -> pd.DataFrame:
         """Aggregate `requests()` into one row per workload, arm and second. A long read load uses longer intervals.
 
         workload, arm: str.
@@ -96,9 +108,11 @@ class AnalysisMixin:
 
         The latencies are NaN if no request succeeded. A read load has more columns; see `frames.per_second`.
         """
-        return analysis_hook.load_analysis_api().tabulate_per_second(self)
+        from labkit.experiments.run_analysis_methods import tabulate_per_second
 
-    def resources(self) -> pd.DataFrame:
+        return tabulate_per_second(self)
+
+    def resources(self: Any) -> pd.DataFrame:
         """Return the resource usage of the nodes and the host: one row per node and interval of `per_second()`.
 
             run.resources().pivot_table(index="second", columns="node", values="cpu_percent").plot()
@@ -114,10 +128,12 @@ class AnalysisMixin:
         A value that was not measured is NaN, and `labkit.frames.not_measured(run)` has the reason. The frame is empty,
         with a warning, for a run without samples. Raises RunUnreadable if a file is damaged.
         """
-        return analysis_hook.load_analysis_api().tabulate_resources(self)
+        from labkit.experiments.run_analysis_methods import tabulate_resources
+
+        return tabulate_resources(self)
 
     def plot(
-        self, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
+        self: Any, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
     ) -> Any:
         """Plot metrics over time, a row for each, with faults marked; return the matplotlib Figure.
 
@@ -126,23 +142,30 @@ class AnalysisMixin:
         The arguments are those of `labkit.plots.side_by_side`, which lists the metrics. A run of several workloads or
         arms has a column for each, unless `workload=` and `arm=` select one.
         """
-        return analysis_hook.load_analysis_api().plot(self, metrics, {"ax": ax, "axes": axes, **selection})
+        from labkit.experiments.run_analysis_methods import plot
 
-    def _figures(self) -> pd.DataFrame:
-        return analysis_hook.load_analysis_api().tabulate_main_results(self)
+        return plot(self, metrics, {"ax": ax, "axes": axes, **selection})
+
+    def _figures(self: Any) -> pd.DataFrame:
+        from labkit.experiments.run_analysis_methods import tabulate_main_results
+
+        return tabulate_main_results(self)
 
     def __repr__(self: Any) -> str:
         label = f" {self.label!r}" if self.label else ""
         return f"<Run {self.id}{label}: {self.state}{', a sample' if self.is_sample else ''}>"
 
-    def __str__(self) -> str:
-        return analysis_hook.load_analysis_api().format_as_text(self)
+    def __str__(self: Any) -> str:
+        from labkit.experiments.run_analysis_methods import format_as_text
+
+        return format_as_text(self)
 
     def _repr_mimebundle_(self: Any, **_: Any) -> dict[str, Any]:
-        return {
-            **analysis_hook.load_analysis_api().build_mime_bundle(self),
-            RUN_MIME: {"id": self.id, "path": str(self.path)},
-        }
+        from labkit.experiments.run_analysis_methods import build_mime_bundle
+
+        return {**build_mime_bundle(self), RUN_MIME: {"id": self.id, "path": str(self.path)}}
 
     def _ipython_display_(self: Any) -> None:
-        analysis_hook.load_analysis_api().display(self, self._repr_mimebundle_())
+        from labkit.experiments.run_analysis_methods import display
+
+        display(self, self._repr_mimebundle_())

@@ -9,14 +9,10 @@ from __future__ import annotations
 from collections.abc import Container
 from dataclasses import dataclass
 
-from labkit._internal import deprecation
 from labkit.results.schema import Event
 from labkit.results.schema import trial_events as events
 
 
-@deprecation.accept_legacy_members(
-    moments="event_classes", failed="failure_event_kind", missing="list_missing_prerequisites"
-)
 @dataclass(frozen=True)
 class StepDefinition:
     """A step of a failover or trial. On completion, a failover step records an event whose kind is the step's name.

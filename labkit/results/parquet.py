@@ -18,7 +18,6 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from labkit._internal import deprecation
 from labkit.errors import RunDamaged, RunUnreadable
 from labkit.results import digests, layout, sanitize
 from labkit.results.layout import Table, View
@@ -171,9 +170,6 @@ class RowGroupLocation:
     group: int
 
 
-@deprecation.accept_legacy_members(
-    new="reserve_file_path", has="has_table", table="read_table", batches="iter_batches", damaged="find_damaged_files"
-)
 class RunTables:
     """The tables of a run directory. Each is a folder of Parquet files, and every block has its own files.
 

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 import numpy as np
 
-from labkit._internal import deprecation, files, paths
+from labkit._internal import files, paths
+from labkit._internal.listed_members import UserFacing
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
@@ -57,30 +58,18 @@ B = TypeVar("B", bound=Block)
 E = TypeVar("E", bound=Event)
 
 
-@deprecation.accept_legacy_members(
-    driven="hold_lock",
-    mark="set_status",
-    note="record_event",
-    note_block="record_blocks",
-    derived="derived_folder",
-    damaged="find_damaged_files",
-    keep_log="save_log",
-    keep_summary="save_summary",
-    has="has_table",
-    batches="iter_table_batches",
-    writer="open_table_writer",
-    drop_unfinished="delete_unfinished_block_files",
-    events_are_torn="is_last_event_truncated",
-    notebook="notebook_path",
-    page="report_path",
-    comparison="get_comparison_paths",
-)
-class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
+class Run(AnalysisMixin, UserFacing):
     """One run of any experiment. Start with `answer`, `passed`, `table()`, `requests()`, `per_second()`, `report()`.
 
     `record` is the content of run.json. `update`, `record_blocks` and `set_status` change it and save the file.
     `tables` reads the raw tables.
     """
+
+    _UNLISTED = (
+        *("blocks_of", "caption", "delete_unfinished_block_files", "derived_folder", "events_of", "hold_lock"),
+        *("get_comparison_paths", "is_last_event_truncated", "now_ns", "parameter", "save_log", "save_summary"),
+        "warn_if_sample",
+    )
 
     def __init__(self, path: Path, record: RunRecord[Any]) -> None:
         self.path, self.record, self.tables = path, record, RunTables(path, record)
@@ -273,12 +262,10 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
         """Return a writer for a new Parquet file of `table`. `RunTables.reserve_file_path` names the file."""
         return ParquetFileWriter(self.tables.reserve_file_path(table, part, view), table)
 
-    @deprecation.accept_legacy_arguments(prefix="block")
     def has_table(self, table: Table, block: int | None = None, view: View | None = None) -> bool:
         """Return whether the run has data in a table, optionally for one block or source node (`view`)."""
         return self.tables.has_table(table, block, view)
 
-    @deprecation.accept_legacy_arguments(prefix="block")
     def table(
         self,
         table: Table | None = None,
@@ -298,7 +285,6 @@ class Run(AnalysisMixin, deprecation.LegacyAttributeSupport):
             return self._figures()[list(columns)] if columns else self._figures()
         return self.tables.read_table(table, columns, block, view)
 
-    @deprecation.accept_legacy_arguments(prefix="block")
     def iter_table_batches(
         self, table: Table, columns: Sequence[str], block: int | None = None
     ) -> Iterator[pd.DataFrame]:

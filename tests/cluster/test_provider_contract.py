@@ -268,7 +268,7 @@ def test_changing_a_postmaster_setting_warns_or_restarts_the_server_on_request(e
 
 
 def test_up_heals_a_partition(each_provider: Provider, each_cluster: Cluster) -> None:
-    each_cluster.cut("pg2")
+    each_cluster.partition("pg2")
     insert(each_cluster.primary())
     again = each_provider.up(ClusterSpec(name=each_cluster.name))
     again.wait_for_catchup()

@@ -96,7 +96,7 @@ def test_sync_replication_can_be_set_without_waiting_while_replicas_are_down(tem
 
 
 def test_a_failover_without_a_fence_leaves_two_primaries(temporary: TemporaryCluster) -> None:
-    temporary.cut("pg1")
+    temporary.partition("pg1")
     assert temporary.failover("pg3", fence=False, accept_data_loss=True).name == "pg3"
     assert temporary.roles() == HEALTHY_ROLES | {"pg3": "primary"}
     query(temporary.node("pg1").url, ORDER)
@@ -112,7 +112,7 @@ def test_two_failovers_keep_synchronous_commits_and_the_cluster_url_follows_the_
     for orders in ([1], [1, 1]):
         old = temporary.primary()
         query(temporary.url, ORDER)
-        temporary.cut(old) if fault == "cut" else getattr(old, fault)()
+        temporary.partition(old) if fault == "cut" else getattr(old, fault)()
         new = temporary.failover()
         assert (old.control.running(), temporary.lost_commits) == (False, 0)
         assert (query(temporary.url, NODE_NAME), query(new.url, ORDERS)) == ([new.name], orders)
@@ -131,7 +131,7 @@ def test_a_failover_to_a_replica_that_lags_is_refused_until_the_loss_is_accepted
     fault_injection.stop_wal_receiver(third)
     query(temporary.url, ORDER)
     temporary.without("pg3").wait_for_catchup()
-    temporary.cut(first)
+    temporary.partition(first)
     with pytest.raises(Refused, match=r"pg2 has .*WAL more"):
         temporary.failover(third)
     assert (temporary.roles(), query(temporary.url, ORDERS)) == (HEALTHY_ROLES, [1])
@@ -144,13 +144,13 @@ def test_a_failover_to_a_replica_that_lags_is_refused_until_the_loss_is_accepted
 
 def test_nodes_are_partitioned_healed_and_delayed_individually(temporary: TemporaryCluster) -> None:
     _, second, third = temporary.nodes
-    temporary.cut(second)
-    temporary.cut(third)
+    temporary.partition(second)
+    temporary.partition(third)
     query(temporary.url, ORDER)
-    temporary.mend(third)
+    temporary.heal(third)
     temporary.wait_for_catchup()
     assert (query(second.url, ORDERS), query(third.url, ORDERS)) == ([], [1])
-    temporary.mend(second)
+    temporary.heal(second)
     temporary.delay(second, 300)
     began = time.monotonic()
     query(temporary.url, ORDER)
@@ -160,11 +160,11 @@ def test_nodes_are_partitioned_healed_and_delayed_individually(temporary: Tempor
 
 
 def test_partitioned_replica_is_not_promoted_and_needs_a_rejoin(temporary: TemporaryCluster) -> None:
-    temporary.cut("pg2")
+    temporary.partition("pg2")
     temporary.node("pg1").kill()
     assert temporary.failover().name == "pg3"
     query(temporary.url, ORDER)
-    temporary.mend("pg2")
+    temporary.heal("pg2")
     with pytest.raises(ClusterError, match=r"follows pg1.*cluster\.rejoin\('pg2'\)"):
         temporary.wait_for_catchup()
     temporary.rejoin("pg2")
@@ -184,7 +184,7 @@ def test_commits_made_before_enabling_synchronous_replication_survive_failover(t
     temporary.delay("pg1", 700)
     query(temporary.url, ORDER)
     temporary.synchronous("ANY", 1)
-    temporary.cut("pg1")
+    temporary.partition("pg1")
     temporary.failover()
     assert (query(temporary.url, ORDERS), temporary.lost_commits) == ([1], 0)
 
@@ -195,7 +195,7 @@ def test_commits_from_before_a_rejoin_are_kept_or_the_failover_is_refused(
 ) -> None:
     def after_a_late_commit(*arguments: Any) -> None:
         if interrupted:
-            temporary.cut("pg2")
+            temporary.partition("pg2")
         else:
             temporary.delay("pg2", 300)
         query(temporary.url, f"SET synchronous_commit = local; {ORDER}")
@@ -211,7 +211,7 @@ def test_commits_from_before_a_rejoin_are_kept_or_the_failover_is_refused(
     monkeypatch.setattr(sync_replication, "wait_until_enforced", after_a_late_commit)
     with contextlib.suppress(InterruptedError):
         temporary.rejoin("pg1")
-    temporary.cut("pg2")
+    temporary.partition("pg2")
     if interrupted:
         with pytest.raises(Refused, match="for no replica"):
             temporary.failover()
@@ -246,7 +246,7 @@ def test_rejoin_ignores_partitioned_replicas_and_restores_the_quorum_on_timeout(
     temporary.synchronous("ANY", 2)
     temporary.primary().kill()
     temporary.failover("pg2", accept_data_loss=True)
-    temporary.cut("pg3")
+    temporary.partition("pg3")
     temporary.rejoin("pg1")
     assert query(temporary.url, STANDBY_NAMES) == ["ANY 1 (pg1, pg3)"]
     query(temporary.url, ORDER)
@@ -261,7 +261,7 @@ def test_rejoin_ignores_partitioned_replicas_and_restores_the_quorum_on_timeout(
 
 
 def test_sync_replication_setup_does_not_count_partitioned_replicas(temporary: TemporaryCluster) -> None:
-    temporary.cut("pg2")
+    temporary.partition("pg2")
     assert temporary.synchronous("ANY", 1) == {"pg3": "quorum"}
     assert temporary.synchronous("FIRST", 1) == {"pg3": "sync"}
     query(temporary.url, ORDER)
@@ -309,12 +309,12 @@ def test_invalid_operations_are_refused_and_leave_roles_unchanged(temporary: Tem
     with pytest.raises(ClusterError, match="primary itself"):
         temporary.rejoin("pg1")
     with pytest.raises(ClusterError, match="no node pg4"):
-        temporary.cut("pg4")
+        temporary.partition("pg4")
     with pytest.raises(BadInput, match="not a node"):
-        temporary.cut(Node("pg2", "127.0.0.1", 1, server(temporary), {}))
+        temporary.partition(Node("pg2", "127.0.0.1", 1, server(temporary), {}))
     with pytest.raises(BadInput, match="delay_ms"):
         temporary.delay("pg2", -1)
-    temporary.cut("pg1")
+    temporary.partition("pg1")
     for call in (temporary.switchover, temporary.snapshot, temporary.wait_for_catchup):
         with pytest.raises(ClusterError, match=r"partitioned.*cluster\.heal\('pg1'\)"):
             call()
@@ -348,7 +348,7 @@ def _changed(cluster: TemporaryCluster, left_open: contextlib.ExitStack) -> None
 
 def _broken(cluster: TemporaryCluster, _: contextlib.ExitStack) -> None:
     cluster.delay("pg1", 5000)
-    cluster.cut("pg2")
+    cluster.partition("pg2")
     cluster.node("pg3").promote()
     cluster.node("pg3").freeze()
     cluster.node("pg1").control.kill("postmaster")

@@ -16,8 +16,7 @@ def written(thing: Any) -> str:
         every = list(inspect.signature(thing).parameters.values())
     except (TypeError, ValueError):
         return ""
-    called = thing.__init__ if inspect.isclass(thing) else inspect.unwrap(thing, stop=_has_other_names)
-    others = inspect.getclosurevars(called).nonlocals["renamed"] if _has_other_names(called) else {}
+    others = getattr(thing.__init__ if inspect.isclass(thing) else thing, "old_arguments", {})
     words, by_name = [], False
     for each in every:
         if each.kind is each.KEYWORD_ONLY and not by_name:
@@ -28,11 +27,6 @@ def written(thing: Any) -> str:
         words.append(f"{stars}{names}{'' if each.default is each.empty else '='}")
     # Records accept the fields of later versions, but that is not part of the public API.
     return ", ".join(word for word in words if word not in ("self", "**extra_data"))
-
-
-def _has_other_names(function: Any) -> bool:
-    """Return whether a function accepts deprecated argument names (labkit/_internal/deprecation.py)."""
-    return inspect.isfunction(function) and "renamed" in function.__code__.co_freevars
 
 
 def lost(before: str, now: str) -> Iterator[str]:

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import json
 import pickle
+import pkgutil
+import pydoc
+import re
 import subprocess
 import sys
 import warnings
@@ -17,8 +21,9 @@ import pandas as pd
 import pytest
 
 import labkit
-from labkit._compat.moved_names import MODULES, NAMES
-from labkit._internal import deprecation, paths
+from labkit._compat.aliases import MODULES, NAMES
+from labkit._compat.import_hook import OldMember, read_old_names
+from labkit._internal import paths
 from labkit.course.site import api_reference
 from labkit.results.store import Run, RunStore
 
@@ -48,7 +53,7 @@ def test_current_names_do_not_load_the_compatibility_aliases() -> None:
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_every_deprecated_name_resolves() -> None:
     for module in MODULES:
-        assert importlib.import_module(f"labkit.{module}").__name__.startswith("labkit.")
+        assert importlib.import_module(f"labkit.{module}").__spec__.name == f"labkit.{module}"
     for name in NAMES:
         module, _, last = f"labkit.{name}".rpartition(".")
         getattr(importlib.import_module(module), last)
@@ -118,16 +123,33 @@ def test_service_starts_under_the_path_in_old_and_new_compose_files(module: str,
     assert "missing.json" in json.dumps(json.loads(done.stdout)["error"])
 
 
-@pytest.mark.parametrize("name", ["Run", "Cluster", "Node", "FailoverDrill", "FailoverSteps", "ReadScaling", "Routing"])
-def test_renamed_members_resolve_with_a_warning_and_stay_out_of_the_api_reference(name):
+@pytest.mark.parametrize("name", ["Run", "Cluster", "Node", "FailoverDrill", "FailoverSteps", "ReadScaling", "Answer"])
+def test_renamed_members_resolve_with_a_warning_and_stay_out_of_help_and_the_api_reference(name):
     cls = getattr(labkit, name)
-    old_names = deprecation.list_legacy_members(cls)
-    assert old_names
+    members = {old: value for base in cls.__mro__ for old, value in vars(base).items() if isinstance(value, OldMember)}
+    assert members
+    assert not members.keys() & {*dir(cls), *dir(object.__new__(cls))}
+    assert not members.keys() & {*re.findall(r"(?m)^ \|  (\w+)(?:\(| = |$)", pydoc.plain(pydoc.render_doc(cls)))}
     reference = api_reference.render_pages()["classes.md"]
-    for old in old_names:
-        with pytest.warns(DeprecationWarning, match=rf"{name}\.{old} is now") as caught:
-            member = getattr(cls, old)
-        assert member == getattr(cls, str(caught[0].message).rpartition(".")[2])
-        assert caught[0].filename == __file__
+    for old, member in members.items():
+        if member.new != "computed":
+            with pytest.warns(DeprecationWarning, match=rf"{name}\.{old} is now") as caught:
+                assert getattr(cls, old) == getattr(cls, member.new)
+            assert caught[0].filename == __file__
         if f"autoclass:: labkit.{name}\n" in reference:
             assert old in reference.split(f"autoclass:: labkit.{name}\n")[1].split("```")[0]
+
+
+def test_every_old_member_leads_to_an_existing_one():
+    for _, path, new in read_old_names("member"):
+        owner, _, old = path.rpartition(".")
+        cls = pkgutil.resolve_name(":".join(f"labkit.{owner}".rsplit(".", 1)))
+        assert isinstance(vars(cls)[old], OldMember), path
+        source = "".join(inspect.getsource(base) for base in cls.__mro__ if base.__module__.startswith("labkit."))
+        assert new == "computed" or hasattr(cls, new) or re.search(rf"(self\.|    ){new}\b", source), path
+
+
+@pytest.mark.parametrize("name", ["audit", "compare"])
+def test_help_shows_the_signature_of_a_function_that_was_a_module(name):
+    first_argument = next(iter(inspect.signature(getattr(labkit, name)).parameters))
+    assert f"{name}({first_argument}" in pydoc.plain(pydoc.render_doc(getattr(labkit, name)))

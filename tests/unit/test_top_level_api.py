@@ -19,7 +19,7 @@ from labkit.experiments.catalogue import EXPERIMENTS
 IMPORTS = """
 import labkit.results.store as store, labkit.compare
 from labkit.results import layout
-from labkit._compat.compare import arms
+from labkit.compare import arms
 import labkit.cluster
 assert labkit.cluster.Cluster is labkit.Cluster and callable(labkit.cluster)
 assert labkit.results.store.Run is store.Run is labkit.Run and labkit.compare.arms is arms
@@ -73,11 +73,9 @@ def test_fail_if_raises_only_when_passed_as_a_keyword_argument() -> None:
         labkit.run("read-consistency", **disturbed)
 
 
-@pytest.mark.parametrize(
-    "looks", ["[*map(inspect.getmembers, (labkit.compare, labkit.audit))]", "freezegun.freeze_time().start()"]
-)
+@pytest.mark.parametrize("looks", ["dir(labkit)", "freezegun.freeze_time().start()"])
 def test_introspecting_the_package_does_not_import_pandas(looks: str) -> None:
-    program = f"import inspect, sys, freezegun, labkit; {looks}; assert 'pandas' not in sys.modules"
+    program = f"import sys, freezegun, labkit; {looks}; assert 'pandas' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from labkit._internal import deprecation
 from labkit.analysis.charts.markup import Chart, Tone, format_css_position, render_legend, render_titled_figure, tag
 from labkit.analysis.charts.scales import Axis, Scale
 from labkit.analysis.summaries.formatting import finite_or_none, format_number, format_value_interval
@@ -94,6 +93,3 @@ class PhaseChart(Chart):
             for part in self.parts
         ]
         return render_titled_figure("phases", self.title, tag("div", boxes))
-
-
-deprecation.support_legacy_names(__name__)

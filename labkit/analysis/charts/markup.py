@@ -12,7 +12,7 @@ from typing import Literal
 
 from markupsafe import Markup, escape
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit.analysis.charts.notebook_output import CellOutput, display_outputs
 
 Tone = Literal["blue", "red", "green", "purple", "yellow", "sky", "grey"]
@@ -125,6 +125,3 @@ class StackedCharts(Chart):
 
     def html(self) -> Markup:
         return tag("div.below", [chart.html() for chart in self.charts])
-
-
-deprecation.support_legacy_names(__name__)

@@ -12,7 +12,6 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.charts.markup import TONES, Chart, Tone, assign_arm_colours
 from labkit.analysis.charts.metric_definitions import METRICS, OVERVIEW_METRICS, MetricDefinition
@@ -319,6 +318,3 @@ def downsample(x: FloatArray, y: FloatArray) -> tuple[FloatArray, FloatArray]:
         kept.update(bucket[np.isnan(y[bucket])][:1])
         kept.update(finite[[y[finite].argmin(), y[finite].argmax()]] if len(finite) else ())
     return x[sorted(kept)], y[sorted(kept)]
-
-
-deprecation.support_legacy_names(__name__)

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
-from labkit._internal import deprecation
 from labkit.analysis.charts.markup import Chart, render_titled_figure, tag
 from labkit.analysis.charts.xy_plot import Plot, render_series_legend
 
@@ -84,7 +83,6 @@ def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) ->
     return tag(f"div.{'in-line' if len(plots) <= _MAX_PER_ROW else 'wrapped'}", rendered_plots)
 
 
-@deprecation.accept_legacy_members(lines="footnotes", choose="as_tabs")
 @dataclass(frozen=True)
 class ChartTabs(Chart):
     """Several named charts, with `footnotes` below them.
@@ -106,6 +104,3 @@ class ChartTabs(Chart):
         lines = [tag("p.nothing", line) for line in self.footnotes]
         # The tabs are radio buttons. Each chart has its own <form>, so that its tabs do not switch other charts.
         return tag("form.views.choice" if self.as_tabs else "div.views", parts, lines, aria_label=self.title)
-
-
-deprecation.support_legacy_names(__name__)

@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from labkit._internal import deprecation
 from labkit.analysis.summaries.formatting import format_number
 
 
@@ -74,6 +73,3 @@ def format_tick(value: float) -> str:
     """Format a tick label: `0.5`, `200`, `15k`, `2M`."""
     size, letter = next(((size, letter) for size, letter in ((1e6, "M"), (1e3, "k")) if abs(value) >= size), (1, ""))
     return f"{format_number(float(value) / size)}{letter}"
-
-
-deprecation.support_legacy_names(__name__)

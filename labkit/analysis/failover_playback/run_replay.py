@@ -14,7 +14,6 @@ from html import escape
 
 import numpy as np
 
-from labkit._internal import deprecation
 from labkit.analysis.animation import (
     Frame,
     ReplayClip,
@@ -154,7 +153,6 @@ def _count_rows_at_risk(servers: Sequence[ServerView], final_primary: str | None
     return min(diverged or missing, default=0)
 
 
-@deprecation.accept_legacy_members(reels="clips")
 @dataclass(frozen=True, repr=False)
 class Replay:
     """The failovers of a run as animations. A notebook shows them with a time slider. Falsy if there are none."""

@@ -30,7 +30,6 @@ second count the successful responses that arrived in that part.
     reference()        the reference report's results, with the columns of headline
 """
 
-from labkit._internal import deprecation
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.block_timeline import faults
 from labkit.analysis.frames.host_cpu import disturbances, disturbed_blocks, host_cpu, unaccounted, uneven_speed
@@ -74,5 +73,3 @@ __all__ = [
     "validity",
     "validity_problems",
 ]
-
-deprecation.support_legacy_names(__name__)

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import format_cores, format_measurement
 from labkit.analysis.frames.per_run_cache import cache_per_run
@@ -198,6 +197,3 @@ def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
         series[HOST, BUSY] = times, busy
         series[HOST, IDLE] = times, np.cumsum(seconds) * host.cores - busy
     return CpuCounters(series, host.cores, blind=has_unmeasured_servers)
-
-
-deprecation.support_legacy_names(__name__)

@@ -16,7 +16,6 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.percentiles import find_neighbour_indices, interpolate_percentiles
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelector, percentiles_from_summaries
@@ -41,13 +40,6 @@ ROWS_PER_PASS = 500_000
 _COLUMNS = ("block", "start_ns", "wait_ns", "latency_ns", "outcome", "sqlstate")
 
 
-@deprecation.accept_legacy_members(
-    came="completed",
-    right="get_successful_latencies_ms",
-    asked_s="scheduled_start_s",
-    at="select",
-    joined="concatenate",
-)
 @dataclass(frozen=True)
 class RequestArrays:
     """The requests that were scheduled or completed in a block's measured part (after warm-up), as parallel arrays."""
@@ -138,13 +130,6 @@ class _RequestChunk:
         return self.first_due_s if asked else self.first_done_s
 
 
-@deprecation.accept_legacy_members(
-    right="successful_requests",
-    named="get_block_fields",
-    report="set_totals_from_summary",
-    rows="iter_request_chunks",
-    spans="iter_time_bins",
-)
 @dataclass
 class MeasuredBlock:
     """Counts and sums of the requests scheduled in a block's measured part, with access to the individual requests."""

@@ -9,7 +9,6 @@ from weakref import WeakKeyDictionary
 
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.results.store import Run
 
 T = TypeVar("T")
@@ -42,6 +41,3 @@ def cache_frame_per_run(frame_of: Callable[[Run], pd.DataFrame]) -> Callable[[Ru
         return cached(run).copy()
 
     return copy_cached_frame
-
-
-deprecation.support_legacy_names(__name__)

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from labkit._internal import deprecation
 from labkit.results.schema import GeneratorSummary
 
 Float32Array = npt.NDArray[np.float32]
@@ -32,7 +31,6 @@ BUCKET_COUNT = (int(np.float32(2.0**31).view(np.uint32)) >> _LOW_BITS) - _BUCKET
 _MAX_PERCENT_GAP = 1.0
 
 
-@deprecation.accept_legacy_members(classes="buckets", of="from_values", together="merge", dense="to_dense")
 @dataclass(frozen=True)
 class BucketCounts:
     """A sparse histogram: the number of values in each non-empty bucket. A bucket is at most 0.2 % wide."""

@@ -13,7 +13,6 @@ These return a FigureWithAltText, which a notebook displays as SVG; its `savefig
 Only `side_by_side` uses pyplot, and nothing here changes matplotlib's global settings.
 """
 
-from labkit._internal import deprecation
 from labkit.analysis.plots.over_time import side_by_side
 from labkit.analysis.plots.panel_grid import Panel, beside
 from labkit.analysis.plots.panels import (
@@ -81,5 +80,3 @@ __all__ = [
     "headline",
     "side_by_side",
 ]
-
-deprecation.support_legacy_names(__name__)

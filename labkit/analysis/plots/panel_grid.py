@@ -13,7 +13,6 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.transforms import Bbox, BboxBase
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label, wrap_arm_label
 from labkit.analysis.plots.style import (
     GREY,
@@ -34,7 +33,6 @@ _MAX_PER_LINE = 3  # the most panels side by side; more are spread evenly over s
 _TITLE_CHARS = 62  # the number of title characters that fit across the figure
 
 
-@deprecation.accept_legacy_members(rows="select_rows", absence="explain_no_data", gap="explain_missing_nodes")
 @dataclass(frozen=True)
 class Panel:
     """The definition of one plot that `beside` repeats for each workload and arm, such as throughput or CPU usage.

@@ -10,7 +10,6 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import MIB
 from labkit.analysis.formatting import format_measurement
 from labkit.analysis.plots.panel_grid import DrawFunction, Panel
@@ -213,6 +212,3 @@ LOAD = Panel(
     ("load1", "load5", "load15"),
     "host",
 )
-
-
-deprecation.support_legacy_names(__name__)

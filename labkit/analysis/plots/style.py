@@ -16,7 +16,7 @@ from matplotlib.colors import to_hex, to_rgb
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter, LogLocator, NullFormatter
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit._internal.sync_replication_setting import ASYNC, SyncCommitLevel
 from labkit.analysis.formatting import SMALL_FONT_PT
 
@@ -209,6 +209,3 @@ def commit_level_style(level: SyncCommitLevel) -> dict[str, Any]:
 def commit_level_marker(level: SyncCommitLevel) -> str:
     """Return the marker of a `synchronous_commit` level."""
     return _LEVEL_MARKERS[level]
-
-
-deprecation.support_legacy_names(__name__)

@@ -9,7 +9,6 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import arm_label, format_percent_interval, format_percent_one_decimal, wrap_arm_label
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.plots.style import (
@@ -156,6 +155,3 @@ def _add_legend(sheet: FigureWithAltText, panels: Iterable[Axes]) -> None:
         for handle, label in zip(*ax.get_legend_handles_labels(), strict=True):
             handles.setdefault(label, handle)
     sheet.legend(list(handles.values()), list(handles), loc="outside upper right", ncols=2)
-
-
-deprecation.support_legacy_names(__name__)

@@ -11,7 +11,6 @@ from pathlib import Path
 
 from markupsafe import Markup
 
-from labkit._internal import deprecation
 from labkit.analysis import animation
 from labkit.analysis.charts import Chart, read_style_sheet
 from labkit.analysis.charts.markup import tag
@@ -192,6 +191,3 @@ def _build_downloads_section(downloads: Sequence[CsvDownload]) -> Section:
     ]
     explanation = "These files are part of this page. Everything else that was recorded is in the run's directory."
     return Section(_DATA, [tag("ul", files), tag("p", explanation)] if files else [])
-
-
-deprecation.support_legacy_names(__name__)

@@ -8,7 +8,6 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from labkit._internal import deprecation
 from labkit._internal.remedies import Remedy
 from labkit.errors import LabkitError
 
@@ -50,6 +49,3 @@ def print_to_pdf(page: Path) -> Path:
     if not target.exists():
         raise LabkitError(f"{program} failed to convert {page} to PDF: {process.stderr.strip()[-400:]}")
     return target
-
-
-deprecation.support_legacy_names(__name__)

@@ -7,7 +7,7 @@ import datetime as dt
 from collections.abc import Sequence
 from pathlib import Path
 
-from labkit._internal import deprecation, files
+from labkit._internal import files
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.over_time import build_overview_chart, has_request_time_series, over_time
@@ -130,6 +130,3 @@ def _collect_header_facts(runs: Sequence[Run]) -> list[str]:
         [format_quantity(record.host.cores, "core") for record in records if record.host],
     )
     return [", ".join(dict.fromkeys(values)) for values in facts if values]
-
-
-deprecation.support_legacy_names(__name__)

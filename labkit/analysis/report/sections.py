@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import mistune
 from markupsafe import Markup
 
-from labkit._internal import deprecation, paths
+from labkit._internal import paths
 from labkit.analysis import animation
 from labkit.analysis.charts.markup import strip_style_sheet, tag
 from labkit.analysis.formatting import OMITTED_CSS_CLASS
@@ -174,6 +174,3 @@ def read_glossary() -> dict[str, tuple[str, str]]:
         text = re.sub(r"<a id=.*?></a>", "", definition).strip()
         glossary[name.lower().replace(" ", "-").replace("'", "")] = (name, _LOCAL_LINK.sub(r"\1", text))
     return glossary
-
-
-deprecation.support_legacy_names(__name__)

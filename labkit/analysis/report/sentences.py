@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import SentenceList
 from labkit.analysis.statistics.compare import RunGroup
 from labkit.analysis.summaries import plain_text
 from labkit.analysis.summaries.run_comparison import summarize_comparison
-
-deprecation.support_legacy_names(__name__)
 
 
 def two_runs(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) -> SentenceList:

@@ -10,7 +10,6 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import MIB, format_gib, format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
@@ -387,6 +386,3 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
     # A parameter may have the name of a setting, and keeps its row.
     facts |= {name: value for name, value in server_settings.describe_settings(run).items() if name not in facts}
     return {name: UNKNOWN if value is None else str(value) for name, value in facts.items()}
-
-
-deprecation.support_legacy_names(__name__)

@@ -37,7 +37,6 @@ from typing import Any, Literal, get_args
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import join_with_and
 from labkit.analysis.formatting import (
     format_cores,
@@ -366,6 +365,3 @@ def _describe_cpu_usage(usage: HostCpu) -> str:
     }
     consumers = ", ".join(f"{name} {format_cores(value)}" for name, value in parts.items() if value and value >= 0.005)
     return f"{format_cores(usage.cores - usage.idle)} of {format_quantity(usage.cores, 'core')} ({consumers})"
-
-
-deprecation.support_legacy_names(__name__)

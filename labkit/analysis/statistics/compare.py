@@ -20,7 +20,6 @@ from typing import Any, Literal, NamedTuple, ParamSpec, TypeVar
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis import frames
 from labkit.analysis.frames import interleaved_time_slices
@@ -60,8 +59,6 @@ Rounds = Sequence[Sequence[MeasuredBlock]]
 """The blocks of one arm, with one entry for each round or batch of turns."""
 P = ParamSpec("P")
 R = TypeVar("R")
-
-deprecation.support_legacy_names(__name__)
 
 VERSION, NO_INDEX = "PostgreSQL", "none"
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 import numpy as np
 import scipy  # submodules load lazily, which matters because few reports fit a curve
 
-from labkit._internal import deprecation
 from labkit.analysis.statistics.intervals import CONFIDENCE, Vector
 
 MISFIT_TOLERANCE = 0.10
@@ -18,7 +17,6 @@ MAX_MISFIT = 0.25
 """The largest relative error that is accepted, however noisy the rounds are. A higher limit would pass wrong models."""
 
 
-@deprecation.accept_legacy_members(fits="is_good_fit")
 @dataclass(frozen=True, kw_only=True)
 class FitQuality:
     """The goodness of fit of a model.

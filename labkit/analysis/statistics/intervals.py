@@ -17,8 +17,6 @@ import numpy as np
 import numpy.typing as npt
 import scipy  # submodules load lazily
 
-from labkit._internal import deprecation
-
 CONFIDENCE = 0.95
 MIN_ROUNDS = 3
 """A confidence interval needs this many rounds or runs. With fewer it is very wide, and assumes Gaussian noise."""
@@ -311,6 +309,3 @@ def _t_interval_half_width(sample: Vector, quantile: float = _QUANTILE) -> Vecto
 def _nan_if_zero(half_width: Vector) -> Vector:
     """Replace log-scale half-widths that are effectively zero with NaN, because an estimate is never exact."""
     return np.where(half_width > _MIN_HALF_WIDTH, half_width, np.nan)
-
-
-deprecation.support_legacy_names(__name__)

@@ -21,7 +21,6 @@ import numpy as np
 import numpy.typing as npt
 import scipy  # submodules load lazily
 
-from labkit._internal import deprecation
 from labkit.analysis.statistics.curve_fitting import FitQuality, fit_curve
 from labkit.analysis.statistics.intervals import Vector
 
@@ -112,7 +111,6 @@ def bound_added_service_time_s(before_per_s: float, after_per_s: float) -> float
     return 1 / after_per_s - 1 / before_per_s
 
 
-@deprecation.accept_legacy_members(rates="throughput_by_connections")
 @dataclass(frozen=True)
 class PoolModel(FitQuality):
     """A model of throughput as a function of the number of connections, fitted to a sweep of pool sizes.
@@ -159,6 +157,3 @@ def _predict_pool_throughput(
     return _solve_two_station_throughput(
         crowded, multi_server_rates(max(elsewhere_s, 1e-12), max_in_use, max_in_use), in_use
     )
-
-
-deprecation.support_legacy_names(__name__)

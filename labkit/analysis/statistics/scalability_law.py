@@ -14,7 +14,6 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from labkit._internal import deprecation
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.curve_fitting import FitQuality, fit_curve
 from labkit.analysis.statistics.intervals import Vector
@@ -23,7 +22,6 @@ MIN_USER_LEVELS = 4  # distinct user counts needed to fit three parameters
 PARAMETERS = ("lam", "sigma", "kappa")
 
 
-@deprecation.accept_legacy_members(knee="users_at_peak_throughput")
 @dataclass(frozen=True)
 class UslFit(FitQuality):
     """The fitted USL parameters λ, σ and κ, with the goodness of fit."""

@@ -15,7 +15,6 @@ from typing import Literal
 import numpy as np
 from markupsafe import Markup
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.charts.markup import tag
@@ -46,7 +45,6 @@ _VACUUM_HINT = (
 )
 
 
-@deprecation.accept_legacy_members(bars="build_bar_chart", is_held_up="is_short_of_cpu")
 @dataclass(frozen=True)
 class TimingDiagnosis(Chart):
     """A statement's timing on the primary and on a replica, with the cause of any difference.

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from labkit._internal import deprecation
 from labkit.errors import BadInput
 
 Metric = Literal["requests/s", "mean", "percentile", "max", "errors", "lost", "losing", "outage", "mean outage"]
@@ -42,7 +41,6 @@ _THOUSANDS = re.compile(r"[1-9][0-9]{0,2}(,[0-9]{3})+(\.[0-9]+)?")
 _MAX_LENGTH = 300
 
 
-@deprecation.accept_legacy_members(allows="is_met_by", is_counted="is_count_or_maximum")
 @dataclass(frozen=True)
 class Threshold:
     """A parsed threshold. `limit` is in ms, requests per second, rows or requests, or is a fraction from 0 to 1."""

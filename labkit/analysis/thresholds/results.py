@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 
 import pandas as pd
 
-from labkit._internal import deprecation, files
+from labkit._internal import files
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import UNKNOWN
 from labkit.analysis.summaries import formatting
@@ -24,7 +24,6 @@ _VERDICT_ORDER: tuple[ThresholdVerdict, ...] = ("broken", "cannot tell", "held")
 _INVALID_IN_XML = re.compile("[\ufffe\uffff]")
 
 
-@deprecation.accept_legacy_members(measured="formatted_value")
 @dataclass(frozen=True)
 class ThresholdResult:
     """A threshold's verdict on one workload and arm, or one kind of trial. Units are as in `Threshold.limit`."""
@@ -67,7 +66,6 @@ class ThresholdResult:
         return f"{self.verdict}: {self.threshold.text}; {self.subject}: {self.formatted_value}{remark}"
 
 
-@deprecation.accept_legacy_members(worst_first="results_worst_first", applied_to="waive_allowed_errors")
 @dataclass(frozen=True, repr=False)
 class ThresholdReport:
     """The verdicts of all thresholds on a run. It is truthy if `passed` is true, and prints like the CLI's output."""
@@ -181,6 +179,3 @@ class ThresholdReport:
 
 def _sanitize_for_xml(text: str) -> str:
     return _INVALID_IN_XML.sub("\ufffd", escape_control_characters(text))
-
-
-deprecation.support_legacy_names(__name__)

@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from labkit._internal import deprecation, files
+from labkit._internal import files
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.relays.relay import (
     APPLIED_RULES_FILE,
@@ -44,19 +44,7 @@ _APPLY_TIMEOUT_S = 10.0
 _NODE_HOST, _DCS_HOST = "127.0.2.{}", "127.0.3.{}"
 
 
-@deprecation.accept_legacy_members(
-    peer="peer_address",
-    rest="rest_address",
-    store="dcs_address",
-    cut_off="partition",
-    slow="delay",
-    lossy="drop_connections",
-    mend="heal",
-    reconnect="end_partition",
-    are_cut="partitioned",
-    wait_obeyed="wait_until_rules_applied",
-)
-class Relays(deprecation.LegacyAttributeSupport):
+class Relays:
     """The TCP relays of one cluster. A method that adds or removes a fault returns once the change is in effect."""
 
     def __init__(self, folder: Path, routes: Sequence[RelayRoute]) -> None:

@@ -6,7 +6,6 @@ import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from labkit._internal import deprecation
 from labkit.analysis.charts import Chart
 from labkit.course import outline
 from labkit.errors import BadInput
@@ -44,7 +43,6 @@ class Question:
     """
 
 
-@deprecation.accept_legacy_members(parameters="parameter_class")
 @dataclass(frozen=True)
 class Lesson:
     """A lesson's experiment, parameters and three questions. Its chart answers the first question."""

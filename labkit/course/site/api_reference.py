@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import inspect
-import textwrap
 from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
 import labkit
 from labkit import errors
-from labkit._internal import deprecation
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.experiments.parameters import Parameters
 
@@ -42,12 +40,6 @@ def render_pages() -> dict[str, str]:
 
 def _render_reference_entry(name: str, value: Any) -> tuple[str, str]:
     """Return the section that a public name belongs in, and the Markdown that documents it."""
-    # Write a callable module's entry by hand, because Sphinx's autodoc would not find its signature.
-    if isinstance(value, ModuleType) and callable(value):
-        arguments = inspect.signature(value)
-        plain = [parameter.replace(annotation=parameter.empty) for parameter in arguments.parameters.values()]
-        head = f".. py:function:: labkit.{name}{inspect.Signature(plain)}"
-        return "Functions", f"```{{eval-rst}}\n{head}\n\n{textwrap.indent(inspect.getdoc(value) or '', '   ')}\n```\n"
     if isinstance(value, ModuleType):
         text = f"## labkit.{name}\n\n{_get_docstring_summary(value)}\n\n" + "\n".join(
             _format_autodoc_directive("function", f"labkit.{name}.{member}")
@@ -61,8 +53,8 @@ def _render_reference_entry(name: str, value: Any) -> tuple[str, str]:
     options = [":members:"]
     if value is labkit.Run:  # Run inherits its analysis methods
         options.append(":inherited-members:")
-    if old_names := deprecation.list_legacy_members(value):
-        options.append(f":exclude-members: {', '.join(old_names)}")
+    if unlisted := sorted({*type.__dir__(value)} - {*dir(value)}):
+        options.append(f":exclude-members: {', '.join(unlisted)}")
     return "Classes", _format_autodoc_directive("class", f"labkit.{name}", *options)
 
 

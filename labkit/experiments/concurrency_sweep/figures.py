@@ -6,7 +6,6 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.plots.style import (
@@ -92,6 +91,3 @@ def plot_throughput_by_node_count(found: scalability_law.NodeExtrapolation) -> F
         sheet.legend(loc="outside upper center", ncols=4)
     sheet.alt = f"Highest throughput measured with {few} and {many} nodes, and extrapolated to {found.nodes[-1]:.0f}"
     return sheet
-
-
-deprecation.support_legacy_names(__name__)

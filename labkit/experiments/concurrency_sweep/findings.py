@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
     UNKNOWN,
@@ -200,6 +199,3 @@ def _collect_peak_rates_by_round(run: Run, arm: str) -> tuple[int, pd.Series[flo
     mean = arm_blocks.groupby("vus")["requests_per_s"].mean()
     at_peak = arm_blocks[arm_blocks["vus"] == mean.idxmax()]
     return int(arm_blocks["nodes"].iloc[0]), at_peak.set_index("round")["requests_per_s"]
-
-
-deprecation.support_legacy_names(__name__)

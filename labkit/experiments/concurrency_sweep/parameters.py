@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import (
@@ -20,9 +19,7 @@ from labkit.experiments.parameters import DefaultAdjustment, param
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 
 
-class ConcurrencySweep(
-    deprecation.LegacyAttributeSupport, SingleWorkloadParameters, MultiProcessParameters, BottleneckDiagnosisParameters
-):
+class ConcurrencySweep(SingleWorkloadParameters, MultiProcessParameters, BottleneckDiagnosisParameters):
     """Throughput and latency from one user to a thousand, on each arm."""
 
     experiment = "concurrency-sweep"

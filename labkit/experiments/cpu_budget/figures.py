@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement, wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
@@ -54,6 +54,3 @@ def plot_speedup_by_budget(run: Run) -> FigureWithAltText:
             ax.set_ylim(0, max_ratio * 1.3)
     sheet.alt = f"Requests per second as a multiple of the primary alone, for {'; '.join(workloads)}"
     return sheet
-
-
-deprecation.support_legacy_names(__name__)

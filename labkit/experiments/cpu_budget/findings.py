@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label, format_interval, format_measurement
 from labkit.analysis.frames.measured_blocks import list_result_blocks
@@ -78,6 +78,3 @@ def tabulate_results(run: Run) -> pd.DataFrame:
         for row in iter_rows(compute_speedups(run))
     }
     return pd.DataFrame.from_dict(rows, orient="index")
-
-
-deprecation.support_legacy_names(__name__)

@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Annotated, ClassVar, Literal
 
-from labkit._internal import deprecation
 from labkit._internal.names import GET_USER
 from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.providers.provider_metadata import EMBEDDED
@@ -77,6 +76,3 @@ EXPERIMENT = Experiment(
     duration="five minutes",
     key_parameters=("replicas", "node_cpus", "vus", "connections", "duration_s", "rounds"),
 )
-
-
-deprecation.support_legacy_names(__name__)

@@ -10,7 +10,6 @@ from matplotlib.axes import Axes
 from matplotlib.colors import LogNorm
 from matplotlib.lines import Line2D
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, format_percent_one_decimal
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
@@ -120,6 +119,3 @@ def _abbreviate_count(rows: float) -> str:
 
 def _list_distinct_values(cells: pd.DataFrame, column: str) -> list[str]:
     return [str(name) for name in dict.fromkeys(cells[column])]
-
-
-deprecation.support_legacy_names(__name__)

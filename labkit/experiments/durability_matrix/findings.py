@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_count_or_median
 from labkit._internal.percentiles import percentile
 from labkit.analysis import frames
@@ -21,8 +20,6 @@ from labkit.analysis.frames.failover_trials import (
 )
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results.store import Run
-
-deprecation.support_legacy_names(__name__)
 
 _MIN_TRIALS_FOR_P99 = 30
 """The fewest trials needed to report the p99 of the outage. With fewer, the p99 is little more than the maximum."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import LEVELS, SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
@@ -15,7 +14,6 @@ from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.results.schema import BuiltinFailoverBlock
 
 
-@deprecation.accept_legacy_members(cells="combinations")
 class DurabilityMatrix(PrimaryLossParameters):
     """Fail over many new clusters, to measure the data loss and cost of every replication mode and level."""
 

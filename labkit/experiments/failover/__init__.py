@@ -2,7 +2,3 @@
 
 `FailoverDrill` runs the steps all at once or one by one. `durability_matrix` repeats the same trial many times.
 """
-
-from labkit._internal import deprecation
-
-deprecation.support_legacy_names(__name__)

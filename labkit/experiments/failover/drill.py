@@ -11,7 +11,8 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from labkit._internal import deprecation, interrupts
+from labkit._internal import interrupts
+from labkit._internal.listed_members import UserFacing
 from labkit._internal.progress import Progress, print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
@@ -60,9 +61,8 @@ def _add_step_methods(drill_class: type[FailoverDrill]) -> type[FailoverDrill]:
     return drill_class
 
 
-@deprecation.accept_legacy_members(take_all="run_remaining_steps", leave="abort")
 @_add_step_methods
-class FailoverDrill:
+class FailoverDrill(UserFacing):
     """One failover experiment, with a method for each of its steps.
 
         drill = labkit.FailoverDrill(labkit.Failover.build({"by_hand": True}))

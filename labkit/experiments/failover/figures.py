@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
@@ -54,6 +53,3 @@ def plot_outage(rows: pd.DataFrame, steps: pd.DataFrame) -> FigureWithAltText:
         sheet.legend(loc="outside upper right", title="acknowledged by", ncols=3)
     sheet.alt = "Acknowledged rows per second around the loss of the primary, with the steps of the failover"
     return sheet
-
-
-deprecation.support_legacy_names(__name__)

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.lsn import format_lsn
 from labkit._internal.names import APPEND_ROWS
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
@@ -35,8 +34,6 @@ from labkit.results.schema import (
 )
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
-
-deprecation.support_legacy_names(__name__)
 
 AUDITED_SERVER_LABELS: dict[View, str] = {
     "promoted": "the promoted replica",

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated
 
-from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.parameter_types import Parsed, TextConversion
@@ -86,6 +85,3 @@ EXPERIMENT = Experiment(
     blocks=BuiltinFailoverBlock,
     entry_point="run_failover",
 )
-
-
-deprecation.support_legacy_names(__name__)

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from labkit._internal import deprecation
 from labkit.analysis.animation import Frame, ReplayClip, build_replay_cell_output, render_replay_html, to_plain_text
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
@@ -19,7 +18,6 @@ from labkit.results.schema.trial_events import SyncReplicationConfigured
 from labkit.results.store import Run
 
 
-@deprecation.accept_legacy_members(words="description")
 @dataclass(frozen=True)
 class SummaryLine:
     """One line of a step's summary.
@@ -32,9 +30,8 @@ class SummaryLine:
     took_ms: float | None = None
 
 
-@deprecation.accept_legacy_members(otherwise="empty_text")
 @dataclass(frozen=True)
-class StepSummary(deprecation.LegacyAttributeSupport):
+class StepSummary:
     """The recorded events of one step, displayed as a table."""
 
     step: StepDefinition
@@ -127,6 +124,3 @@ def _convert_event_to_lines(event: Event) -> list[SummaryLine]:
     at_s, took_ms = failover_steps.get_event_time_ns(event) / 1e9, getattr(event, "took_ms", None)
     first, *continuation_lines = event.describe().splitlines()
     return [SummaryLine(at_s, first, took_ms), *(SummaryLine(at_s, text) for text in continuation_lines)]
-
-
-deprecation.support_legacy_names(__name__)

@@ -10,7 +10,6 @@ from typing import Any, Self
 
 import psycopg
 
-from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import connection_reuse
 from labkit.clusters.cluster import Cluster
@@ -312,6 +311,3 @@ class FailoverTrialSteps:
         return [
             (self.cluster.node(s.name), s.received) for s in replaying if s.answers and s.name != self.new_primary.name
         ]
-
-
-deprecation.support_legacy_names(__name__)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.formatting import UntruncatedTable, format_measurement
 from labkit.analysis.report import tables
@@ -48,6 +47,3 @@ def tabulate_rounds(run: Run) -> pd.DataFrame:
     if any(block.files for block in list_imported_blocks(run)):
         columns["files"] = pd.Series([", ".join(block.files) for block in list_imported_blocks(run)])
     return UntruncatedTable(tables.by_arm(frame, columns, "number"))
-
-
-deprecation.support_legacy_names(__name__)

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.error_text import escape_control_characters
 from labkit.errors import BadInput
 
@@ -165,6 +164,3 @@ def merge_concurrent_recordings(recordings: Sequence[RequestRecording]) -> Reque
         },
         clients=pd.concat(clients) if clients else None,
     )
-
-
-deprecation.support_legacy_names(__name__)

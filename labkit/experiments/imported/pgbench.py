@@ -18,7 +18,6 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 from labkit.experiments.imported import log_parsing
@@ -210,6 +209,3 @@ def _estimate_sampling_factor(
     numbers_by_client = lines.groupby("client")["number"]
     steps = len(lines) - numbers_by_client.ngroups
     return max(1.0, float((numbers_by_client.max() - numbers_by_client.min()).sum()) / steps) if steps else 1.0
-
-
-deprecation.support_legacy_names(__name__)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
     NotebookOnlyPlaceholder,
@@ -36,6 +35,3 @@ def tabulate_cluster_operations(run: Run) -> pd.DataFrame:
         {"operation": faults["what"].to_numpy()},
         index=pd.Index(faults["second"].map(format_measurement), name="second"),
     )
-
-
-deprecation.support_legacy_names(__name__)

@@ -10,7 +10,6 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis.formatting import SMALL_FONT_PT, UNKNOWN, format_integer, format_measurement
@@ -281,6 +280,3 @@ def _describe_primaries(block: ManagedFailoverBlock) -> str:
         seconds = format_measurement(overlap_ns / 1e9)
         return f"Two nodes claimed to be primary for {seconds} s, but never both acknowledged rows"
     return "One primary at a time"
-
-
-deprecation.support_legacy_names(__name__)

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement, format_percent_one_decimal
 from labkit.analysis.frames.failover_trials import (
@@ -33,8 +32,6 @@ from labkit.analysis.statistics.intervals import proportion_upper_bound
 from labkit.analysis.summaries.formatting import format_duration
 from labkit.results.schema import ManagedFailoverBlock, ManagerPreset
 from labkit.results.store import Run
-
-deprecation.support_legacy_names(__name__)
 
 __all__ = [
     "classify_recovery_actions",

@@ -10,7 +10,7 @@ from typing import Annotated
 
 from pydantic import Field, PlainSerializer
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments import sensitive_parameters
@@ -71,12 +71,6 @@ class TrialCombination:
         return f"{self.manager} {self.preset} {self.fault} {self.replication}/{self.replication.level}"
 
 
-@deprecation.accept_legacy_members(
-    drawn="sample_delay_and_seed",
-    cells="combinations",
-    left_out="skipped_cases",
-    watched_s="effective_watch_s",
-)
 class ManagedFailover(ServerParameters):
     """Test cluster managers under write load and faults, for outages, lost rows and split brain.
 
@@ -257,6 +251,3 @@ EXPERIMENT = Experiment(
     key_parameters=("manager", "presets", "faults", "modes", "trials"),
     blocks=ManagedFailoverBlock,
 )
-
-
-deprecation.support_legacy_names(__name__)

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import (
     UNKNOWN,
     TextTable,
@@ -185,6 +184,3 @@ def _format_upper_bound(hits: int, total: int) -> str:
 
 def _format_range(low: str, high: str) -> str:
     return UNKNOWN if UNKNOWN in (low, high) else f"{low} … {high}"
-
-
-deprecation.support_legacy_names(__name__)

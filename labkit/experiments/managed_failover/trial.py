@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -279,6 +278,3 @@ def is_down_without_supervisor(cluster: ManagedCluster, node: Node) -> bool:
     agent = cluster.agents.get(node.name)
     supervisors = cluster.stores if agent is None else [agent]
     return not any(supervisor.running() for supervisor in supervisors) and not node.control.running()
-
-
-deprecation.support_legacy_names(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pandas as pd
 from matplotlib.ticker import MaxNLocator
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import format_measurement
 from labkit.analysis.plots.style import (
     BLACK,
@@ -46,6 +45,3 @@ def plot_rate_search(trials: pd.DataFrame, limit_ms: float, found_per_s: float |
         sheet.legend(*above.get_legend_handles_labels(), loc="outside upper center", ncols=2)
     sheet.alt = f"p99 latency against the offered rate, with the limit of {limit_ms:g} ms, and the order of the trials"
     return sheet
-
-
-deprecation.support_legacy_names(__name__)

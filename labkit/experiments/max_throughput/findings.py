@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.formatting import UntruncatedTable, format_measurement
 from labkit.analysis.frames.block_stats import blocks
@@ -61,6 +60,3 @@ def tabulate_results(run: Run) -> pd.DataFrame:
             "because of": trials["reasons"],
         }
     ).set_index("trial")
-
-
-deprecation.support_legacy_names(__name__)

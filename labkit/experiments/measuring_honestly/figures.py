@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.percentiles import percentile
 from labkit.analysis.frames.row_helpers import iter_rows
@@ -63,6 +62,3 @@ def plot_self_comparisons(frame: pd.DataFrame) -> FigureWithAltText:
     comparisons = format_quantity(len(frame), "comparison")
     sheet.alt = f"{comparisons} of a server with itself, {false_positives} of them false positives"
     return sheet
-
-
-deprecation.support_legacy_names(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.percentiles import percentile, percentiles
 from labkit.analysis import frames
 from labkit.analysis.formatting import format_measurement
@@ -149,6 +148,3 @@ def compare_server_with_itself(run: Run, metric: str = "requests_per_s") -> pd.D
         (row,) = compare.compare_paired_blocks(before, after, [metric])
         rows.append({"comparison": i, **row, "differs": row["relative_low"] > 0 or row["relative_high"] < 0})
     return pd.DataFrame(rows, columns=["comparison", "metric", *compare.COMPARISON_COLUMNS, "differs"])
-
-
-deprecation.support_legacy_names(__name__)

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import UNKNOWN, TextTable
 from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.store import Run
-
-deprecation.support_legacy_names(__name__)
 
 CAUSE_DESCRIPTIONS: dict[TamperingCause, str] = {
     "deleted": "standby.signal was deleted by hand",

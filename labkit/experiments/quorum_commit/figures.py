@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     FigureWithAltText,
@@ -38,6 +37,3 @@ def plot_commit_costs(costs: pd.DataFrame) -> FigureWithAltText:
         axes[0].set_ylim(len(costs) - 0.5, -0.5)
     sheet.alt = "Commit latency and throughput of each mode and level of replication, with 95 % intervals"
     return sheet
-
-
-deprecation.support_legacy_names(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.names import APPEND_ROWS
 from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.analysis.formatting import TextTable, format_interval, format_measurement, format_quantity
@@ -15,8 +14,6 @@ from labkit.analysis.summaries import paired_changes
 from labkit.errors import RunUnreadable
 from labkit.results.schema import QuorumCommitBlock
 from labkit.results.store import Run
-
-deprecation.support_legacy_names(__name__)
 
 _DATA_LOSS_BY_LEVEL: dict[SyncCommitLevel, tuple[str, str, str, str]] = {
     # For each synchronous_commit level, whether each of the four `_FAILURES` can lose commits. A failover is assumed to

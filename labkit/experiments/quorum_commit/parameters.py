@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from labkit._internal import deprecation
 from labkit._internal.sync_replication_setting import LEVELS, REMOTE_LEVELS, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters.providers.provider_metadata import SupportsServerControl
 from labkit.experiments.experiment_declaration import Experiment
@@ -14,7 +13,6 @@ from labkit.experiments.server_parameters import ClusterParameters, SyncMode, fi
 from labkit.results.schema import QuorumCommitBlock
 
 
-@deprecation.accept_legacy_members(arms="replication_settings")
 class QuorumCommit(ClusterParameters):
     """Measure the cost of each level of synchronous replication, and show which commits block when replicas stop."""
 

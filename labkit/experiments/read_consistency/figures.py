@@ -13,7 +13,6 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import FuncFormatter
 
-from labkit._internal import deprecation
 from labkit._internal.names import REGISTERS, Anomaly
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis.formatting import SMALL_FONT_PT
@@ -237,6 +236,3 @@ def _draw_stall_panel(ax: Axes, blocks: Sequence[ConsistencyBlock]) -> None:
     ax.set_xlim(0, max(block.to_ns - block.from_ns for block in blocks) / 1e9)
     ax.grid(visible=False, axis="y")
     ax.set_title(wrap_text("; ".join(causes), 66), loc="left")
-
-
-deprecation.support_legacy_names(__name__)

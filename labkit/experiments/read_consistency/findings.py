@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.names import PRIMARY_ONLY
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.experiments.read_consistency.anomaly_examples import find_worst_example as find_worst_example
@@ -69,6 +68,3 @@ def _list_unexpected_failures(run: Run) -> list[str]:
         for name, block in sorted(first_block_by_node.items())
     ]
     return [*unavailable, *filter(None, map(describe_failures, list_completed_blocks(run)))]
-
-
-deprecation.support_legacy_names(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Literal
 
-from labkit._internal import deprecation
 from labkit._internal.names import PRIMARY_ONLY, ReadPolicy, ReadScenario
 from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
@@ -177,6 +176,3 @@ EXPERIMENT = Experiment(
     key_parameters=("policies", "scenarios", "mode", "levels", "sessions", "rounds"),
     blocks=ConsistencyBlock,
 )
-
-
-deprecation.support_legacy_names(__name__)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit.analysis.formatting import (
     UNKNOWN,
     TextTable,
@@ -318,6 +318,3 @@ def _format_with_interval(row: Any, name: str) -> str:
 
 def _format_list(items: Any) -> str:
     return ", ".join(ANOMALY_LABELS.get(word, word) for word in items) or NONE_LABEL
-
-
-deprecation.support_legacy_names(__name__)

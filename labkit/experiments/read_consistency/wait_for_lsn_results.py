@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit._internal import deprecation, paths
+from labkit._internal import paths
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals
@@ -79,6 +79,3 @@ def _build_policy_bars(blocks: pd.DataFrame, measure: str) -> list[Bar]:
             Bar(name, middle, formatting.format_number(middle), miss_text, low, high, "red" if missed else "blue")
         )
     return bars
-
-
-deprecation.support_legacy_names(__name__)

@@ -2,7 +2,3 @@
 
 It compares throughput and latency, and uses EXPLAIN to find out why a user's own queries differ between nodes.
 """
-
-from labkit._internal import deprecation
-
-deprecation.support_legacy_names(__name__)

@@ -6,7 +6,6 @@ import functools
 
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit.analysis import frames
 from labkit.analysis.formatting import NotebookOnlyPlaceholder, TextTable, build_placeholder_table
 from labkit.analysis.report import tables
@@ -48,6 +47,3 @@ def tabulate_slowdown_causes(run: Run) -> pd.DataFrame:
             build_placeholder_table("EXPLAIN", "not recorded: EXPLAIN runs only for your own queries")
         )
     return TextTable([row[1:] for row in rows], index=[row[0] for row in rows], columns=["cause", "evidence"])
-
-
-deprecation.support_legacy_names(__name__)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from labkit._internal import deprecation
 from labkit.clusters.capabilities import MIN_CPUS
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
@@ -22,7 +21,6 @@ _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 _QUOTA_DURATION_S = 2.0
 
 
-@deprecation.accept_legacy_members(load_s="total_load_s", workload_s="load_per_workload_s")
 class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, BottleneckDiagnosisParameters):
     """Read load against the primary only and against the replicas, in interleaved rounds."""
 

@@ -6,7 +6,6 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
@@ -140,6 +139,3 @@ def _plot_workload(ax: Axes, rows: pd.DataFrame, routes: list[str]) -> None:
     for lane in range(1, len(routes)):
         ax.axhline(lane - 0.5, color=GREY, linewidth=0.3)
     ax.grid(visible=False, axis="y")
-
-
-deprecation.support_legacy_names(__name__)

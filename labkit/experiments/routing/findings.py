@@ -7,7 +7,6 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement
@@ -91,6 +90,3 @@ def tabulate_recommended_routes(run: Run) -> pd.DataFrame:
     """Return the recommended route for each goal, with the reason."""
     rows = {choice.goal: {"take": choice.routes, "because": choice.evidence} for choice in recommend_routes(run)}
     return TextTable(pd.DataFrame.from_dict(rows or {"nothing to choose": {"take": UNKNOWN}}, orient="index"))
-
-
-deprecation.support_legacy_names(__name__)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from labkit._internal import deprecation
 from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.load_parameters import InterferenceRetryParameters, MultiWorkloadParameters, ReadWorkload
@@ -18,7 +17,6 @@ from labkit.results.schema import RouteBlock
 AnyRoute = Annotated[ReadRoutingMethod, build_choice_conversion(*ROUTES.values())]
 
 
-@deprecation.accept_legacy_members(trial_s="trial_duration_s")
 class Routing(MultiWorkloadParameters, InterferenceRetryParameters):
     """Compare client-side routing and load balancers for reads from replicas, in normal operation and in failures."""
 

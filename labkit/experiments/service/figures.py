@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 
 from matplotlib.axes import Axes
 
-from labkit._internal import deprecation
 from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement, format_percent_one_decimal, wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
@@ -97,6 +96,3 @@ def _plot_bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> Non
     ax.set_yticks(range(len(bars)), [label for label, _ in bars])
     ax.invert_yaxis()
     ax.grid(visible=False, axis="y")
-
-
-deprecation.support_legacy_names(__name__)

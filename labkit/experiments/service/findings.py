@@ -6,7 +6,6 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.names import multiprocess_arm_name
 from labkit.analysis import frames
 from labkit.analysis.formatting import UntruncatedTable, arm_label, build_placeholder_table, format_measurement
@@ -105,6 +104,3 @@ def tabulate_littles_law_per_pool(run: Run) -> pd.DataFrame:
         "waiting, seen": pool_stats["waiting"].map(format_measurement),
     }
     return tables.by_arm(pool_stats, columns, "node")
-
-
-deprecation.support_legacy_names(__name__)

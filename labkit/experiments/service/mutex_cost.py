@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import pandas as pd
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit._internal.names import Policy
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
@@ -108,6 +108,3 @@ def build_mutex_cost_notes(run: Run) -> list[str]:
         f"{formatting.format_number(original.implied_overhead_ns / 1e3, 2)} µs per request, "
         f"and picking a replica takes up to {formatting.format_number(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]
-
-
-deprecation.support_legacy_names(__name__)

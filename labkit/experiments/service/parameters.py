@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from labkit._internal import deprecation, paths
+from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
@@ -31,11 +31,6 @@ ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]
 
 
-@deprecation.accept_legacy_members(
-    goes_past="includes_direct_reads",
-    tries_several="includes_multi_process_arms",
-    connections_at_once="count_peak_connections",
-)
 class ThroughAService(MultiProcessParameters, SearchWorkloadParameters, InterleavingParameters):
     """Read load through an HTTP service: with and without replicas, with several pool sizes and policies."""
 

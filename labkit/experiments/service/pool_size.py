@@ -7,7 +7,6 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.names import pool_size_arm_name
 from labkit.analysis.formatting import (
     TextTable,
@@ -219,6 +218,3 @@ def _build_model_fit_table(fits: str, details: dict[str, str] | None = None) -> 
 def _format_estimate(pool: queueing.PoolModel, name: str) -> str:
     low, high = pool.intervals[name]
     return f"{format_measurement(1e3 * getattr(pool, name))} ms ({format_interval(1e3 * low, 1e3 * high)})"
-
-
-deprecation.support_legacy_names(__name__)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.plots.style import (
     BLUE,
@@ -74,6 +73,3 @@ def plot_pool_size_sweep(run: Run) -> FigureWithAltText:
         sheet.legend(*top.get_legend_handles_labels(), loc="outside upper center", ncols=2)
     sheet.alt = f"Throughput and latency against connections per node, from {connections.min()} to {connections.max()}"
     return sheet
-
-
-deprecation.support_legacy_names(__name__)

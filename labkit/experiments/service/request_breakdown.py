@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.names import service_bypass_arm_name
 from labkit.analysis.formatting import (
     arm_label,
@@ -131,6 +130,3 @@ def tabulate_cpu_per_request(run: Run) -> pd.DataFrame:
     if len(idle := http_service.cpu_per_request(run)["idle_service_cores"].dropna()):
         rows["idle services", "together"] = {"share of a core": formatting.format_percent(float(idle.mean()))}
     return pd.DataFrame.from_dict(rows, orient="index").fillna("–")
-
-
-deprecation.support_legacy_names(__name__)

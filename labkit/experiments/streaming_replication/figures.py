@@ -10,7 +10,6 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import MIB
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.plots.style import (
@@ -118,6 +117,3 @@ def _stack_panels(
         sheet.legend(handles, labels, loc="outside upper center", ncols=len(labels), columnspacing=1.2)
     sheet.alt = alt
     return sheet
-
-
-deprecation.support_legacy_names(__name__)

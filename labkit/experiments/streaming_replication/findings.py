@@ -8,7 +8,6 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import MIB
 from labkit._internal.percentiles import percentile, percentiles
 from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement
@@ -182,6 +181,3 @@ def find_validity_problems(run: Run) -> list[str]:
         return problems
     last = read_required_events(run, SlotSample)[-1].wal_status
     return [] if last == "lost" else [f"the slot was never lost, its status stayed {last}"]
-
-
-deprecation.support_legacy_names(__name__)

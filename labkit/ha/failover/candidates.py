@@ -26,7 +26,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
@@ -40,7 +39,6 @@ PATRONI_MAX_LAG_BYTES = MIB
 PG_AUTO_FAILOVER_MAX_LAG_BYTES = 16 * MIB
 
 
-@deprecation.accept_legacy_members(table="tabulate_candidates")
 @dataclass(frozen=True)
 class PromotionDecision:
     """The replica that a failover will promote, or the reasons why it will promote none.

@@ -19,7 +19,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
-from labkit._internal import deprecation
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import Remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
@@ -41,9 +40,6 @@ class FailoverSafetyRule(Enum):
         return f"{reason} ({self.value})"
 
 
-@deprecation.accept_legacy_members(
-    has="highest_lsn", why_paused="replay_pause_reason", resumes="build_resume_replay_remedy"
-)
 @dataclass(frozen=True)
 class SurveyedReplica:
     """The state of one replica after the primary's failure.

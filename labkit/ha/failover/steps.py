@@ -19,7 +19,8 @@ from typing import NoReturn, TypeVar
 
 import psycopg
 
-from labkit._internal import deprecation, progress
+from labkit._internal import progress
+from labkit._internal.listed_members import UserFacing
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import promotion, replay_blockers, sql, sync_replication
@@ -74,8 +75,7 @@ class Refused(ClusterError):
         super().__init__("nothing was promoted: " + "; ".join(reasons), remedy=suggestions)
 
 
-@deprecation.accept_legacy_members(serves_again="is_old_primary_serving_again", give_up="abort")
-class FailoverSteps:
+class FailoverSteps(UserFacing):
     """One failover: each method is a step, and `run` executes them all in order. Call `close` afterwards.
 
     `old` is the primary that failed. It defaults to the old primary of an interrupted failover, or else to the only

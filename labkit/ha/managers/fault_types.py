@@ -7,18 +7,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit.errors import BadInput
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS, Component
 
 
-@deprecation.accept_legacy_members(
-    does="description",
-    usual="default_amount",
-    most="max_amount",
-    serves="leaves_postgres_running",
-    needs="required_components",
-)
 @dataclass(frozen=True)
 class FaultType:
     """A type of fault. `ManagedCluster.inject_fault` performs the actions in its fields, and `heal` undoes them.
@@ -103,7 +96,6 @@ FAULT_TYPES: Mapping[str, FaultType] = {
 _FAULT_PATTERN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
 
 
-@deprecation.accept_legacy_members(why_not="why_unsupported")
 @dataclass(frozen=True)
 class ManagedFault:
     """A fault type and its size (`amount`), such as a duration or a delay, written like `agent-paused-30s`.

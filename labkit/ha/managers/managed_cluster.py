@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import Killable, SignalTiming, SupportsNetworkFaults
@@ -78,7 +78,6 @@ being measured.
 """
 
 
-@deprecation.accept_legacy_members(inject="inject_fault")
 class ManagedCluster(Cluster):
     """A cluster under an HA manager. Its nodes can be queried and load-tested like those of any other cluster.
 

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 import numpy as np
 import numpy.typing as npt
 
-from labkit._internal import deprecation
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
@@ -90,7 +89,6 @@ class DatasetSpec:
         return f"users {self.users}, locale {self.locale}, seed {self.seed}, format {_FORMAT_VERSION}, {versions}"
 
 
-@deprecation.accept_legacy_members(of="get_full_name")
 @dataclass(frozen=True)
 class UserNames:
     """The first and second names of all users, stored as indices into word lists.

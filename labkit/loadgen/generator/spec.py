@@ -11,7 +11,6 @@ from typing import Literal
 
 import numpy as np
 
-from labkit._internal import deprecation
 from labkit._internal.names import Policy
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import LoadError
@@ -176,6 +175,3 @@ def merge_shard_results(shards: Sequence[LoadStats]) -> LoadStats:
         clock_bound_ns=max(shard.clock_bound_ns for shard in shards),
         reported=last_to_start.reported,  # Only an external generator sets this field, and it has a single shard.
     )
-
-
-deprecation.support_legacy_names(__name__)

@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 
 
-@deprecation.accept_legacy_members(least_replicas="min_replicas", nodes="count_nodes", connections="count_connections")
 @dataclass(frozen=True, eq=False)
 class Arm(str):
     """A set of nodes that serve reads: optionally the primary, plus a number of replicas or `all` of them.

@@ -8,11 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import get_args
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit.loadgen.routing.balancers.supported import BALANCERS
 
 
-@deprecation.accept_legacy_members(looks_at_lag="checks_lag")
 @dataclass(frozen=True)
 class ReadRoutingMethod:
     """One method of distributing reads among the replicas.

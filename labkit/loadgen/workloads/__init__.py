@@ -20,7 +20,7 @@ from labkit.loadgen.workloads.get_user import GetUserByNumberWorkload
 _MODULES = [import_module(module.name) for module in pkgutil.iter_modules(__path__, f"{__name__}.")]
 
 READ_WORKLOADS: dict[str, type[ReadWorkload]] = {
-    module.OFFERED.name: module.OFFERED for module in _MODULES if hasattr(module, "OFFERED")
+    module.OFFERED.name: module.OFFERED for module in _MODULES if "OFFERED" in vars(module)
 }
 SERVICE_ENDPOINTS = {name: workload.endpoint for name, workload in READ_WORKLOADS.items() if workload.endpoint}
 """The endpoints of the HTTP service, by workload name."""

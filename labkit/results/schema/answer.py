@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Literal
 
-from labkit._internal import deprecation
 from labkit.results.schema.base import StoredModel
 
 BetterDirection = Literal["more", "less"]
@@ -21,7 +20,6 @@ NO_FSYNC_TAG = "fsync off"
 """The tag of the warning that commits were measured without fsync."""
 
 
-@deprecation.accept_legacy_members(shows="significant_direction")
 class KeyFigure(StoredModel):
     """A measured value that supports a run's conclusion. None means unknown, and integers are counts."""
 
@@ -76,7 +74,6 @@ class FollowUp(StoredModel):
     command: str = ""  # the labkit command that would answer the question, if the report does not
 
 
-@deprecation.accept_legacy_members(doubt="main_warning", tag="short_warning")
 class Answer(StoredModel):
     """The conclusion of a run. It states only what the 95 % confidence intervals support.
 

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
 
-from labkit._internal import deprecation
+from labkit._internal.listed_members import OmitsUnlistedMembers
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.errors import BadInput
+
+if TYPE_CHECKING:
+    from pydantic._internal._model_construction import ModelMetaclass
+else:
+    ModelMetaclass = type(BaseModel)
 
 SCHEMA_VERSION = 2
 """The newest format version of a run's files. Increase it if a change makes new files unreadable to older versions."""
@@ -70,8 +75,11 @@ TIMEOUT_SQLSTATES = (DEADLINE_EXCEEDED, "57014")  # The client's timeout races w
 CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
 
 
-@deprecation.accept_legacy_members(changed="with_changes")
-class StoredModel(BaseModel, Mapping[str, Any]):
+class ModelType(OmitsUnlistedMembers, ModelMetaclass):
+    """The metaclass of the pydantic models that users work with."""
+
+
+class StoredModel(BaseModel, Mapping[str, Any], metaclass=ModelType):
     """An immutable piece of a run's stored data. It keeps unknown fields that a newer labkit has added.
 
     It also acts as a read-only dict of its JSON form, so `block["arm"]` and `pandas.DataFrame(run.blocks)` work.

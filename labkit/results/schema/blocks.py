@@ -9,7 +9,6 @@ from typing import Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from labkit._internal import deprecation
 from labkit._internal.names import Policy
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.results.layout import View
@@ -20,12 +19,6 @@ SIGNIFICANT_CPU_SHARE = 0.1
 It is *saturated* if less than this share is idle."""
 
 
-@deprecation.accept_legacy_members(
-    disturbed="has_interference",
-    crowded="has_interference_and_is_saturated",
-    taken="external_cores",
-    used_up="is_saturated",
-)
 class HostCpu(StoredModel):
     """The CPU usage of the machine that executed a run, in cores. The usages add up to `cores`; None means unknown."""
 
@@ -64,13 +57,6 @@ class HostCpu(StoredModel):
         return self.idle < SIGNIFICANT_CPU_SHARE * self.cores
 
 
-@deprecation.accept_legacy_members(
-    measured_ns="measured_span_ns",
-    cell="comparison_group_key",
-    waits="depends_on_timeouts",
-    is_whole="is_complete",
-    has_figures="has_results",
-)
 class Block(StoredModel):
     """One period of load or one trial in a run. Its rows in the run's tables carry its number."""
 
@@ -160,7 +146,6 @@ class BlockSchedulePosition(StoredModel):
         return f"{self.workload}, {self.arm}"
 
 
-@deprecation.accept_legacy_members(right="successes")
 class GeneratorSummary(StoredModel):
     """The totals of a load generator that records no individual requests. Latencies cover successful requests."""
 
@@ -222,16 +207,6 @@ class OfferedLoad(StoredModel):
     arrival: str | None = None  # the arrival process of an open loop: constant or poisson
 
 
-@deprecation.accept_legacy_members(
-    widening="ci_widening_factor",
-    stands_for="sample_weight",
-    knows_waits="has_queue_wait_data",
-    knows_errors="has_error_data",
-    came="completed_mask",
-    shares="throughput_weights",
-    asked_for="scheduled_mask",
-    counts="counts_in_results",
-)
 class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
     """One load: a workload on one arm in one round."""
 
@@ -438,7 +413,6 @@ class PromotionCandidateRecord(StoredModel):
     chosen_by: str  # the failover managers that would promote this node, comma-separated
 
 
-@deprecation.accept_legacy_members(wrong="invalid_rows")
 class AuditRowCounts(StoredModel):
     """Row counts for each outcome of the data-loss audit. labkit.results.checkers.audit defines the outcomes."""
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import ClassVar, Literal
 
-from labkit._internal import deprecation
 from labkit._internal.names import Policy
 from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.results.schema.base import StoredModel
@@ -49,7 +48,6 @@ class ServerLoadStats(StoredModel):
     crowd_ms: tuple[float, ...] = ()  # the mean time of the CPU-only control query when many sessions run it at once
 
 
-@deprecation.accept_legacy_members(says="describe", named="default_kind")
 class Event(StoredModel):
     """The base class of events. `t_ns` is set when the event is recorded."""
 

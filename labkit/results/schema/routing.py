@@ -5,7 +5,7 @@ A *route* is a way of spreading reads over the replicas: a client-side policy, l
 
 from __future__ import annotations
 
-from labkit._internal import deprecation, names
+from labkit._internal import names
 from labkit.results.schema.base import StoredModel
 from labkit.results.schema.blocks import LoadBlock
 
@@ -32,7 +32,6 @@ class FaultImpact(StoredModel):
     even_s: float | None  # how long the recovered node took to get half its fair share of reads; None: it never did
 
 
-@deprecation.accept_legacy_members(kind="fault_label")
 class RouteBlock(LoadBlock):
     """One load on one route. In a trial, all routes are loaded at the same time and experience the same fault.
 

@@ -10,7 +10,6 @@ from typing import Any, Generic, TypedDict, TypeVar, cast
 
 from pydantic import ConfigDict, Field, field_validator, model_validator
 
-from labkit._internal import deprecation
 from labkit._internal.names import LOAD_TEST
 from labkit.results.schema.answer import Answer
 from labkit.results.schema.base import ReplicationMode, Status, StoredModel
@@ -203,7 +202,6 @@ class SettingDifference(StoredModel):
         return f"{self.thing}: {self.before} → {self.after}"
 
 
-@deprecation.accept_legacy_members(in_words="differences_text")
 class ArmComparison(StoredModel):
     """Two arms that are compared, and what differs between them. With several differences, no cause can be named."""
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from labkit._internal import deprecation
 from labkit._internal.lsn import format_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import ASYNC, SyncCommitLevel, SyncReplicationSetting
@@ -17,7 +16,6 @@ from labkit.results.schema.blocks import PromotionCandidateRecord, SurvivingNode
 from labkit.results.schema.events import TrialEvent
 
 
-@deprecation.accept_legacy_members(fact="time_field")
 class StepEvent(TrialEvent):
     """An event recorded by a step. labkit.results.failover_steps lists the events of each step."""
 

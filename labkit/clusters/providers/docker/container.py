@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from labkit._internal import deprecation, files
+from labkit._internal import files
 from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
@@ -29,16 +29,6 @@ _POSTGRES_UID = 999  # user and group of the server in the official image
 _SIGKILLED = 137  # 128 + SIGKILL
 
 
-@deprecation.accept_legacy_members(
-    describe="describe_location",
-    usage="read_resource_usage",
-    not_measured="unmeasured_metrics",
-    data="data_directory_path",
-    copy_to="copy_data_directory_to",
-    clear="delete_data_directory",
-    network="network_name",
-    discard_data="stop_and_mark_for_rebuild",
-)
 class ContainerServer:
     """The controller of one PostgreSQL server that runs in a container of docker-compose.yaml.
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from labkit._internal import deprecation, files
+from labkit._internal import files
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
@@ -42,13 +42,6 @@ _EXTRA_HBA_FILE = "more_hba.conf"
 _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 
 
-@deprecation.accept_legacy_members(
-    describe="describe_location",
-    usage="read_resource_usage",
-    data="data_directory_path",
-    copy_to="copy_data_directory_to",
-    clear="delete_data_directory",
-)
 class EmbeddedServer:
     """The controller of one PostgreSQL server that runs as a local process.
 

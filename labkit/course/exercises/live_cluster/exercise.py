@@ -12,7 +12,7 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.sql import SQL, Literal
 
-from labkit._internal import deprecation, files, paths
+from labkit._internal import files, paths
 from labkit._internal.lsn import format_lsn
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
@@ -39,7 +39,6 @@ _FAST_RETRY = {"wal_retrieve_retry_interval": "1s"}
 """Make replicas reconnect quickly. With the default of 5 s, grading could run before a repaired replica retries."""
 
 
-@deprecation.accept_legacy_members(begin="set_up_cluster")
 @dataclass(frozen=True)
 class LiveClusterExercise:
     """An exercise on a dedicated cluster of one primary and two replicas.

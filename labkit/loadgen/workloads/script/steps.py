@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from labkit._internal import deprecation
 from labkit.loadgen.workloads.script.expressions import Constant, Expression
 from labkit.loadgen.workloads.script.values import Value, to_double
 
@@ -40,18 +39,6 @@ class ExpectedNotNull:
     column: str
 
 
-@deprecation.accept_legacy_members(
-    into="variable_prefix",
-    first="keyword_offset",
-    places="source_map",
-    marks="parameter_offsets",
-    rows="copy_data",
-    written_with="inline_values",
-    place="format_position",
-    copies="is_copy",
-    sets="changes_setting",
-    changes_transaction="is_transaction_control",
-)
 @dataclass(frozen=True)
 class Statement:
     """An SQL statement, with $1, $2, … in place of the script's variables.
@@ -162,7 +149,6 @@ class JumpStep:
     line: int
 
 
-@deprecation.accept_legacy_members(does="action")
 @dataclass(frozen=True)
 class PipelineCommand:
     """A pipeline command. Statements between `start` and `end` are sent without waiting for results."""
@@ -187,9 +173,6 @@ class ValuesFromQuery:
 Step = Statement | SetVariable | SleepCommand | JumpStep | PipelineCommand | ValuesFromQuery
 
 
-@deprecation.accept_legacy_members(
-    uses="used_variables", is_marked="is_marked_as_writing", sleeps_s="estimated_sleep_s"
-)
 @dataclass(frozen=True)
 class Script:
     """A successfully parsed script. `name` is its file name, which reports show."""

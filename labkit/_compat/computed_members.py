@@ -1,4 +1,4 @@
-"""Attributes that public classes had in earlier releases, and how to compute each."""
+"""Members of earlier releases that have no direct successor, and how to compute each."""
 
 from __future__ import annotations
 
@@ -39,7 +39,6 @@ def _can_blackhole_sockets(_: Any) -> bool:
 MEMBERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "Cluster.astray": ("Cluster.find_non_replicating_nodes", _astray),
     "Cluster.when_stopped": ("Cluster.stopped_error", lambda cluster: _format_for_terminal(cluster.stopped_error)),
-    "ClusterError.message": ("ClusterError.reason", lambda error: error.reason),
     "ConcurrencySweep.user_levels": ("ConcurrencySweep.levels", lambda parameters: list(parameters.levels)),
     "Relays.silent": ("labkit.clusters.relays.relay.can_blackhole_sockets()", _can_blackhole_sockets),
     "Run.abandoned": ("Run.state == 'cut off'", lambda run: run.state == "cut off"),
