@@ -20,7 +20,7 @@ from labkit._internal import paths
 from labkit.analysis.statistics import intervals
 from labkit.analysis.summaries import formatting, paired_changes
 from labkit.clusters.providers.provider_metadata import ProviderName
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.results.schema.answer import KeyFigure
 
 _CLUSTER = "bench-interleaving"

@@ -12,7 +12,7 @@ import click
 
 import labkit
 from labkit.analysis.statistics import intervals
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec

@@ -20,7 +20,7 @@ import click
 from labkit._internal import paths
 from labkit._internal.number_formatting import MIB
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.experiments.parameters import read_yaml
+from labkit.kit.parameters.base import read_yaml
 from labkit.results import layout
 from labkit.results.store import Run, RunStore, open_run
 

@@ -9,7 +9,7 @@ from generate import experiment_tables
 from generate.declarations import find_presets, list_lessons, load_experiments
 from generate.markdown import format_table, join_words
 from generate.regions import Renderers, fill_regions
-from labkit.experiments.load_parameters import WorkloadOrScriptParameters
+from labkit.kit.parameters.load_parameters import WorkloadOrScriptParameters
 from labkit.loadgen.routing.balancers.supported import BALANCERS
 from labkit.results import schema
 

@@ -12,11 +12,11 @@ from generate.markdown import format_table, join_words
 from generate.regions import Renderers
 from labkit._internal.names import ReadScenario, RouteFault
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.parameters import Parameters
 from labkit.experiments.promotion_crash.findings import CAUSE_DESCRIPTIONS
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.ha.failover.fault_spec import FAULTS, Injection, PrimaryFault
 from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
+from labkit.kit.parameters.base import Parameters
 
 _COMMON = ("provider", "cluster", "replicas", "keep_cluster", "seed", "run_id")
 _READ_LOAD = ("users", "workloads", "workload", "vus", "connections", "duration_s", "rounds", "warmup_s")

@@ -8,7 +8,7 @@ from typing import get_origin
 from generate.markdown import join_words
 from labkit.course.runtime.lesson_spec import Lesson
 from labkit.errors import BadInput
-from labkit.experiments.parameters import Parameters
+from labkit.kit.parameters.base import Parameters
 
 
 def render_parameter_cell(lesson: Lesson) -> str:

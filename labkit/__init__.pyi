@@ -42,12 +42,6 @@ from .experiments.failover.drill import FailoverDrill as FailoverDrill
 from .experiments.failover.parameters import Failover as Failover
 from .experiments.failover.runner import run_failover as run_failover
 from .experiments.imported.dataframe_import import from_requests as from_requests
-from .experiments.load_test.load_tests import BackgroundLoad as BackgroundLoad
-from .experiments.load_test.load_tests import background_load as background_load
-from .experiments.load_test.load_tests import load_test as load_test
-from .experiments.load_test.row_audit import RowAudit as RowAudit
-from .experiments.load_test.row_audit import audit as audit
-from .experiments.load_test.seeding import seed as seed
 from .experiments.managed_failover.parameters import ManagedFailover as ManagedFailover
 from .experiments.managed_failover.runner import managed_failover as managed_failover
 from .experiments.max_throughput.parameters import MaxThroughput as MaxThroughput
@@ -75,7 +69,6 @@ from .experiments.service.runner import through_a_service as through_a_service
 from .experiments.streaming_replication.parameters import StreamingReplication as StreamingReplication
 from .experiments.streaming_replication.runner import streaming_replication as streaming_replication
 from .experiments.threshold_checks import expect as expect
-from .experiments.user_scripts import dry_run as dry_run
 from .ha.failover import FailoverSteps as FailoverSteps
 from .ha.failover import Policy as Policy
 from .ha.failover import Refused as Refused
@@ -83,6 +76,13 @@ from .ha.temporary.cluster import TemporaryCluster as TemporaryCluster
 from .ha.temporary.factory import cluster as cluster
 from .ha.up_down import down as down
 from .ha.up_down import up as up
+from .kit.load_tests import BackgroundLoad as BackgroundLoad
+from .kit.load_tests import background_load as background_load
+from .kit.load_tests import load_test as load_test
+from .kit.measuring.user_scripts import dry_run as dry_run
+from .kit.row_audit import RowAudit as RowAudit
+from .kit.row_audit import audit as audit
+from .kit.seeding import seed as seed
 from .loadgen.dataset import DatasetSpec as DatasetSpec
 from .results.run_selection import open_run as open_run
 from .results.schema.answer import Answer as Answer

@@ -82,7 +82,7 @@ def steady(shared_generator: GeneratorPool, tmp_path: Path, monkeypatch: pytest.
     """Run read loads on the shared generator, at a low rate, extending each block until enough responses arrive."""
     made = SteadyGenerator(shared_generator, tmp_path, monkeypatch)
     made.set_terms()
-    monkeypatch.setattr("labkit.experiments.read_load.GeneratorPool", made.lend)
+    monkeypatch.setattr("labkit.kit.measuring.read_load.GeneratorPool", made.lend)
     monkeypatch.setattr("labkit.loadgen.generator.generator_pool.borrow_generators", made.lend)
     monkeypatch.setattr(
         "labkit.loadgen.generator.block_runner.merge_shard_results", steady_generator.merge_despite_delay

@@ -17,7 +17,7 @@ from labkit.cli import help_text, threshold_options
 from labkit.cli.options import add_label_options, as_json_option, full_summary_option, no_report_option
 from labkit.errors import BadInput, LabkitError, RunError
 from labkit.experiments import quick_preset
-from labkit.experiments.parameters import Parameters, parse_assignments, read_yaml
+from labkit.kit.parameters.base import Parameters, parse_assignments, read_yaml
 from labkit.results import run_labels
 
 if TYPE_CHECKING:
@@ -152,8 +152,8 @@ def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
 
 
 def _dry_run_user_scripts(experiment: Experiment, parameters: Parameters) -> str:
-    from labkit.experiments import user_scripts  # imported late: loads the database drivers
-    from labkit.experiments.load_parameters import ScriptParameters
+    from labkit.kit.measuring import user_scripts
+    from labkit.kit.parameters.load_parameters import ScriptParameters
 
     if not isinstance(parameters, ScriptParameters):
         raise BadInput(f"--dry-run: {experiment.name} takes no scripts")

@@ -60,7 +60,7 @@ def service_command(
     connection pool per node. /docs describes the endpoints, and /metrics serves Prometheus metrics. If there is no
     users table, one with 10,000 rows is created.
     """
-    from labkit.experiments.load_parameters import SPARE_CONNECTIONS  # imported late, because it loads numpy
+    from labkit.kit.parameters.load_parameters import SPARE_CONNECTIONS  # imported late, because it loads numpy
     from labkit.loadgen.service import BackendNode, ServiceSpec, run_service
     from labkit.loadgen.service.spec import NO_AUTH_WARNING
 

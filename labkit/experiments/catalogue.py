@@ -18,9 +18,10 @@ from labkit.analysis.formatting import SentenceList
 from labkit.analysis.report import run_summary as summaries
 from labkit.analysis.summaries import html, plain_text
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
-from labkit.experiments import notebook_results, sensitive_parameters
+from labkit.experiments import notebook_results
 from labkit.experiments.experiment_declaration import RUN_KINDS, Experiment, NonExperimentRunKind
-from labkit.experiments.parameters import FailIf
+from labkit.kit.parameters import sensitive_parameters
+from labkit.kit.parameters.base import FailIf
 from labkit.results.checkers import completeness
 from labkit.results.schema import Scalar, Summary
 from labkit.results.schema.answer import Answer

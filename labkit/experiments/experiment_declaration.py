@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from labkit._internal import paths
 from labkit._internal.names import LOAD_TEST
-from labkit.experiments.server_parameters import ServerParameters
+from labkit.kit.parameters.server_parameters import ServerParameters
 from labkit.results.schema import IMPORTED, Block, LoadBlock
 
 if TYPE_CHECKING:  # imports pandas, which the parameter modules must not load

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from labkit.errors import BadInput
-from labkit.experiments.parameters import Parameters, param, read_yaml
+from labkit.kit.parameters.base import Parameters, param, read_yaml
 
 
 class _QuickSwitch(Parameters):

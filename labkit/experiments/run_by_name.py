@@ -12,9 +12,9 @@ from typing import Any
 from labkit.analysis.thresholds import parser
 from labkit.errors import BadInput
 from labkit.experiments import catalogue, quick_preset, threshold_checks
-from labkit.experiments.parameters import Parameters
-from labkit.experiments.run_lookup import open_recorded_run
-from labkit.experiments.server_parameters import ServerParameters
+from labkit.kit.measuring.run_lookup import open_recorded_run
+from labkit.kit.parameters.base import Parameters
+from labkit.kit.parameters.server_parameters import ServerParameters
 from labkit.results import run_labels
 from labkit.results.store import Run
 

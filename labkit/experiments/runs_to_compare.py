@@ -9,7 +9,7 @@ from typing import Any
 from labkit._internal import paths
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput, RunError
-from labkit.experiments import notebook_parameters
+from labkit.kit.parameters import notebook_parameters
 from labkit.results.store import Run, RunStore
 
 

@@ -19,12 +19,12 @@ from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.managed_failover.parameters import ManagedFailover
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.run_lookup import open_recorded_run
+from labkit.kit.measuring.run_lookup import open_recorded_run
 from labkit.results.run_selection import RunReference, open_exact_run, resolve_runs
 from labkit.results.store import Run
 
 if TYPE_CHECKING:
-    from labkit.experiments.server_parameters import ServerParameters
+    from labkit.kit.parameters.server_parameters import ServerParameters
 
 
 def expect(

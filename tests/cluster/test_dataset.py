@@ -7,7 +7,7 @@ from labkit._internal.progress import Progress
 from labkit.clusters import table_ownership
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, Declined
-from labkit.experiments import user_scripts
+from labkit.kit.measuring import user_scripts
 from labkit.loadgen import dataset
 from labkit.loadgen.dataset import seeding
 from labkit.loadgen.generator import write_load

@@ -11,7 +11,7 @@ import labkit
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.statistics.bottleneck import bottleneck
 from labkit.clusters.waiting import wait_until
-from labkit.experiments.read_load import PreparedReadLoad
+from labkit.kit.measuring.read_load import PreparedReadLoad
 from labkit.loadgen.generator import records, target_selection
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.workloads.get_user import GetUserWorkload

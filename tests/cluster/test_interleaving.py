@@ -12,7 +12,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis.statistics import compare
 from labkit.clusters.waiting import wait_until
 from labkit.experiments import explain_statements
-from labkit.experiments.read_load import PreparedReadLoad
+from labkit.kit.measuring.read_load import PreparedReadLoad
 
 SMALL = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 8, "connections": 4, "warmup_s": 0.1}
 SMALL |= {"arms": f"{PRIMARY_ONLY},{REPLICAS}", "workloads": "get-user", "repeat_disturbed": 0, "interventions_s": 0}

@@ -16,7 +16,7 @@ import labkit
 from labkit._internal import paths
 from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS
 from labkit.analysis.report import html_embedding
-from labkit.experiments import cpu_quota
+from labkit.kit.measuring import cpu_quota
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 ON_LINUX = sys.platform == "linux"

@@ -22,12 +22,12 @@ from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.table_ownership import is_created_by_labkit, mark_as_created_by_labkit
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, Declined
-from labkit.experiments import user_scripts
 from labkit.experiments.read_consistency import fault_scenarios, findings, runner
 from labkit.experiments.read_consistency.guarantees import list_ruled_out_anomalies
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.runner import read_consistency
 from labkit.ha import up_down
+from labkit.kit.measuring import user_scripts
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.sessions.background import run_background_sessions

@@ -20,7 +20,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.attach.provider import AttachedNode
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, LoadError
-from labkit.experiments import user_scripts
+from labkit.kit.measuring import user_scripts
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec

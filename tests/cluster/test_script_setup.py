@@ -11,7 +11,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedCluster, AttachedNode
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
-from labkit.experiments import user_scripts
+from labkit.kit.measuring import user_scripts
 from labkit.loadgen.workloads.script import validation
 from labkit.loadgen.workloads.script.parser import parse_script
 

@@ -6,7 +6,7 @@ import pytest
 
 from labkit import ConcurrencySweep, DurabilityMatrix, MaxThroughput, MeasuringHonestly, ReadScaling, ThroughAService
 from labkit.errors import BadInput
-from labkit.experiments.server_parameters import ServerParameters
+from labkit.kit.parameters.server_parameters import ServerParameters
 
 
 @pytest.mark.parametrize(

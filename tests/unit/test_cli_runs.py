@@ -19,7 +19,8 @@ from releases import answers
 import labkit
 from labkit._internal import paths
 from labkit.errors import BadInput, RunNotFound
-from labkit.experiments import catalogue, run_setup
+from labkit.experiments import catalogue
+from labkit.kit.measuring import run_setup
 from labkit.results.store import Run, RunStore
 
 

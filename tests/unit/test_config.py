@@ -13,11 +13,11 @@ from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS, get_experiment
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.load_parameters import SPARE_CONNECTIONS, read_configured_max_connections
-from labkit.experiments.parameters import parse_assignments
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.kit.parameters.base import parse_assignments
+from labkit.kit.parameters.load_parameters import SPARE_CONNECTIONS, read_configured_max_connections
 
 
 def test_every_invalid_parameter_is_named_in_one_error() -> None:

@@ -19,10 +19,10 @@ from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
-from labkit.experiments.parameters import Parameters
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.ha.failover.fault_spec import PrimaryFault
+from labkit.kit.parameters.base import Parameters
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, make_first_replicas_arm
 
 KINDS = {name: experiment.parameters for name, experiment in EXPERIMENTS.items()}

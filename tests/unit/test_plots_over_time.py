@@ -7,7 +7,7 @@ import labkit
 from labkit import frames
 from labkit.analysis.plots import side_by_side
 from labkit.errors import BadInput
-from labkit.experiments.load_test.arguments import is_script_text
+from labkit.kit.arguments import is_script_text
 
 
 @pytest.fixture(autouse=True)

@@ -13,12 +13,12 @@ from fix_records import a_host_cpu, a_load
 
 from labkit.analysis.frames.request_stats import list_result_blocks
 from labkit.errors import LoadError
-from labkit.experiments import bottleneck_interventions
-from labkit.experiments.bottleneck_interventions import rerun_with_one_factor_changed
-from labkit.experiments.measured_rounds import measure_rounds
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
-from labkit.experiments.read_load import PreparedReadLoad
 from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.kit.measuring import bottleneck_interventions
+from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_changed
+from labkit.kit.measuring.measured_rounds import measure_rounds
+from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing import ServingNodes

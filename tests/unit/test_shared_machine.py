@@ -14,7 +14,7 @@ from fix_records import a_host_cpu
 
 from labkit._internal import paths
 from labkit.analysis import frames
-from labkit.experiments import metrics_sampling
+from labkit.kit.measuring import metrics_sampling
 from labkit.metrics import Sampler
 from labkit.results.schema import BLOCK_CLASSES, Block, HostCpu
 from labkit.results.schema.answer import Answer

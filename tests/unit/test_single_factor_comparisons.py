@@ -18,8 +18,8 @@ from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput, RunUnreadable
 from labkit.experiments.catalogue import EXPERIMENTS, get_experiment
-from labkit.experiments.load_parameters import ReadLoadParameters
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
+from labkit.kit.parameters.load_parameters import ReadLoadParameters
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE
 from labkit.results.checkers.arm_comparisons import CLOSED_LOOP, OPEN_LOOP, SELF_COMPARISON, list_comparisons

@@ -17,10 +17,11 @@ from labkit.analysis.summaries import run_comparison
 from labkit.analysis.summaries.formatting import format_number, format_relative_change
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.errors import BadInput
-from labkit.experiments import notebook_parameters, run_by_name
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
+from labkit.experiments import run_by_name
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.experiments.runs_to_compare import sides_of
+from labkit.kit.parameters import notebook_parameters
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.results.store import Run
 
 _DEFAULT_RUNS = {"runs_a": "previous", "runs_b": "latest"}

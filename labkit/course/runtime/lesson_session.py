@@ -31,8 +31,9 @@ from labkit.course.runtime import guesses
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question, load_lesson
 from labkit.course.runtime.widget_card import build_widget_container
 from labkit.errors import LabkitError, ProviderUnavailable
-from labkit.experiments import catalogue, notebook_parameters, quick_preset, run_by_name, sensitive_parameters
-from labkit.experiments.server_parameters import ServerParameters
+from labkit.experiments import catalogue, quick_preset, run_by_name
+from labkit.kit.parameters import notebook_parameters, sensitive_parameters
+from labkit.kit.parameters.server_parameters import ServerParameters
 from labkit.results.store import Run, RunStore, read_run
 
 _RECORDED_RUN_NOTICE = "This lesson reads a recorded run, which has its own parameters."

@@ -10,7 +10,7 @@ from labkit.analysis.charts import Chart
 from labkit.course import outline
 from labkit.errors import BadInput
 from labkit.experiments import catalogue, quick_preset
-from labkit.experiments.server_parameters import ServerParameters
+from labkit.kit.parameters.server_parameters import ServerParameters
 from labkit.results.schema import Scalar
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import labkit
 from labkit import errors
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.experiments.parameters import Parameters
+from labkit.kit.parameters.base import Parameters
 
 _SECTIONS = {
     "Functions": "The functions to call from a notebook or a script.",

@@ -7,15 +7,15 @@ from collections.abc import Iterator
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import (
+from labkit.kit.parameters.base import DefaultAdjustment, param
+from labkit.kit.parameters.load_parameters import (
     BottleneckDiagnosisParameters,
     MultiProcessParameters,
     ReadArm,
     SingleWorkloadParameters,
     UserCount,
 )
-from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
-from labkit.experiments.parameters import DefaultAdjustment, param
+from labkit.kit.parameters.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 
 

@@ -10,10 +10,10 @@ from labkit._internal.names import GET_USER
 from labkit.clusters.capabilities import CpuLimitable
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import ReadWorkload
-from labkit.experiments.parameter_types import OneOrMore, build_choice_conversion, join_list
-from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
 from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.kit.parameters.base import DefaultAdjustment, param, param_with_new_default
+from labkit.kit.parameters.load_parameters import ReadWorkload
+from labkit.kit.parameters.parameter_types import OneOrMore, build_choice_conversion, join_list
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, Arm, make_first_replicas_arm
 
 MAX_REPLICAS = 8

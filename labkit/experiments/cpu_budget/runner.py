@@ -7,15 +7,15 @@ import functools
 from collections.abc import Callable
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.experiments import cpu_quota
-from labkit.experiments.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.experiments.cpu_budget.parameters import CpuBudget
-from labkit.experiments.cpu_quota import format_workload_label as format_workload_label
-from labkit.experiments.interleaved_time_slices import measure_arms
-from labkit.experiments.measured_rounds import plan_rounds
-from labkit.experiments.offered_load import build_arrival_process
-from labkit.experiments.read_load import PreparedReadLoad, prepare_read_load
-from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring import cpu_quota
+from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_changed
+from labkit.kit.measuring.cpu_quota import format_workload_label as format_workload_label
+from labkit.kit.measuring.interleaved_time_slices import measure_arms
+from labkit.kit.measuring.measured_rounds import plan_rounds
+from labkit.kit.measuring.read_load import PreparedReadLoad, prepare_read_load
+from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing import ServingNodes
 from labkit.results.store import Run

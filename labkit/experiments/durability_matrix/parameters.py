@@ -7,10 +7,15 @@ from collections.abc import Iterator, Mapping
 from labkit._internal.sync_replication_setting import LEVELS, SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.experiments.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
-from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
-from labkit.experiments.server_parameters import AnyFault, SyncMode, find_sync_mode_problems, list_required_capabilities
 from labkit.ha.failover.fault_spec import PrimaryFault
+from labkit.kit.parameters.base import DefaultAdjustment, param, param_with_new_default
+from labkit.kit.parameters.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
+from labkit.kit.parameters.server_parameters import (
+    AnyFault,
+    SyncMode,
+    find_sync_mode_problems,
+    list_required_capabilities,
+)
 from labkit.results.schema import BuiltinFailoverBlock
 
 

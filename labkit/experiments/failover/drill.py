@@ -18,8 +18,8 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, ClusterError, LabkitError, RunError
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.failover.step_summary import DrillStatus, StepSummary, summarize_step
-from labkit.experiments.run_lookup import open_recorded_run
 from labkit.ha.failover import Policy
+from labkit.kit.measuring.run_lookup import open_recorded_run
 from labkit.results import failover_steps
 from labkit.results.failover_steps import StepDefinition
 from labkit.results.schema.events import DrillCleanupFailed
@@ -94,8 +94,8 @@ class FailoverDrill(UserFacing):
         # Import these here, so that a recorded drill can be shown without psycopg.
         from labkit.clusters import connection_reuse
         from labkit.experiments.failover.trial import FailoverTrialSteps
-        from labkit.experiments.metrics_sampling import sample_all_metrics
-        from labkit.experiments.run_setup import preserve_sync_replication, run_on_cluster_without_sigterm_handler
+        from labkit.kit.measuring.metrics_sampling import sample_all_metrics
+        from labkit.kit.measuring.run_setup import preserve_sync_replication, run_on_cluster_without_sigterm_handler
         from labkit.loadgen.generator.generator_pool import GeneratorPool
 
         if parameters.cluster in _open_drills:

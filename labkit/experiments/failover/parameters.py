@@ -7,16 +7,16 @@ from typing import Annotated
 
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.parameter_types import Parsed, TextConversion
-from labkit.experiments.parameters import param, param_with_new_default
-from labkit.experiments.server_parameters import (
+from labkit.ha.failover.policy import Policy
+from labkit.kit.parameters.base import param, param_with_new_default
+from labkit.kit.parameters.parameter_types import Parsed, TextConversion
+from labkit.kit.parameters.server_parameters import (
     AnyFault,
     ClusterParameters,
     ServerParameters,
     find_sync_mode_problems,
     list_required_capabilities,
 )
-from labkit.ha.failover.policy import Policy
 from labkit.results.schema import BuiltinFailoverBlock
 
 AnyMode = Annotated[SyncReplicationSetting, TextConversion(SyncReplicationSetting.parse)]

@@ -1,5 +1,1 @@
-"""The load-testing kit: `labkit.load_test`, `background_load`, `seed` and `audit`.
-
-These functions work on a cluster that the user has started, and share their load code with the experiments. The summary
-and the report of a load test are here too.
-"""
+"""The summary and the tables of a run that `labkit.load_test` or `background_load` recorded."""

@@ -22,8 +22,6 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.experiments.managed_failover.parameters import COMMAND_FAULT_NAME, EXTERNAL_MANAGER, ManagedFailover
 from labkit.experiments.managed_failover.trial import TrialObserver
-from labkit.experiments.metrics_sampling import sample_host_cpu
-from labkit.experiments.run_setup import run_on_existing_cluster
 from labkit.ha.managers import proxy_uri
 from labkit.ha.managers.external_cluster import (
     SCRATCH_TABLE,
@@ -35,6 +33,8 @@ from labkit.ha.managers.external_cluster import (
 )
 from labkit.ha.managers.fault_shell_commands import UserShellCommand, build_node_environment
 from labkit.ha.managers.manager_metadata import DEFAULT_PRESET, MANAGER_DECLARATIONS
+from labkit.kit.measuring.metrics_sampling import sample_host_cpu
+from labkit.kit.measuring.run_setup import run_on_existing_cluster
 from labkit.loadgen.generator import server_limits
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.results import client_write_log, layout

@@ -13,14 +13,14 @@ from pydantic import Field, PlainSerializer
 from labkit._internal import names
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
-from labkit.experiments import sensitive_parameters
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.experiments.parameter_types import OneOrMore, TextConversion, build_choice_conversion, join_list
-from labkit.experiments.parameters import param, param_with_new_default
-from labkit.experiments.server_parameters import ServerParameters, SyncMode, find_sync_mode_problems
 from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
+from labkit.kit.parameters import sensitive_parameters
+from labkit.kit.parameters.base import param, param_with_new_default
+from labkit.kit.parameters.parameter_types import OneOrMore, TextConversion, build_choice_conversion, join_list
+from labkit.kit.parameters.server_parameters import ServerParameters, SyncMode, find_sync_mode_problems
 from labkit.results.schema import ManagedFailoverBlock, SkippedCase
 
 EXTERNAL_MANAGER: names.Manager = "external"

@@ -26,16 +26,16 @@ from labkit.errors import BadInput, ClusterError, LoadError, ProviderUnavailable
 from labkit.experiments.managed_failover.attached_trials import run_attached_trials
 from labkit.experiments.managed_failover.parameters import EXTERNAL_MANAGER, ManagedFailover, TrialCombination
 from labkit.experiments.managed_failover.trial import ManagedFailoverTrial
-from labkit.experiments.metrics_sampling import sample_host_cpu
-from labkit.experiments.run_setup import (
+from labkit.ha import managers
+from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
+from labkit.kit.measuring.metrics_sampling import sample_host_cpu
+from labkit.kit.measuring.run_setup import (
     open_interrupted_run,
     open_recorded_run,
     open_run_with_cluster_factory,
     save_logs,
 )
-from labkit.ha import managers
-from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
-from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.results.sanitize import anonymize_paths
 from labkit.results.schema import FaultKind, ManagerPreset, SkippedCase, events

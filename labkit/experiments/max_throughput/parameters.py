@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import (
+from labkit.kit.parameters.base import DefaultAdjustment, param
+from labkit.kit.parameters.load_parameters import (
     MultiProcessParameters,
     ReadArm,
     SingleWorkloadParameters,
     find_process_count_problems,
 )
-from labkit.experiments.parameter_types import Parsed
-from labkit.experiments.parameters import DefaultAdjustment, param
+from labkit.kit.parameters.parameter_types import Parsed
 from labkit.loadgen.generator.arrivals import ArrivalKind
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, Arm
 

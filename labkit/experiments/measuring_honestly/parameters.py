@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 
 from labkit.clusters.capabilities import Killable
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import SingleWorkloadParameters, UserCount
-from labkit.experiments.parameter_types import OneOrMore
-from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
+from labkit.kit.parameters.base import DefaultAdjustment, param, param_with_new_default
+from labkit.kit.parameters.load_parameters import SingleWorkloadParameters, UserCount
+from labkit.kit.parameters.parameter_types import OneOrMore
 
 
 class MeasuringHonestly(SingleWorkloadParameters):

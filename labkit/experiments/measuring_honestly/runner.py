@@ -13,9 +13,9 @@ from labkit.clusters.capabilities import Killable
 from labkit.clusters.node import Node
 from labkit.errors import BadInput
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
-from labkit.experiments.read_load import prepare_read_load
-from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.read_load import prepare_read_load
+from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.routing.arms import PRIMARY_ONLY

@@ -7,9 +7,9 @@ from typing import get_args
 
 from labkit.clusters.capabilities import SupportsFileDamage
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.parameter_types import OneOrMore
-from labkit.experiments.parameters import param
-from labkit.experiments.server_parameters import ServerParameters
+from labkit.kit.parameters.base import param
+from labkit.kit.parameters.parameter_types import OneOrMore
+from labkit.kit.parameters.server_parameters import ServerParameters
 from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 
 CAUSES: tuple[TamperingCause, ...] = get_args(TamperingCause)

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from labkit._internal.sync_replication_setting import LEVELS, REMOTE_LEVELS, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters.providers.provider_metadata import SupportsServerControl
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.parameter_types import OneOrMore, join_list
-from labkit.experiments.parameters import param, param_with_new_default
-from labkit.experiments.server_parameters import ClusterParameters, SyncMode, find_sync_mode_problems
+from labkit.kit.parameters.base import param, param_with_new_default
+from labkit.kit.parameters.parameter_types import OneOrMore, join_list
+from labkit.kit.parameters.server_parameters import ClusterParameters, SyncMode, find_sync_mode_problems
 from labkit.results.schema import QuorumCommitBlock
 
 

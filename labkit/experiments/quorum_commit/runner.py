@@ -14,10 +14,10 @@ from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.experiments.metrics_sampling import sample_host_cpu
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
-from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
+from labkit.kit.measuring.metrics_sampling import sample_host_cpu
+from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload

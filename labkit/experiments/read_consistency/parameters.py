@@ -10,11 +10,11 @@ from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, SupportsServerControl
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import OBSERVER_CONNECTIONS, SCRIPTS_HELP, ScriptParameters
-from labkit.experiments.parameter_types import OneOrMore, Parsed, ZeroOrMore, join_list
-from labkit.experiments.parameters import DefaultAdjustment, param, param_with_new_default
 from labkit.experiments.read_consistency.guarantees import DEFAULT_POLICIES
-from labkit.experiments.server_parameters import SyncMode, find_sync_mode_problems
+from labkit.kit.parameters.base import DefaultAdjustment, param, param_with_new_default
+from labkit.kit.parameters.load_parameters import OBSERVER_CONNECTIONS, SCRIPTS_HELP, ScriptParameters
+from labkit.kit.parameters.parameter_types import OneOrMore, Parsed, ZeroOrMore, join_list
+from labkit.kit.parameters.server_parameters import SyncMode, find_sync_mode_problems
 from labkit.results.schema import ConsistencyBlock
 
 PredictedPolicies = ZeroOrMore[ReadPolicy]

@@ -20,14 +20,14 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS
 from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
-from labkit.experiments import user_scripts
-from labkit.experiments.capacity_checks import check_session_connection_limit
-from labkit.experiments.metrics_sampling import sample_host_cpu
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
 from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, FaultScenario
 from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadConsistency
-from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
 from labkit.ha import up_down
+from labkit.kit.measuring import user_scripts
+from labkit.kit.measuring.capacity_checks import check_session_connection_limit
+from labkit.kit.measuring.metrics_sampling import sample_host_cpu
+from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster, preserve_sync_replication
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.sessions import register_table
 from labkit.loadgen.generator.sessions.background import run_background_sessions

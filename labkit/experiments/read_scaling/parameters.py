@@ -5,16 +5,16 @@ from __future__ import annotations
 from labkit.clusters.capabilities import MIN_CPUS
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import (
+from labkit.kit.parameters.base import param
+from labkit.kit.parameters.load_parameters import (
     SPARE_CONNECTIONS,
     BottleneckDiagnosisParameters,
     MultiWorkloadParameters,
     ReadArm,
     read_configured_max_connections,
 )
-from labkit.experiments.offered_load import OfferedLoadParameters
-from labkit.experiments.parameter_types import OneOrMore, join_list
-from labkit.experiments.parameters import param
+from labkit.kit.parameters.offered_load import OfferedLoadParameters
+from labkit.kit.parameters.parameter_types import OneOrMore, join_list
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, Arm
 
 _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)

@@ -14,18 +14,19 @@ from labkit.analysis.summaries import formatting, paired_changes
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
-from labkit.experiments import cpu_quota, explain_statements
-from labkit.experiments.bottleneck_interventions import rerun_with_one_factor_changed
-from labkit.experiments.interleaved_time_slices import (
+from labkit.experiments import explain_statements
+from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.kit.measuring import cpu_quota
+from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_changed
+from labkit.kit.measuring.interleaved_time_slices import (
     compare_throughput_separately,
     measure_arms,
     measure_separate_turns,
 )
-from labkit.experiments.measured_rounds import measure_rounds_incrementally, plan_rounds
-from labkit.experiments.offered_load import build_arrival_process
-from labkit.experiments.read_load import PreparedReadLoad, prepare_read_load
-from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.measuring.measured_rounds import measure_rounds_incrementally, plan_rounds
+from labkit.kit.measuring.read_load import PreparedReadLoad, prepare_read_load
+from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
+from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider, count_responses
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS
 from labkit.loadgen.workloads.script.workload import ScriptWorkload

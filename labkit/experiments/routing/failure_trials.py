@@ -19,14 +19,14 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LoadError
-from labkit.experiments.metrics_sampling import record_host_cpu
-from labkit.experiments.read_load import PreparedReadLoad
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import lag_replica
 from labkit.experiments.routing.route_setup import RouteTargets
 from labkit.ha.failover import FailoverSteps
 from labkit.ha.failover.rejoining import rejoin
 from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.kit.measuring.metrics_sampling import record_host_cpu
+from labkit.kit.measuring.read_load import PreparedReadLoad
 from labkit.loadgen.generator import block_runner, write_load
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.background_job import BackgroundJob

@@ -6,9 +6,9 @@ from typing import Annotated
 
 from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import InterferenceRetryParameters, MultiWorkloadParameters, ReadWorkload
-from labkit.experiments.parameter_types import OneOrMore, build_choice_conversion, join_list
-from labkit.experiments.parameters import param, param_with_new_default
+from labkit.kit.parameters.base import param, param_with_new_default
+from labkit.kit.parameters.load_parameters import InterferenceRetryParameters, MultiWorkloadParameters, ReadWorkload
+from labkit.kit.parameters.parameter_types import OneOrMore, build_choice_conversion, join_list
 from labkit.loadgen.routing.arms import REPLICAS, Arm
 from labkit.loadgen.routing.routes import DEFAULT_BALANCER_ROUTES, ROUTES, ReadRoutingMethod
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN

@@ -17,17 +17,17 @@ from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.reservation import ensure_teardown_if_killed, find_killed_run_of_cluster, reserve_cluster
 from labkit.errors import BadInput, ProviderUnavailable
-from labkit.experiments.metrics_sampling import ExtraMetricSources, sample_host_cpu
-from labkit.experiments.read_load import CATCHUP_TIMEOUT_S, PreparedReadLoad, prepare_read_load
 from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_setup import find_usable_routes, run_route_balancers
 from labkit.experiments.routing.steady_state import measure_routes
-from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster, save_logs
-from labkit.experiments.user_scripts import create_tables
 from labkit.ha import managers, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
+from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_host_cpu
+from labkit.kit.measuring.read_load import CATCHUP_TIMEOUT_S, PreparedReadLoad, prepare_read_load
+from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster, save_logs
+from labkit.kit.measuring.user_scripts import create_tables
 from labkit.loadgen import dataset
 from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
 from labkit.loadgen.routing.routes import ReadRoutingMethod

@@ -10,12 +10,12 @@ import numpy as np
 
 from labkit._internal.names import ReplicaCondition
 from labkit.analysis.statistics import intervals
-from labkit.experiments.measured_rounds import measure_rounds
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
-from labkit.experiments.read_load import PreparedReadLoad
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import apply_replica_condition
 from labkit.experiments.routing.route_setup import RouteTargets
+from labkit.kit.measuring.measured_rounds import measure_rounds
+from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing.routes import ReadRoutingMethod

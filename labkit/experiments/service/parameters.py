@@ -12,7 +12,8 @@ from labkit._internal import paths
 from labkit._internal.names import GET_USER, SEARCH_USERS, Policy
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.load_parameters import (
+from labkit.kit.parameters.base import param, param_with_new_default
+from labkit.kit.parameters.load_parameters import (
     SPARE_CONNECTIONS,
     HttpServiceWorkload,
     MultiProcessParameters,
@@ -20,9 +21,8 @@ from labkit.experiments.load_parameters import (
     find_process_count_problems,
     read_configured_max_connections,
 )
-from labkit.experiments.paired_rounds import InterleavingParameters, PairedRoundsParameters
-from labkit.experiments.parameter_types import OneOrMore, join_list
-from labkit.experiments.parameters import param, param_with_new_default
+from labkit.kit.parameters.paired_rounds import InterleavingParameters, PairedRoundsParameters
+from labkit.kit.parameters.parameter_types import OneOrMore, join_list
 from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from labkit._internal.sync_replication_setting import LEVELS, SyncCommitLevel
 from labkit.clusters.capabilities import SupportsReplicaRebuild
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.parameter_types import OneOrMore, join_list
-from labkit.experiments.parameters import param, param_with_new_default
-from labkit.experiments.server_parameters import ClusterParameters
+from labkit.kit.parameters.base import param, param_with_new_default
+from labkit.kit.parameters.parameter_types import OneOrMore, join_list
+from labkit.kit.parameters.server_parameters import ClusterParameters
 from labkit.results.schema import StreamingReplicationBlock
 
 

@@ -22,9 +22,9 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.experiments.metrics_sampling import sample_host_cpu
-from labkit.experiments.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
+from labkit.kit.measuring.metrics_sampling import sample_host_cpu
+from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.results.schema import StreamingReplicationBlock
 from labkit.results.schema.events import (
     CommitLatencies,

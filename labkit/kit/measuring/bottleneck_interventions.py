@@ -15,13 +15,13 @@ import psutil
 
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.errors import ClusterError, LoadError
-from labkit.experiments.capacity_checks import query_connection_limit
-from labkit.experiments.cpu_quota import get_cpu_limit
-from labkit.experiments.load_parameters import BottleneckDiagnosisParameters
-from labkit.experiments.measured_rounds import run_block
-from labkit.experiments.metrics_sampling import record_host_cpu
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
-from labkit.experiments.read_load import PreparedReadLoad
+from labkit.kit.measuring.capacity_checks import query_connection_limit
+from labkit.kit.measuring.cpu_quota import get_cpu_limit
+from labkit.kit.measuring.measured_rounds import run_block
+from labkit.kit.measuring.metrics_sampling import record_host_cpu
+from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.parameters.load_parameters import BottleneckDiagnosisParameters
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.generator.generator_pool import GeneratorPool

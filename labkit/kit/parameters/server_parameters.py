@@ -15,9 +15,9 @@ from labkit.clusters.providers.provider_metadata import (
     describe_missing_capabilities,
 )
 from labkit.errors import BadInput
-from labkit.experiments.parameter_types import build_choice_conversion
-from labkit.experiments.parameters import Parameters, param
 from labkit.ha.failover.fault_spec import FAULTS, REQUIRED_CAPABILITY, PrimaryFault
+from labkit.kit.parameters.base import Parameters, param
+from labkit.kit.parameters.parameter_types import build_choice_conversion
 
 AnyFault = Annotated[PrimaryFault, build_choice_conversion(*FAULTS)]
 SyncMode = Annotated[

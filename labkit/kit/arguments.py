@@ -21,15 +21,15 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.sql import Role
 from labkit.errors import BadInput, ClusterError
-from labkit.experiments import notebook_parameters
-from labkit.experiments.capacity_checks import check_connection_counts
-from labkit.experiments.load_parameters import (
+from labkit.kit.measuring.capacity_checks import check_connection_counts
+from labkit.kit.parameters import notebook_parameters
+from labkit.kit.parameters.base import param, param_with_new_default
+from labkit.kit.parameters.load_parameters import (
     BottleneckDiagnosisParameters,
     SearchWorkloadParameters,
     WorkloadOrScriptParameters,
 )
-from labkit.experiments.offered_load import OfferedLoadParameters
-from labkit.experiments.parameters import param, param_with_new_default
+from labkit.kit.parameters.offered_load import OfferedLoadParameters
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.spec import LoadSpec, MultiHostClientSpec, Target
 from labkit.loadgen.routing import ServingNodes

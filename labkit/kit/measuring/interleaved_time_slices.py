@@ -15,12 +15,12 @@ from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics
 from labkit.clusters.system.cpu_throttle import PERIOD_S
 from labkit.errors import LoadError
-from labkit.experiments.capacity_checks import query_connection_limit
-from labkit.experiments.cpu_quota import get_cpu_limit
-from labkit.experiments.measured_rounds import measure_rounds, record_planned_blocks
-from labkit.experiments.metrics_sampling import record_host_cpu
-from labkit.experiments.paired_rounds import MAX_TURNS, MIN_TURN_S, InterleavingParameters, reverse_in_odd_rounds
-from labkit.experiments.read_load import PreparedReadLoad
+from labkit.kit.measuring.capacity_checks import query_connection_limit
+from labkit.kit.measuring.cpu_quota import get_cpu_limit
+from labkit.kit.measuring.measured_rounds import measure_rounds, record_planned_blocks
+from labkit.kit.measuring.metrics_sampling import record_host_cpu
+from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.parameters.paired_rounds import MAX_TURNS, MIN_TURN_S, InterleavingParameters, reverse_in_odd_rounds
 from labkit.loadgen.generator import interleaving
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import (

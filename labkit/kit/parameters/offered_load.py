@@ -6,14 +6,14 @@ import math
 from collections.abc import Iterator
 from typing import Annotated
 
-from labkit.experiments.load_parameters import (
+from labkit.kit.parameters.base import DefaultAdjustment, param
+from labkit.kit.parameters.load_parameters import (
     UNLIMITED_RATE_DESCRIPTION,
     MultiProcessParameters,
     find_process_count_problems,
 )
-from labkit.experiments.paired_rounds import InterleavingParameters
-from labkit.experiments.parameter_types import CommaSeparatedTuple, Parsed, TextConversion, join_list
-from labkit.experiments.parameters import DefaultAdjustment, param
+from labkit.kit.parameters.paired_rounds import InterleavingParameters
+from labkit.kit.parameters.parameter_types import CommaSeparatedTuple, Parsed, TextConversion, join_list
 from labkit.loadgen.generator.arrivals import ArrivalKind, Arrivals, ClosedLoop, OpenLoop, Stage, parse_stages
 
 

@@ -12,10 +12,10 @@ from labkit._internal.progress import Progress, log, print_notice, show_step_in_
 from labkit.clusters import config_snapshot
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
-from labkit.experiments import user_scripts
-from labkit.experiments.capacity_checks import resolve_nodes_per_arm
-from labkit.experiments.load_parameters import ReadLoadParameters, SearchWorkloadParameters
-from labkit.experiments.metrics_sampling import ExtraMetricSources, sample_all_metrics
+from labkit.kit.measuring import user_scripts
+from labkit.kit.measuring.capacity_checks import resolve_nodes_per_arm
+from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_all_metrics
+from labkit.kit.parameters.load_parameters import ReadLoadParameters, SearchWorkloadParameters
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.block_runner import BlockRunner
 from labkit.loadgen.generator.generator_pool import GeneratorPool

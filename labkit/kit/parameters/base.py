@@ -31,8 +31,8 @@ from pydantic_core import ErrorDetails, PydanticKnownError
 from labkit._internal import input_files
 from labkit._internal.secret_masking import mask_secrets
 from labkit.errors import BadInput, RunError
-from labkit.experiments import notebook_parameters, sensitive_parameters
-from labkit.experiments.parameter_types import TextConversion, join_list
+from labkit.kit.parameters import notebook_parameters, sensitive_parameters
+from labkit.kit.parameters.parameter_types import TextConversion, join_list
 from labkit.results.schema.base import ModelType
 
 _TYPE_NAMES: dict[Any, str] = {bool: "true or false", int: "a whole number", float: "a number", str: "a string"}

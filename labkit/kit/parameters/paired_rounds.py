@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.experiments.load_parameters import InterferenceRetryParameters
-from labkit.experiments.parameters import DefaultAdjustment, param
+from labkit.kit.parameters.base import DefaultAdjustment, param
+from labkit.kit.parameters.load_parameters import InterferenceRetryParameters
 
 MIN_ROUND_S = 0.5
 _MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds

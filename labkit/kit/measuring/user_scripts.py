@@ -14,14 +14,14 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput, ClusterError
-from labkit.experiments.capacity_checks import (
+from labkit.ha import up_down
+from labkit.kit.measuring.capacity_checks import (
     check_connection_counts,
     check_session_connection_limit,
     resolve_nodes_per_arm,
 )
-from labkit.experiments.load_parameters import ReadLoadParameters, ScriptParameters, WorkloadOrScriptParameters
-from labkit.experiments.server_parameters import ClusterParameters
-from labkit.ha import up_down
+from labkit.kit.parameters.load_parameters import ReadLoadParameters, ScriptParameters, WorkloadOrScriptParameters
+from labkit.kit.parameters.server_parameters import ClusterParameters
 from labkit.loadgen.dataset import DatasetSpec, pgbench
 from labkit.loadgen.generator import server_limits
 from labkit.loadgen.generator.sessions import register_table

@@ -25,12 +25,12 @@ from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
-from labkit.experiments.capacity_checks import check_resource_limits
-from labkit.experiments.metrics_sampling import read_network_delay_setting
-from labkit.experiments.run_lookup import open_recorded_run as open_recorded_run
-from labkit.experiments.server_parameters import ClusterParameters, ServerParameters
 from labkit.ha import cluster_for_run, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.kit.measuring.capacity_checks import check_resource_limits
+from labkit.kit.measuring.metrics_sampling import read_network_delay_setting
+from labkit.kit.measuring.run_lookup import open_recorded_run as open_recorded_run
+from labkit.kit.parameters.server_parameters import ClusterParameters, ServerParameters
 from labkit.results import layout
 from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
 from labkit.results.schema import PostgresqlInstallation, ServerRoleAndSettings

@@ -5,7 +5,7 @@ from __future__ import annotations
 from labkit._internal import paths
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput
-from labkit.experiments.server_parameters import ServerParameters
+from labkit.kit.parameters.server_parameters import ServerParameters
 from labkit.results.store import Run, RunStore, open_run
 
 

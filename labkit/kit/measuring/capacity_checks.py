@@ -11,14 +11,14 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.errors import BadInput
-from labkit.experiments.load_parameters import (
+from labkit.kit.parameters.load_parameters import (
     OBSERVER_CONNECTIONS,
     SPARE_CONNECTIONS,
     ReadLoadParameters,
     ScriptParameters,
     find_connection_count_problems,
 )
-from labkit.experiments.server_parameters import ServerParameters
+from labkit.kit.parameters.server_parameters import ServerParameters
 from labkit.loadgen.generator import server_limits
 from labkit.loadgen.routing import ServingNodes, resolve_arm
 from labkit.loadgen.routing.arms import Arm

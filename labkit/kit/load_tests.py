@@ -19,14 +19,14 @@ from labkit.clusters import connection_reuse, operation_events, stall_diagnosis
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
-from labkit.experiments import user_scripts
-from labkit.experiments.interleaved_time_slices import measure_arms
-from labkit.experiments.load_test.arguments import Targets, ValidatedLoadTest, validate_load_test
-from labkit.experiments.load_test.seeding import precompute_user_keys
-from labkit.experiments.measured_rounds import plan_rounds
-from labkit.experiments.offered_load import build_arrival_process
-from labkit.experiments.read_load import PreparedReadLoad, start_measurement
-from labkit.experiments.run_setup import run_on_existing_cluster, save_logs
+from labkit.kit.arguments import Targets, ValidatedLoadTest, validate_load_test
+from labkit.kit.measuring import user_scripts
+from labkit.kit.measuring.interleaved_time_slices import measure_arms
+from labkit.kit.measuring.measured_rounds import plan_rounds
+from labkit.kit.measuring.read_load import PreparedReadLoad, start_measurement
+from labkit.kit.measuring.run_setup import run_on_existing_cluster, save_logs
+from labkit.kit.parameters.offered_load import build_arrival_process
+from labkit.kit.seeding import precompute_user_keys
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
 from labkit.loadgen.workloads import create_workload

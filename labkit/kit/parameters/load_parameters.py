@@ -15,9 +15,9 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.clusters.providers import config_files
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
-from labkit.experiments.parameter_types import OneOrMore, build_choice_conversion, join_list
-from labkit.experiments.parameters import param
-from labkit.experiments.server_parameters import ClusterParameters
+from labkit.kit.parameters.base import param
+from labkit.kit.parameters.parameter_types import OneOrMore, build_choice_conversion, join_list
+from labkit.kit.parameters.server_parameters import ClusterParameters
 from labkit.loadgen.dataset.rows import Locale
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE, Arm
 from labkit.loadgen.workloads import READ_WORKLOADS, SERVICE_ENDPOINTS

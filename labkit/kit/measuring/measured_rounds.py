@@ -7,9 +7,9 @@ import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
-from labkit.experiments.metrics_sampling import record_host_cpu
-from labkit.experiments.paired_rounds import reverse_in_odd_rounds
-from labkit.experiments.read_load import PreparedReadLoad
+from labkit.kit.measuring.metrics_sampling import record_host_cpu
+from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
 from labkit.loadgen.routing import ServingNodes
