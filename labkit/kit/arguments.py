@@ -25,8 +25,8 @@ from labkit.kit.measuring.capacity_checks import check_connection_counts
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
-    BottleneckDiagnosisParameters,
-    SearchWorkloadParameters,
+    HIT_RATIO,
+    POLICY,
     WorkloadOrScriptParameters,
 )
 from labkit.kit.parameters.offered_load import OfferedLoadParameters
@@ -56,20 +56,22 @@ _MAX_NAME_LENGTH = 40
 _FOREVER_S = 1e9
 
 
-class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters, SearchWorkloadParameters):
+class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
     """The options of a load test, which are validated like the parameters of an experiment."""
 
     experiment = LOAD_TEST
     builtin_workloads = (*READ_WORKLOADS, INSERT)
+    listed_together = ("hit_ratio", "workload")
 
+    hit_ratio: float = HIT_RATIO
     workload: str = param("get-user", "a built-in workload, or the name of a script")
     script: str = Field(default="", exclude=True)
     on: str = param("", "the names of the targets")
     vus: int = param_with_new_default(OfferedLoadParameters, "vus", 10)
     duration_s: float = param(10.0, "measured seconds on each target", low=0.5, high=86_400)
     rounds: int = param_with_new_default(OfferedLoadParameters, "rounds", 1)
-    policy: Policy = param_with_new_default(BottleneckDiagnosisParameters, "policy", "round-robin")
-    repeat_disturbed: int = param_with_new_default(BottleneckDiagnosisParameters, "repeat_disturbed", 0)
+    policy: Policy = POLICY
+    repeat_disturbed: int = param_with_new_default(OfferedLoadParameters, "repeat_disturbed", 0)
     rows_per_tx: int = param(1, "rows that one transaction of the workload insert writes", low=1, high=10_000)
     payload_bytes: int = param(64, "bytes of text in each inserted row", low=0, high=1_000_000)
 

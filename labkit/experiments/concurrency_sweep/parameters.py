@@ -5,25 +5,33 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 
+from labkit._internal.names import Policy
 from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.kit.parameters.base import DefaultAdjustment, param
 from labkit.kit.parameters.load_parameters import (
-    BottleneckDiagnosisParameters,
-    MultiProcessParameters,
+    INTERVENTIONS_S,
+    POLICY,
+    PROCESSES,
+    REPEAT_DISTURBED,
     ReadArm,
-    SingleWorkloadParameters,
     UserCount,
+    WorkloadOrScriptParameters,
 )
 from labkit.kit.parameters.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
 
 
-class ConcurrencySweep(SingleWorkloadParameters, MultiProcessParameters, BottleneckDiagnosisParameters):
+class ConcurrencySweep(WorkloadOrScriptParameters):
     """Throughput and latency from one user to a thousand, on each arm."""
 
     experiment = "concurrency-sweep"
+    listed_together = ("repeat_disturbed", "policy", "interventions_s", "processes", "workload")
 
+    repeat_disturbed: int = REPEAT_DISTURBED
+    policy: Policy = POLICY
+    interventions_s: float = INTERVENTIONS_S
+    processes: int = PROCESSES
     arms: OneOrMore[ReadArm] = param(join_list((PRIMARY_ONLY, REPLICAS)), "which nodes serve the reads")
     levels: OneOrMore[UserCount] = param("1,2,5,10,20,50,100,200,500,1000", "concurrent users at each level, ascending")
     rounds: int = param(3, "how often every level is measured on every arm", low=1, high=100)

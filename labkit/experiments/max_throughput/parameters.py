@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.kit.parameters.base import DefaultAdjustment, param
 from labkit.kit.parameters.load_parameters import (
-    MultiProcessParameters,
+    PROCESSES,
     ReadArm,
-    SingleWorkloadParameters,
+    WorkloadOrScriptParameters,
     find_process_count_problems,
 )
 from labkit.kit.parameters.parameter_types import Parsed
@@ -17,11 +17,12 @@ from labkit.loadgen.generator.arrivals import ArrivalKind
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, Arm
 
 
-class MaxThroughput(MultiProcessParameters, SingleWorkloadParameters):
+class MaxThroughput(WorkloadOrScriptParameters):
     """The highest rate that keeps the p99 latency under a limit, found by bisection."""
 
     experiment = "max-throughput"
 
+    processes: int = PROCESSES
     arm: Parsed[ReadArm] = param(str(PRIMARY_ONLY), "which nodes serve the reads")
     p99_limit_ms: float = param(20.0, "highest p99 latency at which a rate passes, in ms", low=0.1, high=60_000)
     rate_low: float = param(500.0, "first rate to try, in requests per second", low=1, high=1e6)

@@ -7,16 +7,16 @@ from collections.abc import Iterator, Mapping
 from labkit.clusters.capabilities import Killable
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.kit.parameters.base import DefaultAdjustment, param, param_with_new_default
-from labkit.kit.parameters.load_parameters import SingleWorkloadParameters, UserCount
+from labkit.kit.parameters.load_parameters import UserCount, WorkloadOrScriptParameters
 from labkit.kit.parameters.parameter_types import OneOrMore
 
 
-class MeasuringHonestly(SingleWorkloadParameters):
+class MeasuringHonestly(WorkloadOrScriptParameters):
     """Show how a load test misleads: coordinated omission in a closed loop, and false positives from noise."""
 
     experiment = "measuring-honestly"
 
-    users: int = param_with_new_default(SingleWorkloadParameters, "users", 100_000)
+    users: int = param_with_new_default(WorkloadOrScriptParameters, "users", 100_000)
     vus: int = param(
         16,
         "users of the closed loop; their think time is set to give about `rate` requests per second",

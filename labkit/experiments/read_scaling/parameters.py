@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from labkit._internal.names import Policy
 from labkit.clusters.capabilities import MIN_CPUS
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.kit.parameters.base import param
 from labkit.kit.parameters.load_parameters import (
+    HIT_RATIO,
+    INTERVENTIONS_S,
+    POLICY,
+    SCRIPT_INSTEAD_OF_WORKLOADS,
     SPARE_CONNECTIONS,
-    BottleneckDiagnosisParameters,
-    MultiWorkloadParameters,
+    WORKLOADS,
     ReadArm,
+    ReadWorkload,
+    WorkloadOrScriptParameters,
     read_configured_max_connections,
 )
 from labkit.kit.parameters.offered_load import OfferedLoadParameters
@@ -21,11 +27,26 @@ _ARMS = (PRIMARY_ONLY, REPLICAS, PRIMARY_ONLY_MORE)
 _QUOTA_DURATION_S = 2.0
 
 
-class ReadScaling(OfferedLoadParameters, MultiWorkloadParameters, BottleneckDiagnosisParameters):
+class ReadScaling(OfferedLoadParameters, WorkloadOrScriptParameters):
     """Read load against the primary only and against the replicas, in interleaved rounds."""
 
     experiment = "read-scaling"
+    listed_together = (
+        "repeat_disturbed",
+        "policy",
+        "interventions_s",
+        "hit_ratio",
+        "workload",
+        "define",
+        "setup",
+        "workloads",
+    )
 
+    policy: Policy = POLICY
+    interventions_s: float = INTERVENTIONS_S
+    hit_ratio: float = HIT_RATIO
+    workload: str = SCRIPT_INSTEAD_OF_WORKLOADS
+    workloads: OneOrMore[ReadWorkload] = WORKLOADS
     arms: OneOrMore[ReadArm] = param(join_list(_ARMS), "which nodes serve the reads")
     within_percent: float = param(
         0.0, "stop once the CI of the change in requests/s is within ± this many percent; 0: never", low=0, high=100

@@ -7,7 +7,13 @@ from typing import Annotated
 from labkit._internal.names import GET_USER, SEARCH_USERS, ReplicaCondition, RouteFault
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.kit.parameters.base import param, param_with_new_default
-from labkit.kit.parameters.load_parameters import InterferenceRetryParameters, MultiWorkloadParameters, ReadWorkload
+from labkit.kit.parameters.load_parameters import (
+    HIT_RATIO,
+    REPEAT_DISTURBED,
+    SCRIPT_INSTEAD_OF_WORKLOADS,
+    ReadWorkload,
+    WorkloadOrScriptParameters,
+)
 from labkit.kit.parameters.parameter_types import OneOrMore, build_choice_conversion, join_list
 from labkit.loadgen.routing.arms import REPLICAS, Arm
 from labkit.loadgen.routing.routes import DEFAULT_BALANCER_ROUTES, ROUTES, ReadRoutingMethod
@@ -17,16 +23,20 @@ from labkit.results.schema import RouteBlock
 AnyRoute = Annotated[ReadRoutingMethod, build_choice_conversion(*ROUTES.values())]
 
 
-class Routing(MultiWorkloadParameters, InterferenceRetryParameters):
+class Routing(WorkloadOrScriptParameters):
     """Compare client-side routing and load balancers for reads from replicas, in normal operation and in failures."""
 
     experiment = "routing"
+    listed_together = ("repeat_disturbed", "hit_ratio", "workload", "define", "setup", "workloads")
 
-    replicas: int = param_with_new_default(InterferenceRetryParameters, "replicas", 2, low=2)
-    users: int = param_with_new_default(InterferenceRetryParameters, "users", 100_000)
-    timeout_s: float = param_with_new_default(InterferenceRetryParameters, "timeout_s", 3.0)
-    warmup_s: float = param_with_new_default(InterferenceRetryParameters, "warmup_s", 0.2)
-    sample_interval_s: float = param_with_new_default(InterferenceRetryParameters, "sample_interval_s", 0.5)
+    replicas: int = param_with_new_default(WorkloadOrScriptParameters, "replicas", 2, low=2)
+    users: int = param_with_new_default(WorkloadOrScriptParameters, "users", 100_000)
+    timeout_s: float = param_with_new_default(WorkloadOrScriptParameters, "timeout_s", 3.0)
+    warmup_s: float = param_with_new_default(WorkloadOrScriptParameters, "warmup_s", 0.2)
+    sample_interval_s: float = param_with_new_default(WorkloadOrScriptParameters, "sample_interval_s", 0.5)
+    repeat_disturbed: int = REPEAT_DISTURBED
+    hit_ratio: float = HIT_RATIO
+    workload: str = SCRIPT_INSTEAD_OF_WORKLOADS
     routes: OneOrMore[AnyRoute] = param(
         f"{ROUND_ROBIN},least-in-flight,two-random-choices,latency-weighted,least-in-flight-watched,"
         f"libpq,{join_list(DEFAULT_BALANCER_ROUTES)}",

@@ -14,14 +14,14 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
+    HIT_RATIO,
+    PROCESSES,
     SPARE_CONNECTIONS,
     HttpServiceWorkload,
-    MultiProcessParameters,
-    SearchWorkloadParameters,
     find_process_count_problems,
     read_configured_max_connections,
 )
-from labkit.kit.parameters.paired_rounds import InterleavingParameters, PairedRoundsParameters
+from labkit.kit.parameters.paired_rounds import InterleavingParameters
 from labkit.kit.parameters.parameter_types import OneOrMore, join_list
 from labkit.loadgen.generator import k6_executable
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS, Arm
@@ -31,12 +31,14 @@ ARMS = (PRIMARY_ONLY, REPLICAS)
 PoolSize = Annotated[int, Field(ge=1)]
 
 
-class ThroughAService(MultiProcessParameters, SearchWorkloadParameters, InterleavingParameters):
+class ThroughAService(InterleavingParameters):
     """Read load through an HTTP service: with and without replicas, with several pool sizes and policies."""
 
     experiment = "service"
 
-    sample_interval_s: float = param_with_new_default(PairedRoundsParameters, "sample_interval_s", 0.5)
+    sample_interval_s: float = param_with_new_default(InterleavingParameters, "sample_interval_s", 0.5)
+    hit_ratio: float = HIT_RATIO
+    processes: int = PROCESSES
     workloads: OneOrMore[HttpServiceWorkload] = param(
         join_list((GET_USER, SEARCH_USERS)), "workloads to run; the first is also run with each pool size and policy"
     )

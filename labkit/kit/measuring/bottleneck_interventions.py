@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Iterator, Sequence
+from typing import Protocol
 
 import psutil
 
@@ -20,7 +21,6 @@ from labkit.kit.measuring.cpu_quota import get_cpu_limit
 from labkit.kit.measuring.measured_rounds import run_block
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
 from labkit.kit.measuring.read_load import PreparedReadLoad
-from labkit.kit.parameters.load_parameters import BottleneckDiagnosisParameters
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
@@ -44,8 +44,17 @@ MIN_SECONDS_PER_ARM = 9.0
 _WARMUP_SHARE, _MEASURED_SHARE = 0.17, 0.38
 
 
+class InterventionParameters(Protocol):
+    """The parameters of an experiment whose measured rounds are followed by short rounds that find the bottleneck."""
+
+    @property
+    def interventions_s(self) -> float: ...
+    @property
+    def provider(self) -> ProviderName: ...
+
+
 def rerun_with_one_factor_changed(
-    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: BottleneckDiagnosisParameters
+    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: InterventionParameters
 ) -> None:
     """Find bottlenecks by rerunning the planned loads in short rounds, changing one factor at a time.
 
@@ -111,7 +120,7 @@ def _find_measured_blocks(reads: PreparedReadLoad, planned: ScheduledBlock[Servi
 def _run_intervention_rounds(
     reads: PreparedReadLoad,
     planned: ScheduledBlock[ServingNodes],
-    p: BottleneckDiagnosisParameters,
+    p: InterventionParameters,
     seconds: float,
     larger_pool: GeneratorPool | None,
 ) -> None:

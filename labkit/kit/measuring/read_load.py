@@ -15,7 +15,7 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import resolve_nodes_per_arm
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_all_metrics
-from labkit.kit.parameters.load_parameters import ReadLoadParameters, SearchWorkloadParameters
+from labkit.kit.parameters.load_parameters import ReadLoadParameters
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.block_runner import BlockRunner
 from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -84,7 +84,7 @@ def prepare_read_load(
     """
     data = dataset.DatasetSpec(p.users, p.locale, p.seed)
     scripts, serving = user_scripts.prepare_workload(p, run, cluster, resolve_nodes_per_arm(p, cluster))
-    hit_ratio = p.hit_ratio if isinstance(p, SearchWorkloadParameters) else 0.0
+    hit_ratio = getattr(p, "hit_ratio", 0.0)
     loads = {name: scripts or create_workload(name, data, hit_ratio=hit_ratio) for name in p.workload_names}
     if scripts is None and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         primary = cluster.primary().name

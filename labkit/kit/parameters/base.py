@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import re
 from collections.abc import Iterator, Mapping, Set
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, Literal, Self, get_args, get_origin
+from typing import Any, ClassVar, Literal, Self, get_args, get_origin
 
 from pydantic import (
     BaseModel,
@@ -71,10 +72,22 @@ class Parameters(BaseModel, metaclass=ModelType):
     # defer_build saves time: every command imports all parameter classes, but validates at most one.
     model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True, allow_inf_nan=False, defer_build=True)
 
+    listed_together: ClassVar[tuple[str, ...]] = ()
+    """Parameters to list in this order, where the earliest of them would be. By default, inherited ones come first."""
+
     # `fail_if` is excluded from `as_dict` and run.json, because it does not affect the measurement.
     fail_if: FailIf = Field(
         default="never", description="which runs fail the notebook; disturbed includes invalid", exclude=True
     )
+
+    @classmethod
+    def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
+        super().__pydantic_init_subclass__(**kwargs)
+        fields = cls.model_fields
+        before = list(itertools.takewhile(lambda name: name not in cls.listed_together, fields))
+        for name in dict.fromkeys([*before, *cls.listed_together, *fields]):
+            if name in fields:  # a subclass may have removed it
+                fields[name] = fields.pop(name)
 
     @classmethod
     def build(cls, values: Mapping[str, Any]) -> Self:

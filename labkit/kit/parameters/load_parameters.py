@@ -1,4 +1,8 @@
-"""The parameter classes that the load experiments combine, and the checks on their values."""
+"""The parameters of a read load and of the user's scripts, and the checks on their values.
+
+A load experiment combines up to four groups: its servers (server_parameters.py), its load and workload (this module),
+its rounds (paired_rounds.py) and its users or rate (offered_load.py).
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from labkit.clusters.providers import config_files
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput
 from labkit.kit.parameters.base import param
-from labkit.kit.parameters.parameter_types import OneOrMore, build_choice_conversion, join_list
+from labkit.kit.parameters.parameter_types import build_choice_conversion, join_list
 from labkit.kit.parameters.server_parameters import ClusterParameters
 from labkit.loadgen.dataset.rows import Locale
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, PRIMARY_ONLY_MORE, REPLICAS, REPLICAS_MORE, Arm
@@ -40,6 +44,22 @@ _DEFAULT_MAX_CONNECTIONS = 100
 SPARE_CONNECTIONS = 10  # connections per node left free for metrics sampling, replication and an ad hoc query
 OBSERVER_CONNECTIONS = 2
 """Connections per node for the observers of read-consistency: extra sessions that only read, to detect anomalies."""
+
+# Parameters that only some load experiments use. Each of those declares its own, as in `processes: int = PROCESSES`.
+PROCESSES = param(1, "number of load generator processes that share the load", low=1, high=256)
+HIT_RATIO = param(0.0, "fraction of searches that look for a name that exists", low=0, high=1)
+POLICY = param("round-robin", "how requests are balanced among an arm's nodes")
+REPEAT_DISTURBED = param(
+    2, "maximum number of rounds per load that are repeated because other programs disturbed them", low=0, high=100
+)
+INTERVENTIONS_S = param(
+    20.0,
+    "seconds of short extra rounds that find the bottleneck, about 10 s per workload and arm; 0: none",
+    low=0,
+    high=3600,
+)
+WORKLOADS = param(join_list((GET_USER, SEARCH_USERS)), "built-in workloads to run")
+SCRIPT_INSTEAD_OF_WORKLOADS = param("", f"your own script, which replaces workloads: {SCRIPTS_HELP}")
 
 
 class ScriptParameters(ClusterParameters):
@@ -135,12 +155,12 @@ class ReadLoadParameters(ClusterParameters):
     @property
     def balancing_policy(self) -> Policy:
         """The load-balancing policy for arms with several nodes."""
-        return "round-robin"
+        return getattr(self, "policy", "round-robin")
 
     @property
     def generator_count(self) -> int:
         """The number of load generator processes. Each gets an equal share of the load and of the connections."""
-        return 1
+        return getattr(self, "processes", 1)
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts() + find_replica_count_problems(self.replicas, self.measured_arms)
@@ -194,54 +214,18 @@ class ReadLoadParameters(ClusterParameters):
         return problems
 
 
-class MultiProcessParameters(ReadLoadParameters):
-    """Parameters of a read load that can be divided among several load generator processes."""
-
-    processes: int = param(1, "number of load generator processes that share the load", low=1, high=256)
-
-    @property
-    def generator_count(self) -> int:
-        return self.processes
-
-
-class SearchWorkloadParameters(ReadLoadParameters):
-    """Parameters of a read load that may include searches by name."""
-
-    hit_ratio: float = param(0.0, "fraction of searches that look for a name that exists", low=0, high=1)
-
-
-class InterferenceRetryParameters(ReadLoadParameters):
-    """Parameters of a read load whose rounds are repeated if other programs used CPU during them."""
-
-    repeat_disturbed: int = param(
-        2, "maximum number of rounds per load that are repeated because other programs disturbed them", low=0, high=100
-    )
-
-
-class BottleneckDiagnosisParameters(InterferenceRetryParameters):
-    """Parameters of a read load whose measured rounds are followed by short rounds that find the bottleneck."""
-
-    policy: Policy = param("round-robin", "how requests are balanced among an arm's nodes")
-    interventions_s: float = param(
-        20.0,
-        "seconds of short extra rounds that find the bottleneck, about 10 s per workload and arm; 0: none",
-        low=0,
-        high=3600,
-    )
-
-    @property
-    def balancing_policy(self) -> Policy:
-        return self.policy
-
-
 class WorkloadOrScriptParameters(ScriptParameters, ReadLoadParameters):
     """Parameters of a load that is either a built-in read workload or the user's own scripts."""
 
     builtin_workloads = tuple(READ_WORKLOADS)
 
+    workload: str = param(GET_USER, f"the workload: {', '.join(READ_WORKLOADS)}, or your own: {SCRIPTS_HELP}")
+
     @property
     def workload_names(self) -> tuple[str, ...]:
-        return (self.script_mix.name if self.script_mix else self.workload,)
+        if self.script_mix:
+            return (self.script_mix.name,)
+        return (self.workload,) if self.workload else getattr(self, "workloads", ("",))
 
     @property
     def creates_tables(self) -> bool:
@@ -250,23 +234,6 @@ class WorkloadOrScriptParameters(ScriptParameters, ReadLoadParameters):
     @property
     def seeds_users_table(self) -> bool:
         return self.script_mix is None
-
-
-class SingleWorkloadParameters(WorkloadOrScriptParameters):
-    """Parameters of an experiment that measures a single workload."""
-
-    workload: str = param(GET_USER, f"the workload: {', '.join(READ_WORKLOADS)}, or your own: {SCRIPTS_HELP}")
-
-
-class MultiWorkloadParameters(WorkloadOrScriptParameters, SearchWorkloadParameters):
-    """Parameters of an experiment that measures several workloads, one after another."""
-
-    workloads: OneOrMore[ReadWorkload] = param(join_list((GET_USER, SEARCH_USERS)), "built-in workloads to run")
-    workload: str = param("", f"your own script, which replaces workloads: {SCRIPTS_HELP}")
-
-    @property
-    def workload_names(self) -> tuple[str, ...]:
-        return super().workload_names if self.workload else self.workloads
 
 
 def _collect_input_problems(name: str, read: Callable[[], object]) -> list[str]:

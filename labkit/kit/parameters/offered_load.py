@@ -8,8 +8,8 @@ from typing import Annotated
 
 from labkit.kit.parameters.base import DefaultAdjustment, param
 from labkit.kit.parameters.load_parameters import (
+    PROCESSES,
     UNLIMITED_RATE_DESCRIPTION,
-    MultiProcessParameters,
     find_process_count_problems,
 )
 from labkit.kit.parameters.paired_rounds import InterleavingParameters
@@ -17,9 +17,10 @@ from labkit.kit.parameters.parameter_types import CommaSeparatedTuple, Parsed, T
 from labkit.loadgen.generator.arrivals import ArrivalKind, Arrivals, ClosedLoop, OpenLoop, Stage, parse_stages
 
 
-class OfferedLoadParameters(MultiProcessParameters, InterleavingParameters):
+class OfferedLoadParameters(InterleavingParameters):
     """Parameters that set how much load is sent: a number of virtual users (closed loop), or a rate (open loop)."""
 
+    processes: int = PROCESSES
     vus: int = param(
         1000, "number of virtual users, each with one request in flight; 0 if rate is set", low=0, high=100_000
     )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.kit.parameters.base import DefaultAdjustment, param
-from labkit.kit.parameters.load_parameters import InterferenceRetryParameters
+from labkit.kit.parameters.load_parameters import REPEAT_DISTURBED, ReadLoadParameters
 
 MIN_ROUND_S = 0.5
 _MIN_ROUNDS = 3  # a confidence interval needs at least this many rounds
@@ -26,12 +26,21 @@ def reverse_in_odd_rounds(number: int, items: Iterable[T]) -> list[T]:
     return list(items)[:: -1 if number % 2 else 1]
 
 
-class PairedRoundsParameters(InterferenceRetryParameters):
-    """Parameters of a load whose `duration_s` is divided into `rounds` rounds, each of which measures every arm."""
+class InterleavingParameters(ReadLoadParameters):
+    """Parameters of a load that is measured in interleaved turns if possible, and otherwise in `rounds` rounds."""
+
+    max_default_turns_s: ClassVar[float] = 5.0
 
     if TYPE_CHECKING:  # each experiment declares these fields itself
         duration_s: float
         rounds: int
+    repeat_disturbed: int = REPEAT_DISTURBED
+    comparison: Literal["auto", "turns", "rounds"] = param(
+        "auto", "how arms are compared; auto: in turns (short alternating time slices), unless you set rounds"
+    )
+    turns_s: float = param(
+        0.0, "measured seconds of turns per workload and arm; 0: derived from duration_s", low=0, high=3600
+    )
 
     @property
     def block_s(self) -> float:
@@ -42,44 +51,6 @@ class PairedRoundsParameters(InterferenceRetryParameters):
     def min_block_s(self) -> float:
         """The minimum time for which a round must measure each arm, in seconds."""
         return MIN_ROUND_S
-
-    def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
-        """Lengthen rounds that are too short.
-
-        A round lasts `duration_s` / `rounds` per arm, so first lower `rounds`, but not below 3. If that is not enough,
-        raise `duration_s`. If the user has set `duration_s`, lower `rounds` further instead.
-        """
-        yield from super().adjust_defaults()
-        reason = f"because a round takes at least {self.min_block_s:g} s"
-        if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.min_block_s)) < self.rounds:
-            yield "rounds", max_rounds, reason
-        if self.block_s < self.min_block_s:
-            is_given = self.rounds != type(self).model_fields["rounds"].default
-            yield "duration_s", float(math.ceil(self.min_block_s * (self.rounds if is_given else _MIN_ROUNDS))), reason
-            yield "rounds", max(1, int(self.duration_s / self.min_block_s)), reason
-
-    def find_conflicts(self) -> list[str]:
-        problems = super().find_conflicts()
-        if self.block_s < MIN_ROUND_S:
-            problems.append(
-                f"rounds: {format_quantity(self.rounds, 'round')} of {self.block_s:.2g} "
-                "s: too short to measure; a round needs at least "
-                f"{MIN_ROUND_S:g} s, so raise duration_s to {self.rounds * MIN_ROUND_S:g} or lower rounds"
-            )
-        return problems
-
-
-class InterleavingParameters(PairedRoundsParameters):
-    """Parameters of a load that is measured in interleaved turns if possible, and otherwise in rounds."""
-
-    max_default_turns_s: ClassVar[float] = 5.0
-
-    comparison: Literal["auto", "turns", "rounds"] = param(
-        "auto", "how arms are compared; auto: in turns (short alternating time slices), unless you set rounds"
-    )
-    turns_s: float = param(
-        0.0, "measured seconds of turns per workload and arm; 0: derived from duration_s", low=0, high=3600
-    )
 
     @property
     def interleaves_arms(self) -> bool:
@@ -121,18 +92,32 @@ class InterleavingParameters(PairedRoundsParameters):
         super().model_post_init(context)
 
     def adjust_defaults(self) -> Iterator[DefaultAdjustment]:
-        """Adjust the defaults as the base class does, but without switching off the interleaving of arms.
+        """Lengthen rounds that are too short.
 
-        The base class may lower `rounds` to fit a short duration. `interleaves_arms` would then assume that the user
-        had set `rounds`, and become false. To prevent this, set `comparison` to "turns", which forces interleaving.
+        A round lasts `duration_s` / `rounds` per arm, so first lower `rounds`, but not below 3. If that is not enough,
+        raise `duration_s`. If the user has set `duration_s`, lower `rounds` further instead.
         """
         interleaves = self.interleaves_arms
         yield from super().adjust_defaults()
+        reason = f"because a round takes at least {self.min_block_s:g} s"
+        if _MIN_ROUNDS <= (max_rounds := int(self.duration_s / self.min_block_s)) < self.rounds:
+            yield "rounds", max_rounds, reason
+        if self.block_s < self.min_block_s:
+            is_given = self.rounds != type(self).model_fields["rounds"].default
+            yield "duration_s", float(math.ceil(self.min_block_s * (self.rounds if is_given else _MIN_ROUNDS))), reason
+            yield "rounds", max(1, int(self.duration_s / self.min_block_s)), reason
+        # `interleaves_arms` mistakes a lowered `rounds` for the user's choice, so force interleaving.
         if interleaves and not self.interleaves_arms:
             yield "comparison", "turns", ""
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts()
+        if self.block_s < MIN_ROUND_S:
+            problems.append(
+                f"rounds: {format_quantity(self.rounds, 'round')} of {self.block_s:.2g} "
+                "s: too short to measure; a round needs at least "
+                f"{MIN_ROUND_S:g} s, so raise duration_s to {self.rounds * MIN_ROUND_S:g} or lower rounds"
+            )
         if 0 < self.turns_s < 1:
             problems.append(f"turns_s: {self.turns_s:g} s yields too few turns; use at least 1")
         return problems
