@@ -17,8 +17,10 @@ import click
 
 import labkit
 from labkit._internal import paths
+from labkit._internal.number_formatting import format_relative_change
+from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.statistics import intervals
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries import paired_changes
 from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.results.schema.answer import KeyFigure
@@ -51,7 +53,7 @@ def _compare_repeatedly(targets: Mapping[str, str], times: int) -> list[KeyFigur
     with seeded_cluster() as cluster:
         for _ in range(times):
             rows.append(row := _run_load_test(cluster, targets).answer.rows[0])
-            change = f"{formatting.format_relative_change(row.change)} ({formatting.format_row_interval(row)})"
+            change = f"{format_relative_change(row.change)} ({format_row_interval(row)})"
             verb = paired_changes.choose_verb_for_change(row)
             print(f"{row.before:,.0f} → {row.value:,.0f} requests/s, {change}: {verb}", flush=True)
     half_width = statistics.median(50 * ((row.high or 0) - (row.low or 0)) for row in rows)

@@ -29,7 +29,7 @@ from labkit._internal.names import (
     multiprocess_arm_name,
     service_bypass_arm_name,
 )
-from labkit.analysis.formatting import format_small_percent
+from labkit._internal.number_formatting import format_small_percent
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals
 from labkit.experiments.read_consistency import wait_for_lsn_results

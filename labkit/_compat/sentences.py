@@ -7,15 +7,9 @@ from typing import Any
 
 import pandas as pd
 
+from labkit._internal.number_formatting import format_percent_interval, format_percent_one_decimal, format_quantity
 from labkit.analysis import frames
-from labkit.analysis.formatting import (
-    SentenceList,
-    capitalize_first,
-    format_arm_with_article,
-    format_percent_interval,
-    format_percent_one_decimal,
-    format_quantity,
-)
+from labkit.analysis.formatting import SentenceList, capitalize_first, format_arm_with_article
 from labkit.analysis.frames import block_stats
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT

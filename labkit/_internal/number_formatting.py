@@ -1,13 +1,19 @@
-"""Formatting of measured values, counts, byte sizes and lists for messages and reports."""
+"""Numbers as text: measured values, counts, sizes, changes and confidence intervals, for messages and reports.
+
+`format_change_interval` and `format_value_interval` round outwards, so that the text never overstates the precision.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from decimal import Decimal
 
 MIB = 2**20
 GIB = 2**30
 UNKNOWN = "–"
+Rounding = Callable[[float], int]
+_MIN_PERCENT = 0.001  # smaller percentages are printed as "below 0.001 %"
 
 
 def format_measurement(value: float | None) -> str:
@@ -45,3 +51,124 @@ def format_names_or_count(items: Sequence[str], noun: str) -> str:
 def format_gib(size: float) -> str:
     """Format a number of bytes in GiB: `7.8 GiB`."""
     return f"{size / GIB:.1f} GiB"
+
+
+def format_integer(value: float | None) -> str:
+    """Format a number with thousands separators and no decimals; a dash if it is unknown."""
+    return UNKNOWN if value is None or math.isnan(value) else f"{value:,.0f}"
+
+
+def format_cores(value: float | None) -> str:
+    """Format CPU usage in cores with two decimals; a dash if it is unknown."""
+    return UNKNOWN if value is None or math.isnan(value) else f"{value:.2f}"
+
+
+def format_percent_one_decimal(share: float, *, signed: bool = True) -> str:
+    """Format a fraction as a percentage with one decimal and thousands separators: 0.031 becomes `+3.1 %`."""
+    if math.isnan(share):
+        return UNKNOWN
+    percent = round(100 * share, 1) + 0.0  # adding 0.0 turns -0.0 into 0.0
+    return f"{percent:{'+' if signed else ''},.1f} %".replace("-", "−")
+
+
+def format_small_percent(share: float) -> str:
+    """Format a fraction as a percentage with two significant digits, however small: `2.3 %`, `0.00037 %`."""
+    if math.isnan(share):
+        return UNKNOWN
+    percent = 100 * share
+    digits = 1 - math.floor(math.log10(percent)) if percent > 0 else 0
+    return f"{percent:.{max(0, digits)}f} %"
+
+
+def format_interval(low: float, high: float) -> str:
+    """Format a confidence interval of absolute values as `1.20 … 1.35`; a dash if there is none."""
+    return UNKNOWN if math.isnan(low) else f"{format_measurement(low)} … {format_measurement(high)}"
+
+
+def format_percent_interval(low: float, high: float) -> str:
+    """Format a confidence interval of a relative change as `−5.0 … −1.2 %`; a dash if there is none."""
+    if math.isnan(low):
+        return UNKNOWN
+    return f"{format_percent_one_decimal(low).removesuffix(' %')} … {format_percent_one_decimal(high)}"
+
+
+def finite_or_none(value: float | None) -> float | None:
+    """Return the value as a plain float, or None if it is missing, NaN or infinite."""
+    return None if value is None or not math.isfinite(value) else float(value)
+
+
+def format_number(value: float | None, digits: int = 3, rounding: Rounding = round) -> str:
+    """Format a number: `13,300`, `2.17`, `0.52`. An int is a count and keeps all its digits: `7,448`."""
+    if isinstance(value, int):
+        return f"{value:,}".replace("-", "−")
+    if value is None or not math.isfinite(value):
+        return UNKNOWN
+    if not value:
+        return "0"
+    exponent = math.floor(math.log10(abs(value))) - (min(digits, 2) if abs(value) < 1 else digits) + 1
+    rounded = Decimal(rounding(round(value / 10.0**exponent, 9))).scaleb(exponent).normalize()
+    return f"{rounded:,f}".replace("-", "−")
+
+
+def format_duration(ms: float | None, rounding: Rounding = round) -> str:
+    """Format milliseconds with a suitable unit: `0.42 ms`, `87 ms`, `174 ms`, `2.4 s`, `20 s`."""
+    if ms is None or not math.isfinite(ms):
+        return UNKNOWN
+    size, unit = (float(ms), "ms") if ms < 999.5 else (ms / 1000, "s")
+    return f"{format_number(size, 3 if size >= 100 else 2, rounding)} {unit}"
+
+
+def format_percent(share: float, rounding: Rounding = round) -> str:
+    """Format a fraction as a percentage: `67 %`, `3.3 %`, `0.12 %`. Just under 1 is `over 99 %`, not `100 %`."""
+    if math.isnan(size := 100 * float(share)):
+        return UNKNOWN
+    if 0 < size < _MIN_PERCENT and rounding is not math.ceil:
+        return f"below {_MIN_PERCENT} %"
+    if 99.5 <= size < 100 and rounding is round:
+        return "over 99 %"
+    return f"{format_number(max(size, _MIN_PERCENT) if size > 0 else size, 3 if size >= 100 else 2, rounding)} %"
+
+
+def format_abs_percent(share: float, rounding: Rounding = round) -> str:
+    """Format the size of a relative change in percent, without sign or unit: `2`, `46`, `0.5`."""
+    size = abs(100 * float(share))
+    return format_number(size, 1 if size < 10 else 2 if size < 100 else 3, rounding)
+
+
+def format_min_to_max(values: Iterable[float], format_value: Callable[[float], str] = format_number) -> str:
+    """Format the minimum and maximum, `0.79 to 1.1`, or one number if both round to the same text."""
+    ordered = sorted(values)
+    return " to ".join(dict.fromkeys(format_value(end) for end in (ordered[0], ordered[-1])))
+
+
+def format_two_significant_digits(value: float) -> str:
+    return format_number(float(value), 2)
+
+
+def format_relative_change(share: float | None) -> str:
+    """Format a relative change: `+2 %`, `−0.5 %`. A change smaller than 0.05 % is `0 %`."""
+    if share is None:
+        return UNKNOWN
+    return "0 %" if abs(share) < 0.0005 else f"{_format_sign(share)}{format_abs_percent(share)} %"
+
+
+def format_change_interval(low: float, high: float) -> str:
+    """Format the confidence interval of a relative change, in percent: `−6 … +11`."""
+    return f"{_format_limit(low, outwards=low < 0)} … {_format_limit(high, outwards=high > 0)}"
+
+
+def _format_limit(share: float, *, outwards: bool) -> str:
+    if abs(share) < 0.001:
+        return f"{_format_sign(share)}0.1" if outwards else "0"
+    return f"{_format_sign(share)}{format_abs_percent(share, math.ceil if outwards else math.floor)}"
+
+
+def _format_sign(share: float) -> str:
+    return "−" if share < 0 else "+"
+
+
+def format_value_interval(low: float, high: float) -> str:
+    """Format the confidence interval of a value: `1.3 … 2.8`, or `below 0.5` if the lower limit is almost zero."""
+    digits = 2 if high < 100 and high - low > high / 10 else 3
+    upper = format_number(float(high), digits, math.ceil)
+    return f"below {upper}" if 0 <= low < high / 100 else f"{format_number(float(low), digits, math.floor)} … {upper}"

@@ -1,22 +1,22 @@
-"""Formatting of numbers, arm names, tables and sentences, shared by summaries, reports and plots."""
+"""Formatting of arm names, tables and sentences, shared by summaries, reports and plots."""
 
 from __future__ import annotations
 
 import html
-import math
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import pandas as pd
 
 from labkit._internal import names
-from labkit._internal.number_formatting import UNKNOWN as UNKNOWN
-from labkit._internal.number_formatting import format_count_or_median as format_count_or_median
-from labkit._internal.number_formatting import format_measurement as format_measurement
-from labkit._internal.number_formatting import format_quantity as format_quantity
+from labkit._internal.number_formatting import format_change_interval, format_value_interval
+from labkit.results.schema.answer import KeyFigure
 
 NOT_VALID_PREFIX = "Not valid: "
+SEPARATE_TURNS_NOTE = (
+    "Throughput was compared in separate turns. Latencies and charts are from continuous load, whose rates can differ."
+)
 OMITTED_CSS_CLASS = "omitted"
 _MAX_CELL_LENGTH = 100  # in characters; a TextTable column with a longer cell is shown as a list instead
 SMALL_FONT_PT, MIN_FONT_PX = 9.5, 9
@@ -67,45 +67,6 @@ def _format_row_name(row: object) -> str:
 def build_placeholder_table(what: str, why: str) -> TextTable:
     """Return a placeholder for an empty table: `what` names the missing content, and `why` gives the reason."""
     return TextTable({"": [why]}, index=[what])
-
-
-def format_integer(value: float | None) -> str:
-    """Format a number with thousands separators and no decimals; a dash if it is unknown."""
-    return UNKNOWN if value is None or math.isnan(value) else f"{value:,.0f}"
-
-
-def format_cores(value: float | None) -> str:
-    """Format CPU usage in cores with two decimals; a dash if it is unknown."""
-    return UNKNOWN if value is None or math.isnan(value) else f"{value:.2f}"
-
-
-def format_percent_one_decimal(share: float, *, signed: bool = True) -> str:
-    """Format a fraction as a percentage with one decimal and thousands separators: 0.031 becomes `+3.1 %`."""
-    if math.isnan(share):
-        return UNKNOWN
-    percent = round(100 * share, 1) + 0.0  # adding 0.0 turns -0.0 into 0.0
-    return f"{percent:{'+' if signed else ''},.1f} %".replace("-", "−")
-
-
-def format_small_percent(share: float) -> str:
-    """Format a fraction as a percentage with two significant digits, however small: `2.3 %`, `0.00037 %`."""
-    if math.isnan(share):
-        return UNKNOWN
-    percent = 100 * share
-    digits = 1 - math.floor(math.log10(percent)) if percent > 0 else 0
-    return f"{percent:.{max(0, digits)}f} %"
-
-
-def format_interval(low: float, high: float) -> str:
-    """Format a confidence interval of absolute values as `1.20 … 1.35`; a dash if there is none."""
-    return UNKNOWN if math.isnan(low) else f"{format_measurement(low)} … {format_measurement(high)}"
-
-
-def format_percent_interval(low: float, high: float) -> str:
-    """Format a confidence interval of a relative change as `−5.0 … −1.2 %`; a dash if there is none."""
-    if math.isnan(low):
-        return UNKNOWN
-    return f"{format_percent_one_decimal(low).removesuffix(' %')} … {format_percent_one_decimal(high)}"
 
 
 def capitalize_first(sentence: str) -> str:
@@ -161,3 +122,15 @@ def format_arm_with_article(arm: str) -> str:
     """Return the label of an arm for use in a sentence, such as `the primary alone`."""
     label = _ARM_LABELS.get(arm, "")
     return f"the {label}" if label.startswith(("primary", "replicas")) else arm_label(arm)
+
+
+def format_row_interval(row: KeyFigure) -> str:
+    """Format a summary row's 95 % confidence interval; empty if it has none."""
+    if row.low is None or row.high is None:
+        return ""
+    return format_value_interval(row.low, row.high) if row.before is None else format_change_interval(row.low, row.high)
+
+
+def explain_separate_turns(rows: Sequence[KeyFigure]) -> list[str]:
+    """Return a note if a summary row's throughput comes from turns that the run's other results do not come from."""
+    return [SEPARATE_TURNS_NOTE] if any(row.separate for row in rows) else []

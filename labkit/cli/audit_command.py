@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 import click
 import numpy as np
 
+from labkit._internal.number_formatting import format_integer
 from labkit._internal.number_formatting import format_quantity as counted
-from labkit.analysis.formatting import describe_validity_problems, format_integer
+from labkit.analysis.formatting import describe_validity_problems
 from labkit.cli import error_text
 from labkit.cli.options import as_json_option, print_result
 from labkit.errors import BadInput, RunUnreadable

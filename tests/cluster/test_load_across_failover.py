@@ -6,9 +6,9 @@ import matplotlib.pyplot as plt
 import pytest
 
 import labkit
+from labkit._internal.number_formatting import format_duration
 from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.analysis.frames.node_outages import find_outages
-from labkit.analysis.summaries.formatting import format_duration
 from labkit.clusters.waiting import wait_until
 from labkit.results.schema.events import ProbeFailed
 

@@ -10,7 +10,8 @@ import pytest
 from fix_records import a_host_cpu, a_load
 from fix_runs import MakeRun, as_if_asked
 
-from labkit.analysis.formatting import arm_label, format_percent_interval
+from labkit._internal.number_formatting import format_percent_interval
+from labkit.analysis.formatting import arm_label
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.bottleneck import bottleneck, interventions

@@ -10,7 +10,14 @@ import pytest
 from fix_records import a_host_cpu
 from fix_runs import MakeRun, Recipe, as_if_asked, build, shares_samples
 
-from labkit.analysis import formatting, frames, plots
+from labkit._internal.number_formatting import (
+    UNKNOWN,
+    format_measurement,
+    format_percent_interval,
+    format_percent_one_decimal,
+    format_quantity,
+)
+from labkit.analysis import frames, plots
 from labkit.analysis.report import sentences, tables
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import run_comparison
@@ -44,8 +51,8 @@ def test_table_summary_and_plot_show_the_same_difference(make_run: MakeRun) -> N
     run = make_run(**SHORT, rates={("get-user", "replicas-round-robin"): 900.0}, rounds=4)
     row = compare.arms(run, ["requests_per_s"]).iloc[0]
     shown, limits = (
-        formatting.format_percent_one_decimal(row["relative"]),
-        formatting.format_percent_interval(row["relative_low"], row["relative_high"]),
+        format_percent_one_decimal(row["relative"]),
+        format_percent_interval(row["relative_low"], row["relative_high"]),
     )
     table = tables.headline(run).loc[("get-user", "requests/s")]
     assert (table["paired difference"], table["95 % interval"]) == (shown, limits)
@@ -152,7 +159,7 @@ def two_a_side(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
 def test_fewer_than_three_runs_per_comparison_group_are_inconclusive(two_a_side: list[list[Run]], several: int) -> None:
     a, b = (side[:several] for side in two_a_side)
     (said, *_) = sentences.two_runs(a, b)
-    assert said.startswith(f"Inconclusive with {formatting.format_quantity(several, 'run')} each")
+    assert said.startswith(f"Inconclusive with {format_quantity(several, 'run')} each")
     assert {row.change for row in run_comparison.summarize_comparison(a, b).rows} == {None}
     assert (
         "%" not in run_comparison.build_comparison_chart(run_comparison.summarize_comparison(a, b)).html().striptags()
@@ -160,7 +167,7 @@ def test_fewer_than_three_runs_per_comparison_group_are_inconclusive(two_a_side:
     assert "%" not in str(sentences.two_runs(a, b))
     table = tables.two_runs(a, b)
     table = table.drop(index="requests", level=2)
-    assert set(table["difference"]) == set(table["95 % interval"]) == {formatting.UNKNOWN}
+    assert set(table["difference"]) == set(table["95 % interval"]) == {UNKNOWN}
     assert table.loc[("get-user", "primary alone", "requests/s"), "B"].startswith(("29", "30", "31"))
 
 
@@ -285,7 +292,7 @@ def test_key_metrics_table_shows_the_same_values_as_the_summary(name: str) -> No
     table = tables.headline(run)
     for row in run.answer.rows:
         cells = " ".join(table.loc[(row.label.partition(",")[0], row.measure)])
-        assert f"{formatting.format_measurement(row.before)} → {formatting.format_measurement(row.value)}" in cells
+        assert f"{format_measurement(row.before)} → {format_measurement(row.value)}" in cells
     assert "all requests" in table._repr_html_()
     assert all(cell in table._repr_html_() for cell in table.to_numpy().flat), "pandas cuts long cells"
     assert "→" not in tables.headline(run, compact=True).to_string()

@@ -14,6 +14,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import labkit
+from labkit._internal.number_formatting import (
+    format_change_interval,
+    format_duration,
+    format_number,
+    format_percent,
+    format_value_interval,
+)
 from labkit.analysis.charts import (
     Annotation,
     Axis,
@@ -28,7 +35,7 @@ from labkit.analysis.charts import (
     Series,
 )
 from labkit.analysis.formatting import SentenceList
-from labkit.analysis.summaries import formatting, html, paired_changes
+from labkit.analysis.summaries import html, paired_changes
 from labkit.experiments import catalogue
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
@@ -75,9 +82,9 @@ def test_gain_verdict_agrees_with_all_confidence_intervals(rows):
 @settings(max_examples=150)
 @given(st.tuples(SHARES, SHARES).map(sorted), st.tuples(st.floats(0, 1e7), st.floats(1e-6, 1e7)).map(sorted))
 def test_formatted_interval_contains_the_exact_interval(change, value):
-    low, high = numbers(formatting.format_change_interval(*change))
+    low, high = numbers(format_change_interval(*change))
     assert low - 1e-6 <= 100 * change[0] <= 100 * change[1] <= high + 1e-6
-    *lower, upper = numbers(formatting.format_value_interval(*value))
+    *lower, upper = numbers(format_value_interval(*value))
     assert sum(lower) <= value[0] * (1 + 1e-6)
     assert value[1] <= upper * (1 + 1e-6)
 
@@ -112,16 +119,16 @@ def test_baseline_and_candidate_values_agree_with_their_relative_change(rounds):
 @pytest.mark.parametrize(
     ("said", "expected"),
     [
-        (formatting.format_number(13_249.7), "13,200"),
-        (formatting.format_number(7448), "7,448"),
-        (formatting.format_number(math.nan), "–"),
-        (formatting.format_duration(86.6), "87 ms"),
-        (formatting.format_duration(999.7), "1 s"),
-        (formatting.format_duration(20_400), "20 s"),
-        (formatting.format_percent(0.9996), "over 99 %"),
-        (formatting.format_percent(1e-11), "below 0.001 %"),
-        (formatting.format_value_interval(0.0000000011, 0.54), "below 0.54"),
-        (formatting.format_change_interval(-0.057, 0.109), "−6 … +11"),
+        (format_number(13_249.7), "13,200"),
+        (format_number(7448), "7,448"),
+        (format_number(math.nan), "–"),
+        (format_duration(86.6), "87 ms"),
+        (format_duration(999.7), "1 s"),
+        (format_duration(20_400), "20 s"),
+        (format_percent(0.9996), "over 99 %"),
+        (format_percent(1e-11), "below 0.001 %"),
+        (format_value_interval(0.0000000011, 0.54), "below 0.54"),
+        (format_change_interval(-0.057, 0.109), "−6 … +11"),
     ],
 )
 def test_figures_are_rounded_to_a_few_significant_digits(said, expected):

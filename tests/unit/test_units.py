@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from labkit._internal import number_formatting
-from labkit.analysis.formatting import format_percent_one_decimal
+from labkit._internal.number_formatting import format_percent_one_decimal
 
 
 @pytest.mark.parametrize(

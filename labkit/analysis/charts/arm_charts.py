@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pandas as pd
 
+from labkit._internal.number_formatting import finite_or_none
 from labkit.analysis import frames
 from labkit.analysis.charts.bars import Bar, BarChart
 from labkit.analysis.charts.change_chart import ChangeChart
 from labkit.analysis.charts.markup import Chart, SideBySideCharts, StackedCharts, assign_arm_colours
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.paired_changes import (
     METRIC_LABELS_AND_DIRECTIONS,
     build_arm_comparison_rows,
@@ -38,7 +38,7 @@ def _build_throughput_bars(title: str, rounds: pd.DataFrame) -> BarChart:
     for arm, tone in assign_arm_colours(rounds["arm"]).items():
         arm_rounds = rounds[rounds["arm"] == arm]
         limits = intervals.pooled_rate_with_interval(arm_rounds["requests_per_s"], arm_rounds.get("measured_s"))
-        mean, low, high = (formatting.finite_or_none(float(limit)) for limit in limits)
+        mean, low, high = (finite_or_none(float(limit)) for limit in limits)
         bars.append(Bar(arm_label(arm), mean, low=low, high=high, tone=tone))
     return BarChart(title, bars, hint="requests/s")
 

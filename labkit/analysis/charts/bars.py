@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
+from labkit._internal.number_formatting import finite_or_none, format_number, format_value_interval
 from labkit.analysis.charts.markup import Chart, Tone, format_css_position, render_legend, render_titled_figure, tag
 from labkit.analysis.charts.scales import Axis, Scale
-from labkit.analysis.summaries.formatting import finite_or_none, format_number, format_value_interval
 
 
 @dataclass(frozen=True)

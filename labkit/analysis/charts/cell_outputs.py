@@ -14,8 +14,8 @@ from labkit.analysis.charts.grid_chart import GridChart, Legend
 from labkit.analysis.charts.markup import COLOURS, Chart, SideBySideCharts, StackedCharts, Tone, tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart, share_axes
+from labkit.analysis.formatting import explain_separate_turns
 from labkit.analysis.plots.chart_images import Drawable, render_image
-from labkit.analysis.summaries.formatting import explain_separate_turns
 
 _MAX_PER_ROW = 3
 

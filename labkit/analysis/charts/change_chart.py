@@ -8,9 +8,10 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
+from labkit._internal.number_formatting import format_number, format_relative_change
 from labkit.analysis.charts.markup import Chart, Tone, format_css_position, render_legend, tag
 from labkit.analysis.charts.scales import Scale
-from labkit.analysis.summaries import formatting
+from labkit.analysis.formatting import explain_separate_turns, format_row_interval
 from labkit.results.schema.answer import KeyFigure
 
 _TITLES = {
@@ -50,7 +51,7 @@ class ChangeChart(Chart):
         legend_entries = [("95 % confidence interval: grey if it includes “same”", "range")] * has_intervals
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
         legend_entries += [(f"one {' or '.join(units)}", "round")] * bool(units)
-        notes = [tag("small", note) for note in formatting.explain_separate_turns(self.rows)]
+        notes = [tag("small", note) for note in explain_separate_turns(self.rows)]
         return tag("figure.changes", parts, render_legend(legend_entries), notes)
 
     def compute_scale(self) -> Scale:
@@ -72,7 +73,7 @@ def choose_row_colour(row: KeyFigure) -> Tone:
 
 
 def format_change_tick(share: float) -> str:
-    return formatting.format_relative_change(share) if abs(share) > 1e-9 else "same"
+    return format_relative_change(share) if abs(share) > 1e-9 else "same"
 
 
 def _position_at(change: float, scale: Scale) -> str:
@@ -88,16 +89,16 @@ def _render_row(row: KeyFigure, scale: Scale) -> Markup:
         )
     for change in row.rounds:
         clipped_class = "" if scale.low <= change <= scale.high else "beyond"
-        tooltip = formatting.format_relative_change(change)
+        tooltip = format_relative_change(change)
         shapes.append(tag(f"i.round.{clipped_class}", style=_position_at(change, scale), title=tooltip))
-    change_text = formatting.format_relative_change(row.change)
+    change_text = format_relative_change(row.change)
     if row.change is not None:
         shapes.append(tag("i.middle", style=_position_at(row.change, scale), title=change_text))
     return tag(
         f"div.row.{choose_row_colour(row)}",
         tag("span", row.label),
-        tag("span.n.before", formatting.format_number(row.before)),
-        tag("span.n", formatting.format_number(row.value)),
+        tag("span.n.before", format_number(row.before)),
+        tag("span.n", format_number(row.value)),
         tag("span.track", shapes),
-        tag("span.n.change", change_text, tag("small", formatting.format_row_interval(row))),
+        tag("span.n.change", change_text, tag("small", format_row_interval(row))),
     )

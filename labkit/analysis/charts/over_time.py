@@ -18,7 +18,7 @@ from labkit.analysis.charts.metric_definitions import METRICS, OVERVIEW_METRICS,
 from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart
 from labkit.analysis.charts.scales import Axis
 from labkit.analysis.charts.xy_plot import Plot, Series, Shape
-from labkit.analysis.formatting import arm_label
+from labkit.analysis.formatting import SEPARATE_TURNS_NOTE, arm_label
 from labkit.analysis.frames import (
     disk_write_counter,
     http_service,
@@ -29,7 +29,6 @@ from labkit.analysis.frames import (
 )
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries.formatting import SEPARATE_TURNS_NOTE
 from labkit.errors import BadInput
 from labkit.results.schema import IMPORTED, LoadBlock
 from labkit.results.store import Run

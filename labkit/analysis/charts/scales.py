@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from labkit.analysis.summaries.formatting import format_number
+from labkit._internal.number_formatting import format_number
 
 
 @dataclass(frozen=True)

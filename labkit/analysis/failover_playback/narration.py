@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from labkit._internal.number_formatting import format_quantity, join_with_and
+from labkit._internal.number_formatting import format_duration, format_quantity, join_with_and
 from labkit.analysis.animation import (
     EventMark,
     RichText,
@@ -18,7 +18,6 @@ from labkit.analysis.animation import (
 from labkit.analysis.failover_playback.failover_record import NEVER_NS, NS_PER_MS, FailoverRecord
 from labkit.analysis.failover_playback.loss_bounds import RowCountBounds
 from labkit.analysis.failover_playback.server_views import ServerViewBuilder
-from labkit.analysis.summaries.formatting import format_duration
 
 
 def narrate_moment(views: ServerViewBuilder, servers: Sequence[ServerView], at_ns: int) -> tuple[RichText, RichText]:

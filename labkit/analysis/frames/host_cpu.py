@@ -8,8 +8,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.formatting import format_cores, format_measurement
+from labkit._internal.number_formatting import format_cores, format_measurement, format_quantity
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.results.checkers import host_cpu as checker
 from labkit.results.checkers.host_cpu import (

@@ -20,11 +20,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from labkit._internal.names import INSERT
+from labkit._internal.number_formatting import format_duration
 from labkit.analysis.frames.operation_effects import RECONNECT_NS, list_operation_effects
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.frames.service_periods import MIN_GAP_NS, Gap, Tenure, list_tenures, read_block_service
-from labkit.analysis.summaries.formatting import format_duration
 from labkit.results.schema import LoadBlock, RouteBlock
 from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered, ServerStalled, UserOperation
 from labkit.results.store import Run

@@ -9,8 +9,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.formatting import format_percent_one_decimal
+from labkit._internal.number_formatting import format_percent_one_decimal, format_quantity
 from labkit.analysis.frames import interleaved_time_slices, node_outages
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage, split_cpu_usage_by_consumer
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm, list_result_blocks

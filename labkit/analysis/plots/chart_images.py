@@ -17,14 +17,15 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
+from labkit._internal.number_formatting import finite_or_none, format_number, format_relative_change
 from labkit.analysis.charts.bars import BarChart, Segment
 from labkit.analysis.charts.change_chart import ChangeChart, choose_row_colour, format_change_tick, get_metric_title
 from labkit.analysis.charts.markup import COLOURS
 from labkit.analysis.charts.notebook_output import CellOutput
 from labkit.analysis.charts.scales import format_tick
 from labkit.analysis.charts.xy_plot import Annotation, Plot, Series, stack_labels
+from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.plots.style import style_context
-from labkit.analysis.summaries import formatting
 
 Drawable = BarChart | ChangeChart | Plot
 _WIDTH_IN, _COLUMN_IN = 6.4, 3.7
@@ -73,11 +74,9 @@ def _build_alt_text(chart: Drawable) -> str:
     if isinstance(chart, Plot):
         return f"{chart.title} by {chart.x.label}"
     if isinstance(chart, BarChart):
-        bars = (f"{bar.label} {bar.text or formatting.format_number(bar.value)}" for bar in chart.bars)
+        bars = (f"{bar.label} {bar.text or format_number(bar.value)}" for bar in chart.bars)
         return f"{chart.title}: {', '.join(bars)}"
-    return ", ".join(
-        f"{row.label}, {row.measure}: {formatting.format_relative_change(row.change)}" for row in chart.rows
-    )
+    return ", ".join(f"{row.label}, {row.measure}: {format_relative_change(row.change)}" for row in chart.rows)
 
 
 def _set_title(ax: Axes, title: str, hint: str, line_chars: int) -> None:
@@ -91,14 +90,14 @@ def _draw_bars(chart: BarChart, ax: Axes, line_chars: int) -> dict[str, Artist]:
     """Draw each bar below its label and value, so that long labels do not shorten it. Return the legend."""
     _set_title(ax, chart.title, chart.hint, line_chars)
     for index, bar in enumerate(chart.bars):
-        value, low, high = (formatting.finite_or_none(number) for number in (bar.value, bar.low, bar.high))
+        value, low, high = (finite_or_none(number) for number in (bar.value, bar.low, bar.high))
         left = 0.0
         for part in bar.parts or [Segment(bar.label, value or 0.0, tone=bar.tone)]:
             ax.barh(index, part.value, 0.36, left, color=COLOURS[part.tone], edgecolor="white", linewidth=0.5)
             left += part.value
         if low is not None and high is not None:
             ax.plot([low, high], [index, index], color="black", linewidth=1, marker="|")
-        label = ": ".join(filter(None, [bar.label, bar.text or formatting.format_number(bar.value)]))
+        label = ": ".join(filter(None, [bar.label, bar.text or format_number(bar.value)]))
         label += f" ({bar.small})" if bar.small else ""
         ax.text(0, index - 0.22, textwrap.fill(label, line_chars * 9 // 8), va="bottom", size=_SMALL_PT, linespacing=1)
     ax.set(xlim=(0, chart.compute_scale().high * 1.01), ylim=(len(chart.bars) - 0.7, -0.7))
@@ -122,9 +121,9 @@ def _draw_changes(chart: ChangeChart, ax: Axes, line_chars: int) -> dict[str, Ar
             handles[f"one {unit}"] = ax.scatter(rounds, [index] * len(rounds), 9, "black", alpha=0.5, clip_on=False)
         if row.change is not None:
             ax.plot(row.change, index, color=colour, marker="|", markersize=14, markeredgewidth=2.5)
-        values = f"{formatting.format_number(row.before)} → {formatting.format_number(row.value)}"
-        values += f", {formatting.format_relative_change(row.change)}"
-        if interval := formatting.format_row_interval(row):
+        values = f"{format_number(row.before)} → {format_number(row.value)}"
+        values += f", {format_relative_change(row.change)}"
+        if interval := format_row_interval(row):
             values += f" ({interval})"
         label = textwrap.fill(f"{get_metric_title(row.measure)}: {row.label}", line_chars * 9 // 8) + f"\n{values}"
         ax.text(scale.low, index - 0.2, label, va="bottom", size=_SMALL_PT, bbox={"color": "white", "pad": 0})

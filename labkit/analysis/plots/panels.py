@@ -10,8 +10,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
-from labkit._internal.number_formatting import MIB
-from labkit.analysis.formatting import format_measurement
+from labkit._internal.number_formatting import MIB, format_measurement
 from labkit.analysis.plots.panel_grid import DrawFunction, Panel
 from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,

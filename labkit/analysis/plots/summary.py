@@ -9,7 +9,8 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit.analysis.formatting import arm_label, format_percent_interval, format_percent_one_decimal, wrap_arm_label
+from labkit._internal.number_formatting import format_percent_interval, format_percent_one_decimal
+from labkit.analysis.formatting import arm_label, wrap_arm_label
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.plots.style import (
     BLACK,

@@ -10,19 +10,23 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal.number_formatting import MIB, format_gib, format_quantity
+from labkit._internal.number_formatting import (
+    MIB,
+    UNKNOWN,
+    format_cores,
+    format_gib,
+    format_measurement,
+    format_percent_interval,
+    format_percent_one_decimal,
+    format_quantity,
+)
 from labkit.analysis import frames
 from labkit.analysis.formatting import (
-    UNKNOWN,
     NotebookOnlyPlaceholder,
     TextTable,
     UntruncatedTable,
     arm_label,
     build_placeholder_table,
-    format_cores,
-    format_measurement,
-    format_percent_interval,
-    format_percent_one_decimal,
 )
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_DEVIATION_PERCENT

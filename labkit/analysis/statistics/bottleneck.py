@@ -37,13 +37,13 @@ from typing import Any, Literal, get_args
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import join_with_and
-from labkit.analysis.formatting import (
+from labkit._internal.number_formatting import (
     format_cores,
     format_measurement,
     format_percent_interval,
     format_percent_one_decimal,
     format_quantity,
+    join_with_and,
 )
 from labkit.analysis.frames import node_outages
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage

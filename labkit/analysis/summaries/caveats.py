@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_number,
+    format_percent,
+    format_quantity,
+    format_relative_change,
+)
 from labkit.analysis import frames
 from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames import block_stats, disk_write_counter
@@ -17,7 +23,7 @@ from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import describe_most_common_error
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.line_wrapping import truncate
 from labkit.results.checkers import server_settings
 from labkit.results.checkers.offered_load import MAX_ERROR_SHARE
@@ -44,7 +50,7 @@ def add_cpu_warnings(run: Run, warnings: Sequence[Caveat]) -> list[Caveat]:
     blocks, total, mean = interference
     culprit = "Other virtual machines" if (mean.stolen or 0) > (mean.others or 0) else "Other programs"
     when = "" if blocks == total else f" in {blocks} of {total} measurements"
-    usage = f"{culprit} used {formatting.format_percent(mean.external_cores / mean.cores)} of the CPU{when}"
+    usage = f"{culprit} used {format_percent(mean.external_cores / mean.cores)} of the CPU{when}"
     cpu_warning = Caveat(phrase=f"{usage}: times and rates may be off", tag="shared CPU")
     comes_first = 2 * blocks >= total and all(warning.tag != MANUAL_RUN_TAG for warning in warnings)
     return [cpu_warning, *warnings] if comes_first else [*warnings, cpu_warning]
@@ -74,7 +80,7 @@ def warn_about_noisy_machine(run: Run) -> list[Caveat]:
     """Warn if the machine's speed varied between rounds."""
     if (speed := compute_slowest_relative_cpu_speed(run)) >= MIN_STEADY_SPEED:
         return []
-    factor = formatting.format_number(1 / speed, 2)
+    factor = format_number(1 / speed, 2)
     return [Caveat(phrase=f"The machine's speed changed by a factor of {factor} between rounds", tag="noisy")]
 
 
@@ -101,7 +107,7 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
     warnings = [
         Caveat(
             phrase=f"Requests queued on {format_arm_with_article(row.arm)}, "
-            f"at {formatting.format_number(row.ended_per_s)} of {formatting.format_number(row.offered_per_s)} "
+            f"at {format_number(row.ended_per_s)} of {format_number(row.offered_per_s)} "
             "a second: latency grows with the run's length",
             tag="overloaded",
         )
@@ -109,12 +115,12 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
     ]
     warnings += [
         Caveat(
-            phrase=f"Little's law is off by {formatting.format_relative_change(row.deviation_percent / 100)} "
+            phrase=f"Little's law is off by {format_relative_change(row.deviation_percent / 100)} "
             f"for {row.workload} on {format_arm_with_article(row.arm)}: rounds may be too short",
             tag="short rounds",
         )
         for row in iter_rows(frames.littles_law(run))
-        if not row.ok and formatting.finite_or_none(row.deviation_percent) is not None
+        if not row.ok and finite_or_none(row.deviation_percent) is not None
     ][:1]
     return warnings + warn_about_failed_requests(run) + warn_about_busy_generator(run)
 

@@ -15,12 +15,16 @@ from typing import Literal
 import numpy as np
 from markupsafe import Markup
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    format_duration,
+    format_number,
+    format_quantity,
+    format_two_significant_digits,
+)
 from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
 from labkit.analysis.statistics import intervals
-from labkit.analysis.summaries.formatting import format_duration, format_number, format_two_significant_digits
 from labkit.results.schema.events import CONTROL_ROWS, MIN_EXPLAIN_EXECUTIONS, StatementExplained, StatementTimings
 
 Cause = Literal[

@@ -10,12 +10,22 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from labkit._internal.number_formatting import format_names_or_count, format_quantity
+from labkit._internal.number_formatting import (
+    Rounding,
+    finite_or_none,
+    format_abs_percent,
+    format_change_interval,
+    format_min_to_max,
+    format_names_or_count,
+    format_number,
+    format_quantity,
+    format_relative_change,
+)
 from labkit.analysis import frames
+from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.summaries import formatting
 from labkit.results.schema.answer import MAX_SHORT_LENGTH, BetterDirection, KeyFigure
 from labkit.results.store import Run
 
@@ -47,13 +57,13 @@ def build_paired_row(
     samples = [np.asarray(values, dtype=np.float64) for values in (before, after)]
     figures = pooled or [intervals.geometric_mean(sample) for sample in samples]
     limits = intervals.pooled_ratio(samples[0], samples[1], figures, widened_by)
-    change, low, high = (formatting.finite_or_none(float(limit) - 1) for limit in limits)
+    change, low, high = (finite_or_none(float(limit) - 1) for limit in limits)
     is_positive = (samples[0] > 0) & (samples[1] > 0)
     return KeyFigure(
         label=label,
         measure=measure,
-        before=formatting.finite_or_none(figures[0]),
-        value=formatting.finite_or_none(figures[1]),
+        before=finite_or_none(figures[0]),
+        value=finite_or_none(figures[1]),
         change=None if low is None else change,
         low=low,
         high=high,
@@ -64,7 +74,7 @@ def build_paired_row(
 
 def geometric_mean(values: npt.ArrayLike) -> float | None:
     """Return the geometric mean, or the arithmetic mean if a value is not positive. NaN is ignored."""
-    return formatting.finite_or_none(intervals.geometric_mean(values))
+    return finite_or_none(intervals.geometric_mean(values))
 
 
 def get_interval_widening_factor(run: Run) -> float:
@@ -74,7 +84,7 @@ def get_interval_widening_factor(run: Run) -> float:
 
 def build_change_row(label: str, measure: str, better: BetterDirection, change: compare.MetricChange) -> KeyFigure:
     """Build a summary row from a result of `compare.compare_arm_pair`. Without an interval, the row has no change."""
-    before, value, relative, low, high = map(formatting.finite_or_none, change[:5])
+    before, value, relative, low, high = map(finite_or_none, change[:5])
     return KeyFigure(
         label=label,
         measure=measure,
@@ -129,7 +139,7 @@ def classify_change(change: float, low: float, high: float) -> Literal["up", "do
 
 def format_rate(row: KeyFigure) -> str:
     """Format a summary row's throughput, such as `13,300/s`."""
-    return f"{formatting.format_number(row.value)}/s"
+    return f"{format_number(row.value)}/s"
 
 
 @dataclass(frozen=True)
@@ -188,8 +198,8 @@ def describe_small_change(rows: Sequence[KeyFigure], of: str = "") -> tuple[str,
     - "about the same (−1 … +4 %)"
     """
     verdict = "about the same" if all(row.is_about_the_same for row in rows) else "inconclusive"
-    limits = formatting.format_change_interval(min(row.low or 0 for row in rows), max(row.high or 0 for row in rows))
-    sizes = formatting.format_min_to_max((row.change or 0.0 for row in rows), formatting.format_relative_change)
+    limits = format_change_interval(min(row.low or 0 for row in rows), max(row.high or 0 for row in rows))
+    sizes = format_min_to_max((row.change or 0.0 for row in rows), format_relative_change)
     return f"{verdict.capitalize()}.", f"The change{of} is {sizes} (95 % CI {limits}).", f"{verdict} ({limits} %)"
 
 
@@ -210,7 +220,7 @@ def describe_no_significant_change(
     - "no significant gain (−2 … +4 %)"
     """
     low, high = min(row.low or 0.0 for row in rows), max(row.high or 0.0 for row in rows)
-    limits = formatting.format_change_interval(low, high)
+    limits = format_change_interval(low, high)
     if max_effect >= INCONCLUSIVE_GAIN:
         between = limits.replace("…", "and")
         return "Inconclusive.", f"The change{of} is between {between} %.", f"inconclusive ({limits} %)"
@@ -222,7 +232,7 @@ def format_changes_with_intervals(rows: Sequence[KeyFigure]) -> str:
     """List each row's change and confidence interval: `get-user +2 % (−6 … +11), search-users …`."""
     parts = []
     for row in rows:
-        change = f"{formatting.format_relative_change(row.change)} ({formatting.format_row_interval(row)})"
+        change = f"{format_relative_change(row.change)} ({format_row_interval(row)})"
         parts.append(f"{_format_workload_names([row])} {'no CI' if row.low is None else change}")
     return ", ".join(parts)
 
@@ -248,13 +258,13 @@ def _get_gain_bounds(row: KeyFigure) -> tuple[float, float]:
     return (low, high) if row.better == "more" else (-high, -low)
 
 
-def _format_effect_size(share: float, rounding: formatting.Rounding) -> str:
-    return f"{formatting.format_abs_percent(share, rounding)} %"
+def _format_effect_size(share: float, rounding: Rounding) -> str:
+    return f"{format_abs_percent(share, rounding)} %"
 
 
 def _describe_change(rows: Sequence[KeyFigure], measure_name: str) -> str:
     """Describe rows that changed in one direction: `12 % more reads`, `3 to 7 % lower p99 latency`."""
-    sizes = formatting.format_min_to_max((abs(row.change or 0.0) for row in rows), formatting.format_abs_percent)
+    sizes = format_min_to_max((abs(row.change or 0.0) for row in rows), format_abs_percent)
     up, down = ("more", "fewer") if rows[0].better == "more" else ("higher", "lower")
     return f"{sizes} % {up if (rows[0].change or 0) > 0 else down} {measure_name}"
 

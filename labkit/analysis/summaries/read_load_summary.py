@@ -5,7 +5,12 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    format_abs_percent,
+    format_number,
+    format_quantity,
+    format_relative_change,
+)
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, Chart
 from labkit.analysis.formatting import capitalize_first, format_arm_with_article
@@ -16,7 +21,7 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN, bottleneck
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries import paired_changes
 from labkit.results.checkers import offered_load
 from labkit.results.schema import SQLSTATE_DROPPED
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
@@ -63,9 +68,7 @@ def mark_inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable
 def describe_load(run: Run) -> str:
     """Describe the load, such as `1,000 users` or `200 requests/s`; empty if it varied during the run."""
     loads = {
-        format_quantity(round(block.vus), "user")
-        if block.vus
-        else f"{formatting.format_number(block.offered_per_s)} requests/s"
+        format_quantity(round(block.vus), "user") if block.vus else f"{format_number(block.offered_per_s)} requests/s"
         for block in list_result_blocks(run)
     }
     return loads.pop() if len(loads) == 1 else ""
@@ -75,7 +78,7 @@ def build_margin_of_error_question(rows: Sequence[KeyFigure], section: str) -> F
     """Build the summary's question and answer about precision: the number of rounds and the margin of error."""
     n = min((len(row.rounds) for row in rows), default=0)
     widths = [(row.high - row.low) / 2 for row in rows if row.low is not None and row.high is not None]
-    margin = f"The margin of error is about ± {formatting.format_abs_percent(max(widths))} %." if widths else ""
+    margin = f"The margin of error is about ± {format_abs_percent(max(widths))} %." if widths else ""
     precision = margin or f"A confidence interval needs {MIN_ROUNDS} rounds with different results."
     text = f"{format_quantity(n, 'round')} per arm, interleaved. {precision}"
     if any(row.interleaved for row in rows):
@@ -140,9 +143,7 @@ def describe_reference_report_gain(run: Run) -> str:
     """
     original = original_differences(run).query("metric == 'requests_per_s'").dropna()
     original = original[original["workload"].isin(frames.headline(run)["workload"])]
-    return " and ".join(
-        f"{formatting.format_relative_change(row.relative)} for {row.workload}" for row in iter_rows(original)
-    )
+    return " and ".join(f"{format_relative_change(row.relative)} for {row.workload}" for row in iter_rows(original))
 
 
 def build_throughput_bar_chart(rows: Sequence[KeyFigure]) -> Chart | None:

@@ -6,7 +6,13 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_abs_percent,
+    format_min_to_max,
+    format_percent,
+    format_quantity,
+)
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySideCharts
 from labkit.analysis.formatting import arm_label
@@ -14,7 +20,7 @@ from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
-from labkit.analysis.summaries import caveats, client_bound_throughput, formatting, paired_changes
+from labkit.analysis.summaries import caveats, client_bound_throughput, paired_changes
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.analysis.thresholds.estimates import MIN_RUN_NOISE
 from labkit.analysis.thresholds.results import ThresholdReport
@@ -177,14 +183,14 @@ def _build_metric_rows(a: RunGroup, b: RunGroup, metric: str) -> list[KeyFigure]
     """Build a metric's summary rows. Each shows the geometric means of A and B, whose ratio is the reported change."""
     rows = []
     for diff in iter_rows(compare.runs(a, b, [metric])):
-        low, high = formatting.finite_or_none(diff.relative_low), formatting.finite_or_none(diff.relative_high)
+        low, high = finite_or_none(diff.relative_low), finite_or_none(diff.relative_high)
         rows.append(
             KeyFigure(
                 label=f"{diff.workload}, {arm_label(diff.arm)}",
                 measure=_MEASURES[metric].name,
-                before=formatting.finite_or_none(diff.baseline),
-                value=formatting.finite_or_none(diff.other),
-                change=None if low is None else formatting.finite_or_none(diff.relative),
+                before=finite_or_none(diff.baseline),
+                value=finite_or_none(diff.other),
+                change=None if low is None else finite_or_none(diff.relative),
                 low=low,
                 high=high,
                 better=_MEASURES[metric].better,
@@ -230,7 +236,7 @@ def _describe_difference(measure: _MetricWording, rows: Sequence[KeyFigure]) -> 
     increases, loads = sum(change > 0 for change in changes), format_quantity(len(rows), "load")
     if 0 < increases < len(changes):
         return f"{measure.up} {measure.noun} in {increases} of {loads}, {measure.down} in {len(changes) - increases}"
-    sizes = formatting.format_min_to_max(map(abs, changes), formatting.format_abs_percent)
+    sizes = format_min_to_max(map(abs, changes), format_abs_percent)
     where = "" if len(changes) == len(rows) else f" in {len(changes)} of {loads}"
     return f"{sizes} % {measure.up if increases else measure.down} {measure.noun}{where}"
 
@@ -241,7 +247,7 @@ def _warn_about_failed_requests(a: RunGroup, b: RunGroup) -> list[Caveat]:
     for name, runs in compare.pair_display_names_with_runs(a, b):
         loads = [load for run in runs for load in iter_rows(frames.headline(run)) if load.requests]
         if (worst := max((load.errors / load.requests for load in loads), default=0.0)) > MAX_ERROR_SHARE:
-            share = formatting.format_percent(worst, math.ceil)
+            share = format_percent(worst, math.ceil)
             phrase = f"Up to {share} of the requests of {name} failed: latency excludes them"
             warnings.append(Caveat(phrase=phrase, tag="errors"))
     return warnings

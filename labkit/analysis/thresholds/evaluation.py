@@ -6,13 +6,12 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_percent, format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.utilisation_and_validity import find_error_rate_problems
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
-from labkit.analysis.summaries import formatting
 from labkit.analysis.thresholds import estimates, measurements, targets
 from labkit.analysis.thresholds.estimates import Estimate
 from labkit.analysis.thresholds.measurements import Blocks
@@ -258,7 +257,7 @@ def _describe_rare_event_risk(rows: Sequence[ThresholdResult], runs: RunGroup) -
         template = "With {n}, stalls or bursts of errors in up to {share} of rounds can go unnoticed."
         n = format_quantity(sample_size, "round")
         is_relevant = any(item.metric in ("errors", "max") or item.percent >= 90 for item in held)
-    share = formatting.format_percent(intervals.proportion_upper_bound(0, sample_size), math.ceil)
+    share = format_percent(intervals.proportion_upper_bound(0, sample_size), math.ceil)
     return [template.format(n=n, share=share)] if is_relevant else []
 
 

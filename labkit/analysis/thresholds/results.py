@@ -14,8 +14,7 @@ import pandas as pd
 
 from labkit._internal import files
 from labkit._internal.error_text import escape_control_characters
-from labkit._internal.number_formatting import UNKNOWN
-from labkit.analysis.summaries import formatting
+from labkit._internal.number_formatting import UNKNOWN, Rounding, finite_or_none, format_number
 from labkit.analysis.thresholds.parser import Threshold
 from labkit.results.schema.answer import Answer, Caveat
 
@@ -50,16 +49,16 @@ class ThresholdResult:
         high, _ = self._format_with_unit(self.high, math.ceil)
         return f"{value}{unit} ({low} … {high})"
 
-    def _format_with_unit(self, number: float, rounding: formatting.Rounding) -> tuple[str, str]:
+    def _format_with_unit(self, number: float, rounding: Rounding) -> tuple[str, str]:
         of, metric = self.threshold.of, self.threshold.metric
         if of != "value":
             plain = 0.0 if abs(number) < 1e-7 else 100 * number
-            return "+" * (of == "change" and plain > 0) + formatting.format_number(plain, 3, rounding), " %"
+            return "+" * (of == "change" and plain > 0) + format_number(plain, 3, rounding), " %"
         if metric in ("errors", "lost", "losing"):
             return f"{number:,.0f}", ""
         if metric != "requests/s" and self.value >= 1000:
-            return formatting.format_number(number / 1000, 3, rounding), " s"
-        return formatting.format_number(float(number), 3, rounding), "" if metric == "requests/s" else " ms"
+            return format_number(number / 1000, 3, rounding), " s"
+        return format_number(float(number), 3, rounding), "" if metric == "requests/s" else " ms"
 
     def __str__(self) -> str:
         remark = f", {self.remark}" if self.remark else ""
@@ -126,10 +125,7 @@ class ThresholdReport:
     def as_json(self) -> dict[str, object]:
         """Return the results as JSON-ready data, with None for unknown or infinite values."""
         rows = [
-            {
-                name: formatting.finite_or_none(value) if isinstance(value, float) else value
-                for name, value in row.items()
-            }
+            {name: finite_or_none(value) if isinstance(value, float) else value for name, value in row.items()}
             for row in self.table().to_dict("records")
         ]
         return {"passed": self.passed, "rows": rows, "problems": list(self.problems), "notes": list(self.notes)}

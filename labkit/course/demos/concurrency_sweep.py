@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.summaries.formatting import format_duration, format_percent
+from labkit._internal.number_formatting import format_duration, format_percent, format_quantity
 from labkit.course.demos.base import DemoView
 from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolMeasurement
 from labkit.loadgen.generator.arrivals import ClosedLoop

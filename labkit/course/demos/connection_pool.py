@@ -7,8 +7,8 @@ from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from labkit._internal.number_formatting import format_duration
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment
-from labkit.analysis.summaries import formatting
 from labkit.course.demos.base import Demo, DemoButton
 from labkit.course.demos.read_load import open_demo_read_loads
 from labkit.ha.temporary.factory import cluster
@@ -95,11 +95,11 @@ class PoolDemo(Demo):
             Bar(
                 f"{self.format_load(step.load)}, pool of {step.connections}",
                 step.latency_ms,
-                formatting.format_duration(step.latency_ms),
+                format_duration(step.latency_ms),
                 f"{step.per_s:,.0f} responses/s",
                 parts=[
-                    Segment("in the database", step.query_ms, formatting.format_duration(step.query_ms), "blue"),
-                    Segment("waiting for a connection", step.wait_ms, formatting.format_duration(step.wait_ms), "red"),
+                    Segment("in the database", step.query_ms, format_duration(step.query_ms), "blue"),
+                    Segment("waiting for a connection", step.wait_ms, format_duration(step.wait_ms), "red"),
                 ],
             )
             for step in recent

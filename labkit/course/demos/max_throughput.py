@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from labkit.analysis.summaries import formatting
+from labkit._internal.number_formatting import format_duration, format_percent
 from labkit.course.demos.base import DemoView
 from labkit.course.demos.connection_pool import QUERY_MS, PoolDemo, PoolMeasurement
 from labkit.loadgen.generator.arrivals import OpenLoop
@@ -32,7 +32,7 @@ class RisingRateDemo(PoolDemo):
         buttons += [self.build_change_load_button(f"{_RATE_STEP} fewer", load=rate - _RATE_STEP)] * (rate > _RATE_STEP)
         if step is None:
             return DemoView(f"{rate} requests a second: counting responses …", "", self.build_latency_chart(), buttons)
-        status = f"{rate} requests a second: each takes {formatting.format_duration(step.latency_ms)}."
+        status = f"{rate} requests a second: each takes {format_duration(step.latency_ms)}."
         return DemoView(status, _choose_hint(step), self.build_latency_chart(), buttons)
 
 
@@ -43,7 +43,7 @@ def _choose_hint(step: PoolMeasurement) -> str:
             f"The pool can serve {step.capacity_per_s:,.0f} requests a second, and more arrive. Watch the bar: the "
             "queue keeps growing, while the query takes no longer than before."
         )
-    busy = f"The connections are busy {formatting.format_percent(utilization)} of the time."
+    busy = f"The connections are busy {format_percent(utilization)} of the time."
     if utilization > _HIGH_UTILIZATION:
         return f"{busy} Requests arrive in bursts, so they queue before the pool is saturated. Try a higher rate."
     return f"{busy} Raise the rate: when do requests start to queue (red)?"

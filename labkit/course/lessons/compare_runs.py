@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from labkit._internal.names import PRIMARY_ONLY
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_number, format_quantity, format_relative_change
 from labkit._internal.progress import Progress, is_interactive_notebook
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, Chart, Tone
@@ -14,7 +14,6 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
 from labkit.analysis.summaries import run_comparison
-from labkit.analysis.summaries.formatting import format_number, format_relative_change
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.errors import BadInput
 from labkit.experiments import run_by_name

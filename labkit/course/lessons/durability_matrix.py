@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import itertools
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_duration, format_quantity
 from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.analysis.summaries import formatting
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.durability_matrix import findings
 from labkit.experiments.durability_matrix.findings import WAITING_LABELS
@@ -46,7 +45,7 @@ def _answer_sync_commit_cost(run: Run) -> MeasuredAnswer:
     with_ms, without_ms = float(commit_ms[waits].median()), float(commit_ms[~waits].median())
     return MeasuredAnswer(
         with_ms / without_ms,
-        f"{formatting.format_duration(with_ms)} instead of {formatting.format_duration(without_ms)}, "
+        f"{format_duration(with_ms)} instead of {format_duration(without_ms)}, "
         "the medians of the trials. Lesson 10 measures this cost with a confidence interval.",
     )
 

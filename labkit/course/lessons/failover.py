@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.summaries import formatting
+from labkit._internal.number_formatting import format_duration, format_quantity
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.failover import findings
 from labkit.results.store import Run
@@ -21,7 +20,7 @@ def answer_outage_duration(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(
             steps_ms,
             "This covers only the failover steps, not failure detection or reconnection. Including your own time, "
-            f"nobody could write for {formatting.format_duration(rto_ms)}.",
+            f"nobody could write for {format_duration(rto_ms)}.",
         )
     return MeasuredAnswer(
         rto_ms,

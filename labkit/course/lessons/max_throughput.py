@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_duration, format_number, format_quantity
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries.formatting import format_duration, format_number
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.results.store import Run
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_duration, format_percent, format_quantity
 from labkit.analysis.statistics.intervals import binomial_upper_quantile
-from labkit.analysis.summaries.formatting import format_duration, format_percent
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.measuring_honestly import findings, summary
 from labkit.results.checkers.arm_comparisons import CLOSED_LOOP, OPEN_LOOP

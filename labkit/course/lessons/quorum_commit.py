@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from labkit._internal.number_formatting import join_with_and
+from labkit._internal.number_formatting import format_duration, format_value_interval, join_with_and
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries import paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.quorum_commit import findings
 from labkit.experiments.quorum_commit.findings import BASELINE_SETTING
@@ -21,12 +21,12 @@ def _answer_sync_latency_ratio(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(
             None, f"Too little data: run three rounds of `{BASELINE_SETTING}` and a synchronous mode."
         )
-    interval = formatting.format_value_interval(step.low, step.high)
+    interval = format_value_interval(step.low, step.high)
     verdict = paired_changes.classify_change(step.ratio - 1, step.low - 1, step.high - 1)
     if verdict == "inconclusive":
         return MeasuredAnswer(None, f"The rounds vary too much: synchronous commits took {interval} times as long.")
     local_latency, sync_latency = (
-        formatting.format_duration(findings.latency_by_setting(run)[name]) for name in (BASELINE_SETTING, step.after)
+        format_duration(findings.latency_by_setting(run)[name]) for name in (BASELINE_SETTING, step.after)
     )
     remark = f", {verdict}" if verdict == "about the same" else ""
     return MeasuredAnswer(
@@ -42,7 +42,7 @@ def _answer_which_modes_hang(run: Run) -> MeasuredAnswer:
     if not one_stopped:
         return MeasuredAnswer(None, "The run ended before a replica was stopped.")
     hung, completed = ([c.mode for c in one_stopped if (c.commit_ms is None) == hangs] for hangs in (True, False))
-    deadline = formatting.format_duration(1e3 * run.parameter("deadline_s", float))
+    deadline = format_duration(1e3 * run.parameter("deadline_s", float))
     sentences = [f"With {join_with_and(hung)} a commit still waited after {deadline}."] if hung else []
     sentences += [f"With {join_with_and(completed)} the other replica acknowledged the commit."] if completed else []
     if "FIRST 1" in completed:

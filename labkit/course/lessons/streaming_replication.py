@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from labkit._internal.number_formatting import MIB
+from labkit._internal.number_formatting import MIB, format_duration, format_number
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries.formatting import format_duration, format_number
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.streaming_replication import findings
 from labkit.results.schema.events import ReplicaRebuilt, SlotSample

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 
+from labkit._internal.number_formatting import format_duration, format_number, format_two_significant_digits
 from labkit.analysis.charts import Chart
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.formatting import format_row_interval
+from labkit.analysis.summaries import paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.service import mutex_cost, request_breakdown, summary
 from labkit.experiments.service.findings import PRIMARY, REPLICAS
@@ -24,7 +26,7 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
     part_ms = on_primary.set_index("part")["ms"]
     total, pool, query = float(part_ms.sum()), float(part_ms["pool"]), float(part_ms["query"])
     durations_ms = {_POOL: pool, _QUERY: query, _HTTP: total - pool - query}
-    text = ", ".join(f"{formatting.format_duration(ms)} {where}" for where, ms in durations_ms.items())
+    text = ", ".join(f"{format_duration(ms)} {where}" for where, ms in durations_ms.items())
     longest = max(durations_ms, key=durations_ms.__getitem__)
     caveat = " The database may still be the cause: slow queries keep the pool's connections busy."
     return MeasuredAnswer(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
@@ -34,22 +36,22 @@ def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY, "requests_per_s")[0]
     if row.change is None or paired_changes.is_too_uncertain(row):
         return MeasuredAnswer(None, "The rounds vary too much.")
-    before, after = formatting.format_number(row.before), formatting.format_number(row.value)
+    before, after = format_number(row.before), format_number(row.value)
     text = f"The primary alone served {before} requests a second, the replicas {after}"
     if row.substantial_direction == "nothing":
         text += ": about the same" if row.is_about_the_same else ": inconclusive"
     caveat = " Every request still passes through the same single service process." * (
         row.substantial_direction != "better"
     )
-    return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {formatting.format_row_interval(row)} %).{caveat}")
+    return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {format_row_interval(row)} %).{caveat}")
 
 
 def _answer_slowdown_explained_by_lock(run: Run) -> MeasuredAnswer:
     if (pick_ns := mutex_cost.estimate_max_mutex_cost_ns(run)) is None:
         return MeasuredAnswer(None, "Replica selection under a lock was not timed.")
     needed_ns = mutex_cost.read_reference_report_rates().implied_overhead_ns
-    pick = formatting.format_number(pick_ns / 1e3, 2, math.ceil)
-    needed = formatting.format_two_significant_digits(needed_ns / 1e3)
+    pick = format_number(pick_ns / 1e3, 2, math.ceil)
+    needed = format_two_significant_digits(needed_ns / 1e3)
     text = f"This is an upper bound: the lock takes up to {pick} µs per request, and the slowdown equals {needed} µs."
     return MeasuredAnswer(100 * min(pick_ns / needed_ns, 1), f"{text} Measure a suspected cause before you blame it.")
 

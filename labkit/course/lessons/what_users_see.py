@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from labkit._internal.names import Anomaly
+from labkit._internal.number_formatting import format_percent
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import formatting
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.read_consistency.policy_stats import (
     compute_anomaly_rates,
@@ -52,7 +52,7 @@ def _answer_violations_with_token_wait(run: Run) -> MeasuredAnswer:
     return MeasuredAnswer(
         _YES if row.count else _NO,
         f"With `{_TOKEN_WAIT}`, {row.count:,} of {row.chances:,} reads missed the write. The primary served "
-        f"{formatting.format_percent(_primary_share_by_policy(run)[_TOKEN_WAIT])} "
+        f"{format_percent(_primary_share_by_policy(run)[_TOKEN_WAIT])} "
         "of the reads. The price is that some reads wait.",
     )
 
@@ -75,13 +75,13 @@ def _answer_whether_commit_order_agrees(run: Run) -> MeasuredAnswer:
 
 def _build_chart(run: Run) -> Chart:
     missed = [
-        Bar(policy, row.share, formatting.format_percent(row.share), f"{row.count:,} of {row.chances:,}", tone="red")
+        Bar(policy, row.share, format_percent(row.share), f"{row.count:,} of {row.chances:,}", tone="red")
         if row.chances
         else Bar(policy, None, "not counted")
         for policy, row in _index_anomaly_by_policy(run, _STALE_OWN_WRITE).items()
     ]
     primary_shares = [
-        Bar(policy, share, formatting.format_percent(share)) for policy, share in _primary_share_by_policy(run).items()
+        Bar(policy, share, format_percent(share)) for policy, share in _primary_share_by_policy(run).items()
     ]
     missed_chart = BarChart("Reads that missed the user's own write", missed)
     return SideBySideCharts([missed_chart, BarChart("Reads that the primary served", primary_shares, most=1)])

@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_number, format_percent, format_quantity
 from labkit.analysis.frames.host_cpu import pooled_cpu_usage
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.summaries import paired_changes
-from labkit.analysis.summaries.formatting import format_number, format_percent
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import KeyFigure

@@ -6,10 +6,15 @@ import math
 from typing import Any
 
 from labkit._internal import names
+from labkit._internal.number_formatting import (
+    format_change_interval,
+    format_relative_change,
+    format_two_significant_digits,
+)
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries import paired_changes
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.routing.failure_stats import describe_failure, summarize_failure_trials
 from labkit.experiments.routing.route_costs import cost_per_route, is_balancer
@@ -42,7 +47,7 @@ def _answer_whether_libpq_rebalances(run: Run) -> MeasuredAnswer:
         return MeasuredAnswer(_NO, f"{text}: give pooled connections a limited lifetime.")
     return MeasuredAnswer(
         _YES,
-        f"After {formatting.format_two_significant_digits(row.even_s)} s the replica served half "
+        f"After {format_two_significant_digits(row.even_s)} s the replica served half "
         "of its normal share of reads again, because new connections were opened to it.",
     )
 
@@ -55,8 +60,8 @@ def _answer_balancer_throughput(run: Run) -> MeasuredAnswer:
     low, high = row.relative_low, row.relative_high
     if math.isnan(low) or (low < 0 < high and max(-low, high) > paired_changes.INCONCLUSIVE_GAIN):
         return MeasuredAnswer(None, "The rounds vary too much.")
-    interval = formatting.format_change_interval(low, high)
-    change = f"{formatting.format_relative_change(row.relative)} (95 % CI: {interval} %)"
+    interval = format_change_interval(low, high)
+    change = f"{format_relative_change(row.relative)} (95 % CI: {interval} %)"
     verdict = paired_changes.classify_change(row.relative, low, high)
     if verdict not in ("up", "down"):
         return MeasuredAnswer(100 * (1 + row.relative), f"{row.route} against round-robin: {change}, {verdict}.")
@@ -76,7 +81,7 @@ def _build_chart(run: Run) -> Chart:
             Bar(
                 row.route,
                 row.bad_s,
-                f"{formatting.format_two_significant_digits(row.bad_s)} s",
+                f"{format_two_significant_digits(row.bad_s)} s",
                 f"{row.errors:,.0f} failed",
                 tone="red",
             )

@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_duration, format_quantity
 from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries.formatting import format_duration
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
 from labkit.experiments.managed_failover.findings import summarize_by_manager_and_fault
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET

@@ -5,8 +5,10 @@ from __future__ import annotations
 import functools
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
+from labkit._internal.number_formatting import format_number, format_relative_change
 from labkit.analysis import frames
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.formatting import format_row_interval
+from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.explain_diagnosis import TimingDiagnosis, list_scan_types
 from labkit.course.lessons.read_scaling import build_speedup_chart
 from labkit.course.runtime.lesson_spec import Lesson, MeasuredAnswer, Question
@@ -24,9 +26,9 @@ def _answer_relative_throughput(run: Run) -> MeasuredAnswer:
     row = paired_changes.build_arm_comparison_rows(run, REPLICAS, PRIMARY_ONLY, "requests_per_s")[0]
     if row.change is None or paired_changes.is_too_uncertain(row):
         return MeasuredAnswer(None, "The rounds vary too much.")
-    rates = f"The primary alone served {formatting.format_number(row.before)} requests a second, the replicas"
-    rates += f" {formatting.format_number(row.value)}"
-    change = f"{formatting.format_relative_change(row.change)} (95 % CI: {formatting.format_row_interval(row)} %)"
+    rates = f"The primary alone served {format_number(row.before)} requests a second, the replicas"
+    rates += f" {format_number(row.value)}"
+    change = f"{format_relative_change(row.change)} (95 % CI: {format_row_interval(row)} %)"
     return MeasuredAnswer(100 * (1 + row.change), f"{rates}: {change}.")
 
 

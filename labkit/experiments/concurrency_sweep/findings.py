@@ -5,17 +5,15 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
-from labkit.analysis import frames
-from labkit.analysis.formatting import (
+from labkit._internal.number_formatting import (
     UNKNOWN,
-    TextTable,
-    arm_label,
-    format_arm_with_article,
     format_interval,
     format_measurement,
     format_percent_one_decimal,
     format_quantity,
 )
+from labkit.analysis import frames
+from labkit.analysis.formatting import TextTable, arm_label, format_arm_with_article
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.request_stats import compute_request_stats

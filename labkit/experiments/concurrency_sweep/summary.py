@@ -8,14 +8,21 @@ from dataclasses import dataclass
 
 import pandas as pd
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_duration,
+    format_min_to_max,
+    format_number,
+    format_percent,
+    format_quantity,
+)
 from labkit.analysis.charts import Axis, Chart, Plot, Series
 from labkit.analysis.charts.markup import TONES
 from labkit.analysis.formatting import arm_label, format_arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.statistics import intervals, scalability_law
-from labkit.analysis.summaries import caveats, formatting, read_load_summary
+from labkit.analysis.summaries import caveats, read_load_summary
 from labkit.experiments.concurrency_sweep import findings
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE, Answer, FollowUp, KeyFigure
@@ -52,7 +59,7 @@ class _ThroughputCurve:
         return int(self.levels.index.max())
 
     def value_at(self, users: int, column: str) -> float | None:
-        return formatting.finite_or_none(self.levels[column].loc[users])
+        return finite_or_none(self.levels[column].loc[users])
 
 
 @read_load_summary.mark_inconclusive_on_failure
@@ -60,10 +67,10 @@ def summarize_run(run: Run) -> Answer:
     """Summarize each arm's peak throughput, and whether throughput fell, levelled off or still rose with more users."""
     curves = _build_throughput_curves(run)
     first = curves[0]
-    peak_labels = [f"{formatting.format_number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
+    peak_labels = [f"{format_number(curve.peak_per_s)}/s ({arm_label(curve.arm)})" for curve in curves]
     main_sentence = f"Peak: {' and '.join(peak_labels)}."
     if len(curves) > 2 or len(main_sentence) > _MAX_HEADING_CHARS:
-        peaks = formatting.format_min_to_max(curve.peak_per_s for curve in curves)
+        peaks = format_min_to_max(curve.peak_per_s for curve in curves)
         main_sentence = f"The peak was {peaks} requests/s, depending on the arm."
     rounds = min(int(curve.levels["rounds"].loc[curve.peak_users]) for curve in curves)
     few_rounds = [caveats.warn_about_too_few_rounds(rounds)] if rounds < intervals.MIN_ROUNDS else []
@@ -120,7 +127,7 @@ def _build_throughput_curves(run: Run) -> list[_ThroughputCurve]:
 
 
 def _format_users(numbers: list[int]) -> str:
-    return f"{formatting.format_min_to_max(numbers)} {'user' if max(numbers) == 1 else 'users'}"
+    return f"{format_min_to_max(numbers)} {'user' if max(numbers) == 1 else 'users'}"
 
 
 def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
@@ -147,7 +154,7 @@ def _describe_trend(run: Run, curves: list[_ThroughputCurve]) -> str:
         where = "" if len(rising) == len(curves) else f" on {format_arm_with_article(rising[0].arm)}"
         return f"More than {format_quantity(rising[0].max_users, 'user')} may raise throughput{where}."
     users = _format_users([curve.plateau_users for curve in curves])
-    return f"It took {users} to reach {formatting.format_percent(PLATEAU_SHARE)} of the peak."
+    return f"It took {users} to reach {format_percent(PLATEAU_SHARE)} of the peak."
 
 
 def _has_throughput_fallen(run: Run, curve: _ThroughputCurve) -> bool:
@@ -180,7 +187,7 @@ def _build_latency_follow_ups(curve: _ThroughputCurve) -> list[FollowUp]:
     fewer_users = curve.plateau_users if curve.plateau_users < curve.max_users else int(curve.levels.index.min())
     p99 = {users: curve.value_at(users, "p99_ms") for users in (fewer_users, curve.max_users)}
     text = " and ".join(
-        f"{formatting.format_duration(ms)} with {format_quantity(users, 'user')}" for users, ms in p99.items() if ms
+        f"{format_duration(ms)} with {format_quantity(users, 'user')}" for users, ms in p99.items() if ms
     )
     text = f"On {format_arm_with_article(curve.arm)} the p99 was {text}." if text else ""
     question = FollowUp(question="What happens to latency?", answer=text, section="Where does throughput stop growing?")
@@ -193,8 +200,8 @@ def _build_more_nodes_follow_up(run: Run) -> FollowUp:
         text = f"Not estimated: {estimate}."
     else:
         limits = (
-            formatting.format_number(float(estimate.low[-1]), 2, math.floor),
-            formatting.format_number(float(estimate.high[-1]), 2, math.ceil),
+            format_number(float(estimate.low[-1]), 2, math.floor),
+            format_number(float(estimate.high[-1]), 2, math.ceil),
         )
         text = (
             f"Not measured. Extrapolated, {estimate.nodes[-1]:.0f} nodes would give "

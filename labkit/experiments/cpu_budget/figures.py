@@ -7,7 +7,8 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit._internal import names
-from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement, wrap_arm_label
+from labkit._internal.number_formatting import format_measurement
+from labkit.analysis.formatting import SMALL_FONT_PT, wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
 from labkit.analysis.plots.style import BLACK, BLUE, GREY, FigureWithAltText, new_figure, wrap_text

@@ -6,8 +6,9 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import names
+from labkit._internal.number_formatting import format_interval, format_measurement
 from labkit.analysis import frames
-from labkit.analysis.formatting import arm_label, format_interval, format_measurement
+from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare

@@ -6,14 +6,20 @@ import math
 from dataclasses import dataclass
 
 from labkit._internal.names import PRIMARY_ONLY
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_abs_percent,
+    format_number,
+    format_quantity,
+    format_relative_change,
+)
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts, Tone
-from labkit.analysis.formatting import arm_label, capitalize_first
+from labkit.analysis.formatting import arm_label, capitalize_first, format_row_interval
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN, bottleneck
-from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.cpu_budget import findings
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
@@ -112,9 +118,7 @@ def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:
         for row in paired_changes.build_arm_comparison_rows(run, arm, PRIMARY_ONLY, "requests_per_s")
     }
     return [
-        _BudgetComparison(
-            speedup.workload, formatting.finite_or_none(speedup.node_cpus), speedup.arm, speedup.nodes, row
-        )
+        _BudgetComparison(speedup.workload, finite_or_none(speedup.node_cpus), speedup.arm, speedup.nodes, row)
         for speedup in iter_rows(speedups)
         if (row := rows.get((speedup.arm, search_hit_ratio.workload_label(run, speedup.workload))))
     ]
@@ -130,7 +134,7 @@ def _choose_sentence_subject(case: _BudgetComparison, first: _BudgetComparison) 
 
 
 def _format_ratio(row: KeyFigure) -> str:
-    return formatting.format_number(1 + (row.change or 0.0))
+    return format_number(1 + (row.change or 0.0))
 
 
 def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
@@ -138,10 +142,10 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
     if case.row.substantial_direction == "better":
         predicate = f"served {_format_ratio(case.row)} times as many {reads}"
     elif case.row.substantial_direction == "worse":
-        predicate = f"served {formatting.format_abs_percent(change)} % fewer {reads}"
+        predicate = f"served {format_abs_percent(change)} % fewer {reads}"
     elif case.row.is_about_the_same:
         predicate = f"served about {f'the same number of {reads}' if reads else 'the same'}"
-        predicate += f" ({formatting.format_relative_change(change)})"
+        predicate += f" ({format_relative_change(change)})"
     else:
         return f"With {case.budget}, the result is inconclusive."
     return f"With {case.budget}, {subject} {predicate.strip()}."
@@ -150,7 +154,7 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
 def _describe_confidence_bound(case: _BudgetComparison) -> str:
     """Describe a bound on the throughput gain from its confidence interval, such as "The gain is at least 40 %"."""
     if case.row.substantial_direction == "better":
-        return f"The gain is at least {formatting.format_abs_percent(case.row.low or 0.0, math.floor)} %."
+        return f"The gain is at least {format_abs_percent(case.row.low or 0.0, math.floor)} %."
     return paired_changes.assess_gain([case.row]).detail
 
 
@@ -165,7 +169,7 @@ def _describe_result_briefly(case: _BudgetComparison, first: _BudgetComparison) 
 
 def _build_budget_bar_chart(cases: list[_BudgetComparison], axis_max: float, *, show_workload: bool) -> BarChart:
     first = cases[0]
-    bars = [Bar(arm_label(PRIMARY_ONLY), 1.0, "1 ×", f"{formatting.format_number(first.row.before)}/s", tone="grey")]
+    bars = [Bar(arm_label(PRIMARY_ONLY), 1.0, "1 ×", f"{format_number(first.row.before)}/s", tone="grey")]
     for case in cases:
         row = case.row
         ratio, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
@@ -180,9 +184,7 @@ def _build_budget_bar_chart(cases: list[_BudgetComparison], axis_max: float, *, 
 
 def _build_precision_follow_up(cases: list[_BudgetComparison]) -> FollowUp:
     n = min(len(case.row.rounds) for case in cases)
-    intervals = [
-        f"{formatting.format_row_interval(case.row)} % with {case.budget}" for case in cases if case.row.low is not None
-    ]
+    intervals = [f"{format_row_interval(case.row)} % with {case.budget}" for case in cases if case.row.low is not None]
     method = f"{format_quantity(n, 'round')} per arm, interleaved"
     if all(case.row.interleaved for case in cases):
         method = "The arms alternated in short turns"
@@ -210,6 +212,6 @@ def _build_original_report_follow_ups(run: Run, cases: list[_BudgetComparison]) 
     differences = original_differences(run).query("metric == 'requests_per_s'")["relative"]
     if not len(differences) or not any(case.cpus is None and case.nodes > 1 for case in cases):
         return []
-    listed = " and ".join(map(formatting.format_relative_change, differences))
+    listed = " and ".join(map(format_relative_change, differences))
     text = f"{listed} for two replicas with shared CPU, in one run each. The replicas had more connections."
     return [FollowUp(question="What did the 2023 report find?", answer=text, command="labkit run read-scaling")]

@@ -10,7 +10,8 @@ from matplotlib.axes import Axes
 from matplotlib.colors import LogNorm
 from matplotlib.lines import Line2D
 
-from labkit.analysis.formatting import SMALL_FONT_PT, format_percent_one_decimal
+from labkit._internal.number_formatting import format_percent_one_decimal
+from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,

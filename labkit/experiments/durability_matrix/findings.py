@@ -7,10 +7,15 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_count_or_median
+from labkit._internal.number_formatting import (
+    UNKNOWN,
+    format_count_or_median,
+    format_measurement,
+    format_percent_one_decimal,
+)
 from labkit._internal.percentiles import percentile
 from labkit.analysis import frames
-from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement, format_percent_one_decimal
+from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.failover_trials import (
     add_main_result_columns,
     is_synchronous,

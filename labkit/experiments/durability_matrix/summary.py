@@ -6,12 +6,17 @@ import math
 
 import pandas as pd
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    format_min_to_max,
+    format_number,
+    format_percent,
+    format_quantity,
+    format_two_significant_digits,
+)
 from labkit.analysis.charts import Chart, GridCell, GridChart, SideBySideCharts, StackedCharts, Tone
 from labkit.analysis.charts.grid_chart import Legend
 from labkit.analysis.frames.failover_trials import is_synchronous, tabulate_durability_trials
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.experiments.durability_matrix import findings
 from labkit.experiments.durability_matrix.findings import WAITING_LABELS
@@ -143,7 +148,7 @@ def _build_confidence_follow_up(results: pd.DataFrame) -> FollowUp:
     text = "Every acknowledged row was looked up by its key on the new primary."
     if len(lossless):
         min_trials = int(lossless["judged"].min())
-        bound = formatting.format_percent(proportion_upper_bound(0, min_trials), math.ceil)
+        bound = format_percent(proportion_upper_bound(0, min_trials), math.ceil)
         text = (
             f"Rows were looked up by key. But a setting with no loss in {format_quantity(min_trials, 'trial')} "
             f"may still lose rows, in at most {bound} of its failovers (95 % confidence)."
@@ -158,7 +163,7 @@ def _build_latency_follow_up(run: Run) -> FollowUp:
     spans = []
     for waited, group in _split_sync_from_async(undisturbed.assign(waited=is_synchronous(undisturbed))).items():
         ms = group.groupby(["mode", "level"])["commit_p50_ms"].median()
-        span = formatting.format_min_to_max(ms.tolist(), formatting.format_two_significant_digits)
+        span = format_min_to_max(ms.tolist(), format_two_significant_digits)
         spans.append(f"{span} ms {'with' if waited else 'without'} waiting")
     text = f"A commit took {' and '.join(spans)}." if spans else "No undisturbed trial measured the commit latency."
     return FollowUp(
@@ -187,7 +192,7 @@ def _build_summary_notes(run: Run, results: pd.DataFrame) -> list[str]:
     if any(fault.endswith("all-behind") for fault in results.loc[results["waited"], "fault"]):
         notes.append(
             "Replicas that are held behind receive no WAL for "
-            f"{formatting.format_number(run.parameter('behind_s', float))} s "
+            f"{format_number(run.parameter('behind_s', float))} s "
             "before the kill. Commits that wait for them block, so their outage includes that time."
         )
     if run.parameters.get("hold_writes") and len(_split_sync_from_async(results)) > 1:

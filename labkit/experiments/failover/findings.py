@@ -9,8 +9,9 @@ import pandas as pd
 
 from labkit._internal.lsn import format_lsn
 from labkit._internal.names import APPEND_ROWS
+from labkit._internal.number_formatting import UNKNOWN, format_integer, format_measurement
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.analysis.formatting import UNKNOWN, TextTable, format_integer, format_measurement
+from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.errors import RunUnreadable
 from labkit.results import client_write_log

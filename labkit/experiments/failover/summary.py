@@ -6,9 +6,9 @@ import itertools
 
 import numpy as np
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import finite_or_none, format_duration, format_number, format_quantity
 from labkit.analysis.charts import Annotation, Axis, Chart, PhaseChart, Plot, Segment, Series, StackedCharts
-from labkit.analysis.summaries import caveats, formatting
+from labkit.analysis.summaries import caveats
 from labkit.experiments.failover import findings
 from labkit.results import client_write_log
 from labkit.results.checkers import audit
@@ -33,17 +33,15 @@ def summarize_run(run: Run) -> Answer:
     """Summarize the audit and the outage. CPU load from other programs does not affect the row counts."""
     trial, audited = findings.read_failover_result(run), findings.audit_all_servers(run)["promoted"]
     loss_sentence, loss_phrase = _describe_loss(audited)
-    outage = formatting.format_duration(trial.rto_ms)
+    outage = format_duration(trial.rto_ms)
     has_outage = trial.rto_ms is not None
     no_outage = (
         "How long writes stopped was not measured." if trial.last_before_ns is None else "Writes did not resume."
     )
     # Include synchronous_commit: `ANY 1` alone would suggest durability that `local` and `off` do not provide.
     setting = trial.mode if trial.level == "on" else f"{trial.mode}/{trial.level}"
-    phase_times = ", ".join(
-        f"{part.name} {formatting.format_number(part.value, 2)}" for part in _split_outage_into_phases(run)
-    )
-    outage_ms = formatting.finite_or_none(trial.rto_ms)
+    phase_times = ", ".join(f"{part.name} {format_number(part.value, 2)}" for part in _split_outage_into_phases(run))
+    outage_ms = finite_or_none(trial.rto_ms)
     rows = (
         KeyFigure(label="confirmed", measure="rows", value=audited.acknowledged),
         KeyFigure(label="lost", measure="rows", value=None if audited.verdict == "unknown" else len(audited.lost)),
@@ -81,7 +79,7 @@ def _describe_loss(audited: audit.DataLossAudit) -> tuple[str, str]:
 def _build_summary_warnings(run: Run) -> list[Caveat]:
     warnings = []
     if run.parameters.get("by_hand"):
-        steps_duration = formatting.format_duration(findings.load_step_times(run)["took_ms"].sum())
+        steps_duration = format_duration(findings.load_step_times(run)["took_ms"].sum())
         phrase = f"The outage includes your time between notebook cells: the steps themselves took {steps_duration}"
         warnings.append(Caveat(phrase=phrase, tag=caveats.MANUAL_RUN_TAG))
     if in_flight := audit.count_transactions_without_outcome(run):
@@ -146,10 +144,7 @@ def _explain_replica_choice(run: Run, trial: BuiltinFailoverBlock) -> FollowUp:
 def _build_summary_notes(run: Run, trial: BuiltinFailoverBlock, audited: audit.DataLossAudit) -> list[str]:
     notes = [f"Overridden: {reason}." for reason in trial.overridden]
     if (expected := float(run.parameters.get("expect_outage_ms") or 0)) and trial.rto_ms is not None:
-        notes.append(
-            f"You expected an outage of {formatting.format_duration(expected)}; it "
-            f"was {formatting.format_duration(trial.rto_ms)}."
-        )
+        notes.append(f"You expected an outage of {format_duration(expected)}; it was {format_duration(trial.rto_ms)}.")
     if unknown := len(audited.recovered) + len(audited.gone):
         notes.append(
             f"{format_quantity(unknown, 'row was', 'rows were')} in flight when the "
@@ -180,11 +175,7 @@ def _split_outage_into_phases(run: Run) -> list[Segment]:
     }
     phase_ends_ms["first new row"] = end
     lengths = (after - before for before, after in itertools.pairwise([begin, *phase_ends_ms.values()]))
-    return [
-        Segment(name, ms, formatting.format_duration(ms))
-        for name, ms in zip(phase_ends_ms, lengths, strict=True)
-        if ms > 0
-    ]
+    return [Segment(name, ms, format_duration(ms)) for name, ms in zip(phase_ends_ms, lengths, strict=True) if ms > 0]
 
 
 def build_summary_chart(run: Run) -> Chart | None:
@@ -228,4 +219,4 @@ def build_summary_chart(run: Run) -> Chart | None:
     phases = _split_outage_into_phases(run)
     if not phases:
         return plot
-    return StackedCharts([plot, PhaseChart(f"Where the {formatting.format_duration(trial.rto_ms)} went", phases)])
+    return StackedCharts([plot, PhaseChart(f"Where the {format_duration(trial.rto_ms)} went", phases)])

@@ -6,14 +6,22 @@ import itertools
 import math
 from collections.abc import Iterator, Sequence
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_abs_percent,
+    format_duration,
+    format_min_to_max,
+    format_number,
+    format_quantity,
+    format_two_significant_digits,
+)
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.summaries import caveats, client_bound_throughput, formatting, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, client_bound_throughput, paired_changes, read_load_summary
 from labkit.analysis.thresholds import measurements, parser
 from labkit.experiments.imported.findings import list_imported_blocks
 from labkit.experiments.imported.parsed_log import DEFAULT_WORKLOAD
@@ -101,7 +109,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     bars = [
         Bar(
             f"{_build_load_label(run, load.workload, load.arm)}, {name}",
-            formatting.finite_or_none(getattr(load, f"{name}_ms")),
+            finite_or_none(getattr(load, f"{name}_ms")),
         )
         for load in loads
         for name in (("p50", "p90", "p95", "p99") if len(loads) == 1 else ("p50", "p99"))
@@ -143,18 +151,16 @@ def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
             is_useful = (
                 not estimate.why and not estimate.is_too_wide and (measure == _RATE or estimate.high <= slowest_ms)
             )
-            low, high = map(formatting.finite_or_none, (estimate.low, estimate.high)) if is_useful else (None, None)
-            yield KeyFigure(
-                label=workload, measure=measure, value=formatting.finite_or_none(estimate.value), low=low, high=high
-            )
+            low, high = map(finite_or_none, (estimate.low, estimate.high)) if is_useful else (None, None)
+            yield KeyFigure(label=workload, measure=measure, value=finite_or_none(estimate.value), low=low, high=high)
 
 
 def _describe_single_variant(run: Run) -> _SummaryTexts:
     loads = frames.headline(run)
-    rate = f"{formatting.format_number(float(loads['requests_per_s'].sum()))} requests a second"
+    rate = f"{format_number(float(loads['requests_per_s'].sum()))} requests a second"
     if loads["p99_ms"].isna().all():
         return "No request succeeded.", "", "no request succeeded"
-    p50, p99 = (formatting.format_duration(loads[name].max()) for name in ("p50_ms", "p99_ms"))
+    p50, p99 = (format_duration(loads[name].max()) for name in ("p50_ms", "p99_ms"))
     adds = f"Half of the requests took up to {p50}, and 99 % up to {p99}{', in every workload' * (len(loads) > 1)}."
     return f"{rate}.", adds, f"{rate}, p99 {p99}"
 
@@ -240,7 +246,7 @@ def _describe_stall(row: KeyFigure) -> str:
 
 
 def _format_both_latencies(row: KeyFigure) -> str:
-    return f"{formatting.format_duration(row.value)} instead of {formatting.format_duration(row.before)}"
+    return f"{format_duration(row.value)} instead of {format_duration(row.before)}"
 
 
 def _is_significant_after_correction(row: KeyFigure, comparisons: int) -> bool:
@@ -255,9 +261,9 @@ def _is_significant_after_correction(row: KeyFigure, comparisons: int) -> bool:
 def _describe_change(row: KeyFigure, *, with_label: bool = True) -> str:
     """Describe a change, such as `12 % lower throughput` or `6.3 times the median latency for login`."""
     change, noun = row.change or 0.0, _NOUNS[row.measure]
-    text = f"{formatting.format_abs_percent(change)} % {'higher' if change > 0 else 'lower'} {noun}"
+    text = f"{format_abs_percent(change)} % {'higher' if change > 0 else 'lower'} {noun}"
     if change >= 1:
-        text = f"{formatting.format_two_significant_digits(1 + change)} times the {noun}"
+        text = f"{format_two_significant_digits(1 + change)} times the {noun}"
     return f"{text} for {row.label}" if with_label and row.label != DEFAULT_WORKLOAD else text
 
 
@@ -286,7 +292,7 @@ def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) 
 def _build_precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
     text = "Each round counts as one value, so the confidence intervals include the noise between rounds."
     if factors := [block.widened_by for block in all_blocks if block.cut]:
-        times = formatting.format_min_to_max(factors, formatting.format_two_significant_digits)
+        times = format_min_to_max(factors, format_two_significant_digits)
         text = f"Neighbouring pieces may be correlated, so the confidence intervals were made {times} times as wide."
         if times == "1":
             text = "Neighbouring pieces are not correlated, so the confidence intervals were hardly widened."
@@ -299,7 +305,7 @@ def _build_precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
 def _build_summary_notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
     yield from dict.fromkeys(remark for block in all_blocks for remark in block.remarks)
     if sampled := [block.one_in for block in all_blocks if block.one_in > 1]:
-        one_in = formatting.format_min_to_max(sampled, formatting.format_two_significant_digits)
+        one_in = format_min_to_max(sampled, format_two_significant_digits)
         yield f"The log samples one in {one_in} transactions: requests/s is scaled up, but counts are not."
     if not all(block.errors_recorded for block in all_blocks):
         yield "Failures were not recorded: errors are unknown, and all requests count as successful."

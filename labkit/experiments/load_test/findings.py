@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import pandas as pd
 
+from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
-from labkit.analysis.formatting import (
-    NotebookOnlyPlaceholder,
-    UntruncatedTable,
-    build_placeholder_table,
-    format_measurement,
-)
+from labkit.analysis.formatting import NotebookOnlyPlaceholder, UntruncatedTable, build_placeholder_table
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import itertools
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_duration,
+    format_number,
+    format_quantity,
+    format_relative_change,
+)
 from labkit.analysis import frames
 from labkit.analysis.charts import ChangeChart, Chart
-from labkit.analysis.formatting import arm_label, capitalize_first, format_arm_with_article
+from labkit.analysis.formatting import arm_label, capitalize_first, format_arm_with_article, format_row_interval
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
 from labkit.results.schema.answer import Answer, KeyFigure
 from labkit.results.store import Run
 
@@ -36,18 +42,18 @@ def build_summary_chart(run: Run) -> Chart | None:
 
 def _summarize_single_target(run: Run) -> Answer:
     load = next(iter(iter_rows(frames.headline(run))))
-    rate, p99 = f"{formatting.format_number(load.requests_per_s)} requests/s", formatting.format_duration(load.p99_ms)
-    says = f"{rate}, with a median latency of {formatting.format_duration(load.p50_ms)} and a p99 of {p99}."
+    rate, p99 = f"{format_number(load.requests_per_s)} requests/s", format_duration(load.p99_ms)
+    says = f"{rate}, with a median latency of {format_duration(load.p50_ms)} and a p99 of {p99}."
     errors_text = f"{format_quantity(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
     if load.dropped:
         errors_text += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` was reached."
     blocks = read_measured_blocks(run)
     if hanging := sum(block.hanging for block in blocks):
-        longest = formatting.format_duration(max(block.longest_hang_ms for block in blocks))
+        longest = format_duration(max(block.longest_hang_ms for block in blocks))
         errors_text += f" {hanging:,} hung when the load ended; their wait of up to {longest} counts as latency."
     operations_text = _describe_operations(run, load.arm)
     rows = [
-        KeyFigure(label=load.workload, measure=measure, value=formatting.finite_or_none(getattr(load, metric)))
+        KeyFigure(label=load.workload, measure=measure, value=finite_or_none(getattr(load, metric)))
         for metric, (measure, _) in paired_changes.METRIC_LABELS_AND_DIRECTIONS.items()
     ]
     if failovers_s := [outage.down_s for outage in find_outages(run) if outage.successor]:
@@ -101,5 +107,5 @@ def _summarize_target_comparison(run: Run) -> Answer:
 def _describe_change(row: KeyFigure, noun: str) -> str:
     if row.low is None:
         return f"inconclusive, as there is no confidence interval for the {noun}"
-    size = f"{formatting.format_relative_change(row.change)}, 95 % CI {formatting.format_row_interval(row)}"
+    size = f"{format_relative_change(row.change)}, 95 % CI {format_row_interval(row)}"
     return f"{noun} {paired_changes.choose_verb_for_change(row)} ({size})"

@@ -10,12 +10,11 @@ from typing import Any
 
 import numpy as np
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_percent, format_quantity
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment
 from labkit.analysis.frames.managed_trials import tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.analysis.summaries import formatting
 from labkit.experiments.managed_failover.findings import format_outage, summarize_by_manager_and_fault
 from labkit.results.checkers.outages import PAUSE_NS
 from labkit.results.schema import ManagedFailoverBlock
@@ -88,7 +87,7 @@ def _build_longest_outage_follow_up(result: Any) -> FollowUp:
     if result.timed:
         # Estimate what share of future outages could exceed the longest one measured. None of the n measured outages
         # did, so use the upper confidence bound of the proportion 0 out of n.
-        longer_share = formatting.format_percent(proportion_upper_bound(0, result.timed), math.ceil)
+        longer_share = format_percent(proportion_upper_bound(0, result.timed), math.ceil)
         text = f"The shortest outage took {format_outage(result.rto_min_ms)}."
         if math.isfinite(result.rto_max_ms):
             longest = (

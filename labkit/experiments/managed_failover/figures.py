@@ -10,9 +10,9 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import UNKNOWN, format_integer, format_measurement, format_quantity
 from labkit._internal.sync_replication_setting import ASYNC
-from labkit.analysis.formatting import SMALL_FONT_PT, UNKNOWN, format_integer, format_measurement
+from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, PHASES, longest_dual_primary_ns
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (

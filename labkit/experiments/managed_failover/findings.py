@@ -9,8 +9,14 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_quantity
-from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement, format_percent_one_decimal
+from labkit._internal.number_formatting import (
+    UNKNOWN,
+    format_duration,
+    format_measurement,
+    format_percent_one_decimal,
+    format_quantity,
+)
+from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.failover_trials import (
     add_main_result_columns,
     is_synchronous,
@@ -29,7 +35,6 @@ from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.analysis.summaries.formatting import format_duration
 from labkit.results.schema import ManagedFailoverBlock, ManagerPreset
 from labkit.results.store import Run
 

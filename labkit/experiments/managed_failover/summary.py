@@ -13,13 +13,18 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_duration,
+    format_min_to_max,
+    format_percent,
+    format_quantity,
+)
 from labkit.analysis.charts import Bar, BarChart, Chart, Segment, SideBySideCharts
 from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, get_manager_presets, tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
-from labkit.analysis.summaries import formatting
 from labkit.experiments.managed_failover import external_cluster_summary
 from labkit.experiments.managed_failover.findings import (
     INCONCLUSIVE,
@@ -163,7 +168,7 @@ def _group_by_display_name(run: Run, rows: pd.DataFrame) -> list[tuple[str, pd.D
 
 
 def _format_duration_range(times: pd.Series[float]) -> str:
-    return formatting.format_min_to_max(times.tolist(), formatting.format_duration)
+    return format_min_to_max(times.tolist(), format_duration)
 
 
 def _describe_split_brain_or_loss(results: pd.DataFrame, shown: pd.DataFrame) -> str:
@@ -196,7 +201,7 @@ def _format_arm_label(row: Any) -> str:
 
 
 def _build_outage_row(row: Any) -> KeyFigure:
-    value, low, high = (formatting.finite_or_none(ms / 1e3) for ms in (row.rto_p50_ms, row.rto_low_ms, row.rto_high_ms))
+    value, low, high = (finite_or_none(ms / 1e3) for ms in (row.rto_p50_ms, row.rto_low_ms, row.rto_high_ms))
     remarks = [f"{row.timed} of {format_quantity(row.trials, 'trial')} timed"]
     if row.timed > 1 and math.isfinite(row.rto_max_ms):
         remarks.append(f"longest {format_outage(row.rto_max_ms)}")
@@ -210,7 +215,7 @@ def _build_outage_row(row: Any) -> KeyFigure:
 def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
     all_trials, timed, warnings = tabulate_managed_trials(run), shown[shown["timed"] > 0], []
     if len(endless := all_trials[np.isinf(all_trials["rto_ms"])]):
-        waited = formatting.format_duration(float(endless["watched_ms"].min()), math.floor)
+        waited = format_duration(float(endless["watched_ms"].min()), math.floor)
         phrase = f"In {len(endless)} of {format_quantity(len(all_trials), 'trial')} writes were not back after {waited}"
         warnings.append(Caveat(phrase=phrase, tag="no end"))
     if (shown["manager"] == BUILTIN_MANAGER).all():
@@ -220,7 +225,7 @@ def _build_summary_warnings(run: Run, shown: pd.DataFrame) -> list[Caveat]:
         phrase = "These times include the writers' own timeouts; how much they add is unknown"
         warnings.append(Caveat(phrase=phrase, tag="with timeouts"))
     if (timed["client_ms"] >= _CLIENT_DELAY_MS).any():
-        delay = formatting.format_duration(float(timed["client_ms"].max()))
+        delay = format_duration(float(timed["client_ms"].max()))
         phrase = f"These times include up to {delay} that writers needed to find the new primary"
         warnings.append(Caveat(phrase=phrase, tag="writers later"))
     if timed["rto_low_ms"].isna().any():
@@ -266,7 +271,7 @@ def _describe_loss_bound(results: pd.DataFrame) -> str:
     if not results["failovers"].any():
         return "No trial had a failover."
     min_failovers = int(results.loc[results["failovers"] > 0, "failovers"].min())
-    bound = formatting.format_percent(proportion_upper_bound(0, min_failovers), math.ceil)
+    bound = format_percent(proportion_upper_bound(0, min_failovers), math.ceil)
     return f"With {format_quantity(min_failovers, 'failover')} per setting, up to {bound} could still lose rows."
 
 
@@ -306,7 +311,7 @@ def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -
     # Add a note if writers were slow to find the new primary. Skip the note if they were slow after the fault that the
     # summary reports (`shown`), because a warning already covers that case.
     if results["client_ms"].max() >= _CLIENT_DELAY_MS and not shown["client_ms"].max() >= _CLIENT_DELAY_MS:
-        delay = formatting.format_duration(float(results["client_ms"].max()))
+        delay = format_duration(float(results["client_ms"].max()))
         notes.append(f"Writers found the new primary up to {delay} later (a median). The outages include that.")
     could_serve = results[results["able"]]
     if needless := int(could_serve["false_failovers"].sum()):
@@ -358,7 +363,7 @@ def _build_outage_bar_chart(rows: Sequence[Any], axis_max_ms: float, preset: str
     ]
     awaited = "a replica" if is_synchronous(pd.DataFrame(rows))[0] else "no replica"
     timed = [int(row.timed) for row in rows if row.timed] or [0]
-    trial_count = f"{formatting.format_min_to_max(timed)} {'trial' if max(timed) == 1 else 'trials'}"
+    trial_count = f"{format_min_to_max(timed)} {'trial' if max(timed) == 1 else 'trials'}"
     hint = f"time without an acknowledged row, median of {trial_count}; {rows[0].mode}"
     hint += f"; preset {preset}" if preset else ""
     return BarChart(f"Commits wait for {awaited}", bars, hint, axis_max_ms)
@@ -369,9 +374,9 @@ def _split_bar_into_phases(row: Any) -> list[Segment]:
     detection_ms = float(np.clip(row.detected_ms - row.silent_ms, 0, row.rto_p50_ms - client_ms))
     promotion_ms = row.rto_p50_ms - client_ms - detection_ms
     segments = [
-        Segment("until failure is detected", detection_ms, formatting.format_duration(detection_ms), "blue"),
-        Segment("until a new primary takes writes", promotion_ms, formatting.format_duration(promotion_ms), "sky"),
+        Segment("until failure is detected", detection_ms, format_duration(detection_ms), "blue"),
+        Segment("until a new primary takes writes", promotion_ms, format_duration(promotion_ms), "sky"),
     ]
     if client_ms:
-        segments.append(Segment("until writers reach it", client_ms, formatting.format_duration(client_ms), "grey"))
+        segments.append(Segment("until writers reach it", client_ms, format_duration(client_ms), "grey"))
     return segments

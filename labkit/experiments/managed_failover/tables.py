@@ -7,13 +7,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit.analysis.formatting import (
-    UNKNOWN,
-    TextTable,
-    format_integer,
-    format_measurement,
-    format_percent_one_decimal,
-)
+from labkit._internal.number_formatting import UNKNOWN, format_integer, format_measurement, format_percent_one_decimal
+from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.managed_trials import PHASES, get_manager_presets, tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 from matplotlib.ticker import MaxNLocator
 
-from labkit.analysis.formatting import format_measurement
+from labkit._internal.number_formatting import format_measurement
 from labkit.analysis.plots.style import (
     BLACK,
     BLUE,

@@ -7,8 +7,9 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
-from labkit.analysis.formatting import UntruncatedTable, format_measurement
+from labkit.analysis.formatting import UntruncatedTable
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.request_stats import compute_request_stats

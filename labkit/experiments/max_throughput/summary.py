@@ -7,13 +7,19 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal.names import SEARCH_USERS
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_duration,
+    format_number,
+    format_percent,
+    format_quantity,
+)
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, Tone
 from labkit.analysis.formatting import format_arm_with_article
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import caveats, formatting
+from labkit.analysis.summaries import caveats
 from labkit.experiments.max_throughput import findings
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
@@ -44,7 +50,7 @@ def summarize_run(run: Run) -> Answer:
     if failed is not None:
         rate_follow_ups = [_build_failed_rate_follow_up(failed)]
         rows += _build_rate_rows("lowest that failed", failing, failed.p99_ms)
-    seconds = formatting.format_duration(1e3 * run.parameter("trial_s", float))
+    seconds = format_duration(1e3 * run.parameter("trial_s", float))
     caveat = f"Each trial lasted {seconds}. Longer trials would hit more latency spikes, so leave a margin."
     workload = _describe_workload(run, trials["workload"].iloc[0])
     return Answer(
@@ -79,7 +85,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     ]
     marks = [Annotation(f"limit: {_format_p99_limit(run)}", y=run.parameter("p99_limit_ms", float), tone="red")]
     if rate is not None:
-        marks.append(Annotation(f"{formatting.format_number(rate)}/s", x=rate, tone="blue"))
+        marks.append(Annotation(f"{format_number(rate)}/s", x=rate, tone="blue"))
     x, y = Axis("offered rate", "requests/s"), Axis("p99", "ms", log=True)
     return Plot("Latency of the slowest 1 % (p99), ms", series, x, y, marks, hint="logarithmic")
 
@@ -88,7 +94,7 @@ def _describe_workload(run: Run, workload: str) -> str:
     if not workload.startswith(SEARCH_USERS):
         return workload
     hits = search_hit_ratio.get_hit_ratio(run)
-    return f"searches of which {formatting.format_percent(hits)} find a user" if hits else "searches that find no user"
+    return f"searches of which {format_percent(hits)} find a user" if hits else "searches that find no user"
 
 
 def _format_p99_limit(run: Run) -> str:
@@ -120,7 +126,7 @@ def _build_rate_rows(label: str, trials: pd.DataFrame, p99_ms: float) -> list[Ke
     rate = float(trials["offered_per_s"].iloc[0])
     return [
         KeyFigure(label=label, measure="requests/s", value=rate, better="more", remark=_describe_pass_count(trials)),
-        KeyFigure(label=label, measure="p99, ms", value=formatting.finite_or_none(p99_ms), better="less"),
+        KeyFigure(label=label, measure="p99, ms", value=finite_or_none(p99_ms), better="less"),
     ]
 
 
@@ -129,7 +135,7 @@ def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, fai
 
     `failed` is a failed trial at the lowest failing rate above `rate`, or None if no higher rate failed.
     """
-    rate_text, pass_count = formatting.format_number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
+    rate_text, pass_count = format_number(rate), _describe_pass_count(_select_trials_at_rate(trials, rate))
     short = f"{rate_text}/s with a p99 within {_format_p99_limit(run)}"
     if failed is None:
         return (
@@ -138,7 +144,7 @@ def _describe_successful_search(run: Run, trials: pd.DataFrame, rate: float, fai
             f"at least {short}",
         )
     outcome = "sometimes failed" if _select_trials_at_rate(trials, failed.offered_per_s)["holds"].any() else "failed"
-    failed_rate_text = formatting.format_number(failed.offered_per_s)
+    failed_rate_text = format_number(failed.offered_per_s)
     return f"Up to {rate_text} requests/s.", f"That rate {pass_count}; {failed_rate_text}/s {outcome}.", short
 
 
@@ -148,10 +154,10 @@ def _describe_unsuccessful_search(run: Run, trials: pd.DataFrame) -> tuple[str, 
     if run.status not in ("measured", "complete"):
         progress = "no rate passed"
         if len(passed_rates):
-            progress = f"{formatting.format_number(passed_rates.max())} requests/s passed, not yet confirmed"
+            progress = f"{format_number(passed_rates.max())} requests/s passed, not yet confirmed"
         trial_count = format_quantity(len(trials), "trial")
         return "Unknown: the search was interrupted.", f"In {trial_count}, {progress}.", "interrupted: no result"
-    lowest = formatting.format_number(run.parameter("rate_low", float))
+    lowest = format_number(run.parameter("rate_low", float))
     if not len(passed_rates):
         return f"Not even {lowest} requests/s passed.", "No lower rate was tried.", f"not even {lowest}/s passed"
     return "No rate passed reliably.", f"From {lowest} requests/s up, all rates failed a retest.", "no rate confirmed"
@@ -163,9 +169,9 @@ def _build_failed_rate_follow_up(failed: Any) -> FollowUp:
         text = f"The {failed.reasons.replace('p99', 'p99 was', 1)}."
         share = failed.service_p99_ms / failed.p99_ms
         if share < 1 - _DOMINANT_SHARE:
-            service_time = formatting.format_duration(failed.service_p99_ms)
+            service_time = format_duration(failed.service_p99_ms)
             text += f" Requests waited to be sent; once sent, 99 % took {service_time}."
         elif share > _DOMINANT_SHARE:
             text += " Most of that latency was spent waiting for the response."
-    question = f"Why did {formatting.format_number(failed.offered_per_s)}/s fail?"
+    question = f"Why did {format_number(failed.offered_per_s)}/s fail?"
     return FollowUp(question=question, answer=text, section=_TRIALS_SECTION)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+from labkit._internal.number_formatting import format_measurement
 from labkit._internal.percentiles import percentile, percentiles
 from labkit.analysis import frames
-from labkit.analysis.formatting import format_measurement
 from labkit.analysis.frames.measured_blocks import (
     MeasuredBlock,
     group_blocks_by_workload_and_arm,

@@ -5,12 +5,17 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_abs_percent,
+    format_duration,
+    format_percent,
+    format_quantity,
+)
 from labkit.analysis import frames
 from labkit.analysis.charts import Annotation, Axis, Chart, Plot, Series, SideBySideCharts, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import binomial_upper_quantile
-from labkit.analysis.summaries import formatting
 from labkit.experiments.measuring_honestly import findings
 from labkit.results.checkers.arm_comparisons import CLOSED_LOOP, OPEN_LOOP
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
@@ -49,15 +54,15 @@ def summarize_run(run: Run) -> Answer:
     slow_ms = SLOW_SHARE_OF_STALL * min(stall_ms)
     slow = [findings.count_responses_slower_than(run, arm, slow_ms) for arm in _ARM_LABELS]
     closed, open_load = loads[CLOSED_LOOP], loads[OPEN_LOOP]
-    p99 = [formatting.format_duration(load.p99_ms) for load in (closed, open_load)]
+    p99 = [format_duration(load.p99_ms) for load in (closed, open_load)]
     says, adds = _describe_stall_in_p99(closed.p99_ms, open_load.p99_ms, slow_ms)
     slow_counts = (
         f"{slow[0]:,} of the loop's {closed.requests:,} requests were slow, and {slow[1]:,} of {open_load.requests:,} "
         "at a constant rate. Waiting users send no requests."
     )
-    slow_label = f"slower than {formatting.format_duration(slow_ms)}"
+    slow_label = f"slower than {format_duration(slow_ms)}"
     return Answer(
-        question=f"Does a load test show that the server stalled for {formatting.format_duration(min(stall_ms))}?",
+        question=f"Does a load test show that the server stalled for {format_duration(min(stall_ms))}?",
         says=says,
         adds=adds,
         short=f"p99 of a stall: closed loop {p99[0]}, constant rate {p99[1]}",
@@ -87,7 +92,7 @@ def build_summary_chart(run: Run) -> Chart | None:
         title, tone = _TITLES[arm]
         spans = findings.latency_by_time_bin(run, arm, load.measured_s / _CHART_COLUMNS)
         series = Series("slowest request", spans["second"].tolist(), spans["max_ms"].tolist(), tone, "columns")
-        marks = [Annotation(f"p99: {formatting.format_duration(load.p99_ms)}", y=load.p99_ms, tone=tone)]
+        marks = [Annotation(f"p99: {format_duration(load.p99_ms)}", y=load.p99_ms, tone=tone)]
         if stall := findings.find_stall_interval(run, arm):
             marks.append(Annotation("stall", x=stall[0], until=stall[1]))
         x = Axis("when the request was due", "s", high=load.measured_s)
@@ -114,7 +119,7 @@ def _explain_incomparable_loads(loads: dict[str, Any], stalls: dict[str, tuple[f
 
 
 def _describe_stall_in_p99(closed_ms: float, open_ms: float, slow_ms: float) -> tuple[str, str]:
-    closed, open_value = formatting.format_duration(closed_ms), formatting.format_duration(open_ms)
+    closed, open_value = format_duration(closed_ms), format_duration(open_ms)
     if max(closed_ms, open_ms) <= slow_ms:
         detail = f"The p99 was {closed} in a closed loop and {open_value} at a constant rate."
         return "Neither p99 shows the stall.", detail
@@ -128,7 +133,7 @@ def _describe_stall_in_p99(closed_ms: float, open_ms: float, slow_ms: float) -> 
 
 
 def _build_comparison_row(label: str, measure: str, closed: float, open_value: float) -> KeyFigure:
-    before, value = formatting.finite_or_none(closed), formatting.finite_or_none(open_value)
+    before, value = finite_or_none(closed), finite_or_none(open_value)
     return KeyFigure(label=label, measure=measure, before=before, value=value)
 
 
@@ -138,8 +143,8 @@ def _build_averaged_p99_follow_ups(run: Run, loads: dict[str, Any]) -> list[Foll
     spans = iter_rows(findings.compare_averaged_with_true_p99(run, OPEN_LOOP))
     worst = max(spans, key=lambda row: abs(math.log(row.averaged_ms / row.pooled_ms)))
     text = (
-        f"No. The mean p99 of {worst.span_s:g} s spans was {formatting.format_duration(worst.averaged_ms)}; "
-        f"the p99 of all requests was {formatting.format_duration(worst.pooled_ms)}."
+        f"No. The mean p99 of {worst.span_s:g} s spans was {format_duration(worst.averaged_ms)}; "
+        f"the p99 of all requests was {format_duration(worst.pooled_ms)}."
     )
     return [FollowUp(question="Can I average percentiles?", answer=text, section="Percentiles are not averaged")]
 
@@ -150,7 +155,7 @@ def _warn_of_littles_law_deviation(run: Run) -> tuple[Caveat, ...]:
     deviations = checks.loc[checks["arm"].str.fullmatch(r"[0-9,]+ users?") & ~checks["ok"], "deviation_percent"].abs()
     if deviations.empty:
         return ()
-    size = formatting.format_percent(deviations.max() / 100)
+    size = format_percent(deviations.max() / 100)
     phrase = f"Little's law is off by up to {size}: requests may be lost or mistimed"
     return (Caveat(phrase=phrase, tag="Little's law"),)
 
@@ -169,7 +174,7 @@ def _build_false_positive_follow_up(run: Run) -> tuple[FollowUp, tuple[str, ...]
         text += f"Chance explains only {max_by_chance}: the confidence intervals are too narrow here."
     if len(widths := (comparisons["relative_high"] - comparisons["relative_low"]).dropna()):
         pairs = format_quantity(int(comparisons["n"].iloc[0]), "pair")
-        half_width = formatting.format_abs_percent(float(widths.median()) / 2)
+        half_width = format_abs_percent(float(widths.median()) / 2)
         notes.append(
             f"With {pairs} of rounds, a real difference of {half_width} % would be missed about half of the time."
         )

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pandas as pd
 
-from labkit.analysis.formatting import UNKNOWN, TextTable
+from labkit._internal.number_formatting import UNKNOWN
+from labkit.analysis.formatting import TextTable
 from labkit.results.schema import PromotionAttemptBlock, TamperingCause
 from labkit.results.store import Run
 

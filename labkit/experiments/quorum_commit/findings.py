@@ -6,8 +6,9 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import APPEND_ROWS
+from labkit._internal.number_formatting import format_interval, format_measurement, format_quantity
 from labkit._internal.sync_replication_setting import SyncCommitLevel
-from labkit.analysis.formatting import TextTable, format_interval, format_measurement, format_quantity
+from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import paired_changes

@@ -6,13 +6,23 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_abs_percent,
+    format_duration,
+    format_min_to_max,
+    format_number,
+    format_quantity,
+    format_relative_change,
+    format_two_significant_digits,
+    format_value_interval,
+)
 from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, Chart, Tone
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import intervals
-from labkit.analysis.summaries import caveats, formatting, paired_changes
+from labkit.analysis.summaries import caveats, paired_changes
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.quorum_commit import findings
@@ -34,8 +44,7 @@ def summarize_run(run: Run) -> Answer:
     latencies, waiting = findings.latency_by_round(run), _compare_sync_settings_with_async(run)
     p50_ms = findings.latency_by_setting(run) if len(latencies) else {}
     rows = waiting or [
-        KeyFigure(label=name, measure=_MEASURE, value=formatting.finite_or_none(p50_ms.get(name)))
-        for name in latencies.columns
+        KeyFigure(label=name, measure=_MEASURE, value=finite_or_none(p50_ms.get(name))) for name in latencies.columns
     ]
     rows = sorted(rows, key=lambda row: row.value or 0.0)
     says, adds, short = describe_sync_commit_cost(rows) if waiting else _describe_latency_only(rows)
@@ -80,8 +89,8 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
         reason = paired_changes.explain_no_interval(len(without_interval[0].rounds))
         return "Inconclusive.", reason, "waiting for a replica: inconclusive"
     if slower := [row for row in rows if row.substantial_direction == "worse"]:
-        percent = formatting.format_min_to_max((row.change or 0.0 for row in slower), formatting.format_abs_percent)
-        adds = f"That is {_format_latencies(slower)} instead of {formatting.format_number(slower[0].before, 2)} ms."
+        percent = format_min_to_max((row.change or 0.0 for row in slower), format_abs_percent)
+        adds = f"That is {_format_latencies(slower)} instead of {format_number(slower[0].before, 2)} ms."
         scope = ""
         if others := [row for row in rows if row.substantial_direction != "worse"]:
             adds = f"For the other {len(others)}: {paired_changes.assess_gain(others, 'commit latency').short}."
@@ -107,7 +116,7 @@ def _describe_latency_only(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
 
 def _format_latencies(rows: Sequence[KeyFigure]) -> str:
     values = (row.value or 0.0 for row in rows)
-    return f"{formatting.format_min_to_max(values, formatting.format_two_significant_digits)} ms"
+    return f"{format_min_to_max(values, format_two_significant_digits)} ms"
 
 
 def _select_summary_rows(rows: Sequence[KeyFigure]) -> tuple[KeyFigure, ...]:
@@ -124,8 +133,8 @@ def _build_costliest_level_follow_up(run: Run) -> FollowUp:
         step = max(costly, key=lambda step: step.ratio)
         text = (
             f"From {step.before} to {step.after} a commit takes "
-            f"{formatting.format_number(step.ratio, 2)} times as long "
-            f"({formatting.format_value_interval(step.low, step.high)}). {len(costly)} "
+            f"{format_number(step.ratio, 2)} times as long "
+            f"({format_value_interval(step.low, step.high)}). {len(costly)} "
             f"of {format_quantity(len(steps), 'step')} show a cost."
         )
     elif all(np.isnan(step.low) for step in steps):
@@ -137,7 +146,7 @@ def _build_stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
     """Return follow-up questions on what commits did while replicas were stopped, if the run got that far."""
     demonstrations, follow_ups = run.record.demonstrations, []
     if one_stopped := [commit for commit in demonstrations if len(commit.stopped) == 1]:
-        deadline = formatting.format_duration(1000 * run.parameter("deadline_s", float))
+        deadline = format_duration(1000 * run.parameter("deadline_s", float))
         continued, waited = (
             " and ".join(commit.mode for commit in one_stopped if (commit.commit_ms is None) == waits)
             for waits in (False, True)
@@ -159,7 +168,7 @@ def _build_prediction_note(run: Run) -> tuple[str, ...]:
     expected = float(run.parameters.get("expect_times") or 0)
     if not expected or frames.disturbed_blocks(run) or not (limits := findings.compute_slowdown_confidence_limits(run)):
         return ()
-    guess, measured = formatting.format_number(expected), formatting.format_value_interval(*limits)
+    guess, measured = format_number(expected), format_value_interval(*limits)
     return (
         f"You expected waiting commits to take {guess} times as long; at each mode's first level they took {measured}.",
     )
@@ -173,11 +182,9 @@ def build_summary_chart(run: Run) -> Chart | None:
     for cost in iter_rows(costs) if len(findings.latency_by_round(run)) else ():
         name, ms, low, high = cost.label, cost.commit_p50_ms, cost.commit_p50_ms_low, cost.commit_p50_ms_high
         row = change_by_setting.get(name)
-        change_text = (
-            formatting.format_relative_change(row.change) if row and row.substantial_direction != "nothing" else ""
-        )
+        change_text = format_relative_change(row.change) if row and row.substantial_direction != "nothing" else ""
         tone: Tone = "grey" if name.startswith(ASYNC) else "blue"
-        bars.append(Bar(name, ms, formatting.format_duration(ms), change_text, low, high, tone))
+        bars.append(Bar(name, ms, format_duration(ms), change_text, low, high, tone))
     hint = "median, with its 95 % CI; grey: waits for no replica"
     hint += f"; % against {BASELINE_SETTING}" if change_by_setting else ""
     return BarChart("How long a commit takes", bars, hint) if bars else None

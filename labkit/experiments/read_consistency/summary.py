@@ -13,13 +13,22 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY, REGISTERS, Anomaly
-from labkit._internal.number_formatting import format_quantity, join_with_and
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_change_interval,
+    format_duration,
+    format_number,
+    format_percent,
+    format_quantity,
+    format_relative_change,
+    join_with_and,
+)
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.charts import Chart, GridCell, GridChart
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import MAX_GENERATOR_CPU_PERCENT
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS
@@ -65,10 +74,10 @@ def summarize_run(run: Run) -> Answer:
     own_write_rows = _rank_rows_by_anomaly_rate(rates, _STALE_OWN_WRITE)
     says, adds, short = _describe_read_your_writes_result(run, own_write_rows)
     block, think_s = list_completed_blocks(run)[0], float(run.parameters.get("think_s") or 0)
-    when = f"after a pause of {formatting.format_duration(1e3 * think_s)}" if think_s else "at once"
+    when = f"after a pause of {format_duration(1e3 * think_s)}" if think_s else "at once"
     setup = [block.scenario, block.mode, f"synchronous_commit = {own_write_rows[0].levels}", f"sessions read {when}"]
     if delay_s := float(run.parameters.get("delay_s") or 0):
-        setup.append(f"replicas replay {formatting.format_duration(1e3 * delay_s)} late")
+        setup.append(f"replicas replay {format_duration(1e3 * delay_s)} late")
     return Answer(
         question="Do users see their own writes when they read from replicas?",
         says=says,
@@ -125,15 +134,13 @@ def _rank_rows_by_anomaly_rate(rows: pd.DataFrame, anomaly: Anomaly) -> list[Any
 
 def _build_anomaly_grid_cell(row: Any) -> GridCell:
     if row.verdict == "seen":
-        return GridCell(formatting.format_percent(row.share), tone="red")
+        return GridCell(format_percent(row.share), tone="red")
     return GridCell("none", tone="blue") if row.verdict == "absent" else GridCell("unknown")
 
 
 def _build_summary_row(row: Any) -> KeyFigure:
     known = row.verdict != "unknown"
-    value, low, high = (
-        formatting.finite_or_none(100 * share) if known else None for share in (row.share, row.low, row.high)
-    )
+    value, low, high = (finite_or_none(100 * share) if known else None for share in (row.share, row.low, row.high))
     # The anomaly never occurred. Show no upper bound on its rate: the bound assumes independent reads, but anomalies
     # come in bursts, so it may be far too low.
     if not row.count:
@@ -168,7 +175,7 @@ def _describe_read_your_writes_result(run: Run, own_write_rows: Sequence[Any]) -
         short = f"{policies}: no own write missed (level {clean[0].levels})"
         return f"{sentence}, at {setting}.", unknown or scenario, short
     main = next((row for row in violating if row.policy == ROUND_ROBIN), violating[0])
-    share, setting = formatting.format_percent(main.share), f"synchronous_commit = {main.levels}"
+    share, setting = format_percent(main.share), f"synchronous_commit = {main.levels}"
     policies = format_quantity(len(clean), "other policy that uses", "other policies that use")
     others = f"{policies} replicas missed none." if clean else ""
     return (
@@ -182,10 +189,7 @@ def _describe_rates_by_level(run: Run, main: Any) -> str:
     """Describe how often the first read after a write was stale, separately for each synchronous_commit level."""
     frame = stale_first_read_rates(run)
     policy_rows = frame[(frame["scenario"] == main.scenario) & (frame["policy"] == main.policy)]
-    shares = [
-        f"{formatting.format_percent(row.share) if row.missed else 'none'} at {row.level}"
-        for row in iter_rows(policy_rows)
-    ]
+    shares = [f"{format_percent(row.share) if row.missed else 'none'} at {row.level}" for row in iter_rows(policy_rows)]
     return f"First reads missed: {', '.join(shares)}." if len(shares) > 1 else ""
 
 
@@ -200,12 +204,12 @@ def _build_best_policy_follow_up(run: Run, own_write_rows: Sequence[Any]) -> Fol
         text = f"{join_with_and(clean)} missed no writes. Not ranked, as other programs were running."
     elif run.parameters.get("think_s"):  # Think time equalizes throughput, so rank the policies by latency.
         best = next(iter_rows(candidates.sort_values("read_p50_ms", kind="stable")))
-        latency = formatting.format_duration(best.read_p50_ms)
+        latency = format_duration(best.read_p50_ms)
         text = f"{best.policy} missed no writes, at the lowest median latency: {latency}."
     else:
         best = next(iter_rows(candidates.sort_values("reads_per_s", ascending=False, kind="stable")))
-        served = f"The primary served {formatting.format_percent(best.on_primary)}."
-        throughput = f"{formatting.format_number(best.reads_per_s)} reads/s{_describe_cost_ratio(best)}"
+        served = f"The primary served {format_percent(best.on_primary)}."
+        throughput = f"{format_number(best.reads_per_s)} reads/s{_describe_cost_ratio(best)}"
         text = f"{best.policy} missed no writes, at {throughput}. {served}"
     section = "Which anomalies occurred, and what does preventing them cost?"
     return FollowUp(question="Which policy misses no writes?", answer=text, section=section)
@@ -214,15 +218,15 @@ def _build_best_policy_follow_up(run: Run, own_write_rows: Sequence[Any]) -> Fol
 def _describe_cost_ratio(cost: Any) -> str:
     if np.isnan(cost.ratio_low):
         return ""
-    limits = formatting.format_change_interval(cost.ratio_low - 1, cost.ratio_high - 1)
-    return f": {formatting.format_relative_change(cost.ratio - 1)} ({limits}) against the primary alone"
+    limits = format_change_interval(cost.ratio_low - 1, cost.ratio_high - 1)
+    return f": {format_relative_change(cost.ratio - 1)} ({limits}) against the primary alone"
 
 
 def _build_long_fork_follow_up(forks: Sequence[Any], observers: int) -> FollowUp:
     seen = [row for row in forks if row.verdict == "seen"]
     if seen:
         worst = seen[0]
-        share = formatting.format_percent(worst.share)
+        share = format_percent(worst.share)
         text = f"No. With {worst.policy}, {share} of snapshots contradicted another one (level `{worst.levels}`)."
     elif all(row.verdict == "absent" for row in forks):
         text = f"None of {sum(row.chances for row in forks):,} snapshots contradicted another one in this run."
@@ -244,7 +248,7 @@ def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
         command = "labkit run read-consistency -p scenarios=steady,replay-held"
         return FollowUp(question=question, answer="This run injected no faults.", command=command)
     if (worst := own_write_rows[0]).count:
-        missed = f"{formatting.format_percent(worst.share)} of reads missed the user's write"
+        missed = f"{format_percent(worst.share)} of reads missed the user's write"
         during = _SCENARIO_PHRASES.get(worst.scenario, worst.scenario)
         text = f"{during}, {missed} with {worst.policy} (level `{worst.levels}`)."
     elif undecided := [row.policy for row in own_write_rows if row.verdict == "unknown"]:
@@ -257,7 +261,7 @@ def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
         for seconds, operation in ((row.reads_s, "Reads"), (row.commits_s, "Commits"))
     ]
     seconds, operation, policy = max(stall_times, key=lambda stall: stall[0], default=(0, "", ""))
-    text += f" {operation} stopped for {formatting.format_duration(1e3 * seconds)} with {policy}." if seconds else ""
+    text += f" {operation} stopped for {format_duration(1e3 * seconds)} with {policy}." if seconds else ""
     return FollowUp(question=question, answer=text, section="What happens when a replica lags or fails?")
 
 
@@ -317,7 +321,7 @@ def _build_remote_apply_notes(run: Run) -> list[str]:
     # Compare only how many replicas a commit waits for (k). FIRST k and ANY k are the same if k covers all replicas.
     if SyncReplicationSetting.parse(before.mode).k != SyncReplicationSetting.parse(after.mode).k:
         difference = f"two things differ, {difference} and {before.mode} → {after.mode}"
-    low_text, high_text = formatting.format_number(low, 2, math.floor), formatting.format_number(high, 2, math.ceil)
+    low_text, high_text = format_number(low, 2, math.floor), format_number(high, 2, math.ceil)
     times = f"{low_text} to {high_text} times as many"
     return [f"With {_REMOTE_APPLY}, {verdict} {ROUND_ROBIN} ({times}; {difference})."]
 

@@ -10,16 +10,17 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import names
-from labkit.analysis.formatting import (
+from labkit._internal.number_formatting import (
     UNKNOWN,
-    TextTable,
-    build_placeholder_table,
     format_integer,
     format_interval,
     format_measurement,
+    format_number,
+    format_percent,
+    format_value_interval,
 )
+from labkit.analysis.formatting import TextTable, build_placeholder_table
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import formatting
 from labkit.experiments.read_consistency.anomaly_examples import AnomalyExample, find_worst_example
 from labkit.experiments.read_consistency.guarantees import ANOMALIES, ANOMALY_LABELS, is_anomaly_allowed_after_fallback
 from labkit.experiments.read_consistency.policy_stats import (
@@ -44,7 +45,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
             "reads/s": format_measurement(row.reads_per_s),
             "read p99, ms": format_measurement(row.read_p99_ms),
             "commit p50, ms": format_measurement(row.commit_p50_ms),
-            "reads on the primary": formatting.format_percent(row.on_primary),
+            "reads on the primary": format_percent(row.on_primary),
             **{ANOMALY_LABELS[anomaly]: _format_verdict(rate_by_anomaly[anomaly]) for anomaly in ANOMALIES},
         }
 
@@ -101,7 +102,7 @@ def tabulate_staleness(run: Run) -> pd.DataFrame:
     rows = {
         (row.scenario, row.policy): {
             _LEVEL_COLUMN: levels[row.scenario, row.policy],
-            "stale reads": formatting.format_percent(row.share) if row.share else NONE_LABEL,
+            "stale reads": format_percent(row.share) if row.share else NONE_LABEL,
             "versions behind, median": format_integer(row.versions_p50),
             "versions behind, p99": format_integer(row.versions_p99),
             "ms behind, median": format_measurement(row.ms_p50),
@@ -285,7 +286,7 @@ def _build_table_by_policy(
 
 def _format_verdict(row: Any) -> str:
     if row.verdict == "seen":
-        return formatting.format_percent(row.share)
+        return format_percent(row.share)
     return NONE_LABEL if row.verdict == "absent" else UNKNOWN
 
 
@@ -296,19 +297,19 @@ def _format_verdict_with_interval(row: Any) -> str:
         return f"{UNKNOWN} (no operation could reveal this anomaly)"
     if row.verdict == "unknown":
         return f"unknown: none in {row.chances:,}, {row.more:,} more needed"
-    return f"none in {row.chances:,} (below {formatting.format_percent(row.high, math.ceil)})"
+    return f"none in {row.chances:,} (below {format_percent(row.high, math.ceil)})"
 
 
 def _format_rate(row: Any, occurrences: int, total: int) -> str:
     """Format a rate as `1.9 % (1.3 … 2.8 %)`, or as `2 in 90,000 (below 0.02 %)` if its lower limit is near zero."""
     if math.isnan(row.low):
-        return formatting.format_percent(row.share)
-    limits = formatting.format_value_interval(100 * row.low, 100 * row.high)
+        return format_percent(row.share)
+    limits = format_value_interval(100 * row.low, 100 * row.high)
     if limits.startswith("below"):
         return f"{occurrences:,} in {total:,} ({limits} %)"
     # The limits of a narrow CI have three significant digits. Give the rate the same precision.
     is_narrow = row.high - row.low <= row.high / 10
-    return f"{formatting.format_number(100 * row.share, 3 if is_narrow else 2)} % ({limits} %)"
+    return f"{format_number(100 * row.share, 3 if is_narrow else 2)} % ({limits} %)"
 
 
 def _format_with_interval(row: Any, name: str) -> str:

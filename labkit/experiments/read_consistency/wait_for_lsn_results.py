@@ -9,10 +9,10 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit._internal import paths
+from labkit._internal.number_formatting import format_number, format_percent
 from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals
-from labkit.analysis.summaries import formatting
 
 RECORDED_BLOCKS_FILE = "wait_for_lsn_blocks.csv"
 FEW_SESSIONS, MANY_SESSIONS = 2, 16
@@ -74,8 +74,6 @@ def _build_policy_bars(blocks: pd.DataFrame, measure: str) -> list[Bar]:
     for policy, name in POLICY_LABELS.items():
         middle, low, high = estimate_metric_with_ci(blocks, policy, measure)
         missed, reads = filter_rows(blocks, policy=policy)[["first_missed", "first_reads"]].sum()
-        miss_text = f"misses {formatting.format_percent(missed / reads)}" if missed else ""
-        bars.append(
-            Bar(name, middle, formatting.format_number(middle), miss_text, low, high, "red" if missed else "blue")
-        )
+        miss_text = f"misses {format_percent(missed / reads)}" if missed else ""
+        bars.append(Bar(name, middle, format_number(middle), miss_text, low, high, "red" if missed else "blue"))
     return bars

@@ -7,10 +7,10 @@ import math
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_abs_percent, format_quantity
 from labkit._internal.progress import print_to_stderr, show_step_in_notebook
 from labkit.analysis.statistics import intervals
-from labkit.analysis.summaries import formatting, paired_changes
+from labkit.analysis.summaries import paired_changes
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import ClusterError
@@ -177,7 +177,7 @@ def _yield_rounds_until_early_stop(
         if pair is None or len(widths) < len(rows) or p.rate:
             print_to_stderr(f"{elapsed}.")
         else:
-            half_width = formatting.format_abs_percent(max(widths))
+            half_width = format_abs_percent(max(widths))
             print_to_stderr(f"{elapsed}: the change has a CI of about ± {half_width} %.")
         if stop_reason:
             run.record_event(StoppingRuleReached(why=stop_reason, rounds=rounds_done))

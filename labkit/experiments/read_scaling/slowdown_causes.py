@@ -6,10 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_duration, format_quantity, format_two_significant_digits
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.statistics import intervals
-from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.explain_diagnosis import NON_CAUSES, Cause, TimingDiagnosis, diagnose_replica_slowdown
 from labkit.results.schema.answer import FollowUp
 from labkit.results.schema.events import CacheAndCpuCompared, ExplainSkipped, StatementExplained
@@ -123,7 +122,7 @@ def _find_causes_from_explain(run: Run) -> Iterator[SlowdownCause]:
             yield SlowdownCause("less CPU", True, sentence)
         if causes:
             slower = replica if explained.ratio > 1 else explained.measured.primary
-            factor = formatting.format_two_significant_digits(max(explained.ratio, 1 / explained.ratio))
+            factor = format_two_significant_digits(max(explained.ratio, 1 / explained.ratio))
             reasons = "; ".join(_CAUSE_PHRASES[cause] for cause in causes)
             sentence = f"{name} takes {factor} times as long on {slower.node}: {reasons}."
             yield SlowdownCause(causes[0], slower is replica, sentence)
@@ -135,7 +134,7 @@ def _find_cpu_causes(compared: CacheAndCpuCompared) -> Iterator[SlowdownCause]:
             return
         times, low, _ = map(float, intervals.paired_ratio(fast.crowd_ms, slow.crowd_ms))
         if low > _MIN_CPU_SLOWDOWN:
-            factor = formatting.format_two_significant_digits(times)
+            factor = format_two_significant_digits(times)
             takes = f"a statement that reads no table takes {factor} times as long as on {fast.node}"
             sentence = f"{slow.node} has less CPU: in {format_quantity(compared.sessions, 'session')} at once, {takes}."
             yield SlowdownCause("less CPU", slow is compared.replica, sentence)
@@ -170,7 +169,7 @@ def _find_round_trip_causes(run: Run) -> Iterator[SlowdownCause]:
     near, far = sorted((first.primary, first.replica), key=lambda server: server.round_trip_ms or 0.0)
     near_ms, far_ms = near.round_trip_ms or 0.0, far.round_trip_ms or 0.0
     if far_ms - near_ms > max(_MIN_ROUND_TRIP_GAP_MS, _MIN_ROUND_TRIP_GAP_SHARE * (near_ms + min(near.took_ms))):
-        far_text, near_text = formatting.format_duration(far_ms), formatting.format_duration(near_ms)
+        far_text, near_text = format_duration(far_ms), format_duration(near_ms)
         takes = f"a round trip takes {far_text}, against {near_text} to {near.node}"
         yield SlowdownCause("longer round trip", far is first.replica, f"{far.node} has a higher RTT: {takes}.")
 

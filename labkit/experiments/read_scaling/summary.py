@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS, REPLICAS
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import finite_or_none, format_duration, format_quantity, format_relative_change
 from labkit.analysis import frames
 from labkit.analysis.charts import ChangeChart, Chart
-from labkit.analysis.formatting import arm_label, format_arm_with_article
+from labkit.analysis.formatting import arm_label, format_arm_with_article, format_row_interval
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
 from labkit.experiments.read_scaling import slowdown_causes
 from labkit.results.checkers.arm_comparisons import NODES
 from labkit.results.schema import ArmComparison, InterleavedResult
@@ -173,7 +173,7 @@ def _summarize_without_comparison(run: Run) -> Answer:
         KeyFigure(
             label=f"{row.workload}, {arm_label(row.arm)}",
             measure=measure,
-            value=formatting.finite_or_none(getattr(row, metric)),
+            value=finite_or_none(getattr(row, metric)),
         )
         for metric, (measure, _) in paired_changes.METRIC_LABELS_AND_DIRECTIONS.items()
         for row in iter_rows(figures)
@@ -213,8 +213,7 @@ def _build_script_latency_notes(run: Run) -> list[str]:
     notes = []
     for arm, rows in frames.scripts(run).dropna(subset="p50_ms").groupby("arm", sort=False):
         latencies = (
-            f"{row.script} {formatting.format_duration(row.p50_ms)} (p99 {formatting.format_duration(row.p99_ms)})"
-            for row in iter_rows(rows)
+            f"{row.script} {format_duration(row.p50_ms)} (p99 {format_duration(row.p99_ms)})" for row in iter_rows(rows)
         )
         notes.append(f"Median latency with reads on {format_arm_with_article(str(arm))}: {', '.join(latencies)}.")
     return notes
@@ -256,7 +255,7 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
         name = row.label.partition(",")[0] if is_named else ""
         verb = "" if number and verbs[number] == verbs[number - 1] else verbs[number]
         label = "95 % CI" if not number else "CI"
-        size = f"({formatting.format_relative_change(row.change)}, {label} {formatting.format_row_interval(row)})"
+        size = f"({format_relative_change(row.change)}, {label} {format_row_interval(row)})"
         parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
     return f"{_describe_cpu_conditions(run)} throughput {' and '.join(parts)}."
 
@@ -281,7 +280,7 @@ def _describe_cpu_quota_result(run: Run) -> str:
     is_named = len({block.workload for block in list_result_blocks(run)}) > 1
     start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
     if not _is_large_change(row):
-        size = f"{formatting.format_relative_change(row.change)}, CI {formatting.format_row_interval(row)}"
+        size = f"{format_relative_change(row.change)}, CI {format_row_interval(row)}"
         return f"{start} {name}throughput {paired_changes.choose_verb_for_change(row)} ({size})."
     return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
 

@@ -9,11 +9,10 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import RouteFault
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_number, format_percent, format_quantity, format_relative_change
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.routing_trials import tabulate_routing_trials
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import formatting
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.checkers.fault_impact import BIN_NS, HANG_THRESHOLD_NS
@@ -160,7 +159,7 @@ def _recommend_fastest(route_costs: pd.DataFrame, condition: str, goal: str) -> 
     if better.empty:
         return RouteRecommendation(goal, ROUND_ROBIN, "no other route has a significant gain of at least 10 %")
     best = next(iter_rows(better.sort_values("relative", ascending=False)))
-    gain = formatting.format_relative_change(best.relative)
+    gain = format_relative_change(best.relative)
     return RouteRecommendation(goal, best.route, f"{gain} requests/s against {ROUND_ROBIN}")
 
 
@@ -177,12 +176,12 @@ def _recommend_lowest(
 
 
 def _format_disruption(seconds: float) -> str:
-    return f"{formatting.format_number(seconds, 2)} s with requests that failed or hung"
+    return f"{format_number(seconds, 2)} s with requests that failed or hung"
 
 
 def _format_stale_share(share: float) -> str:
-    return f"{formatting.format_percent(share)} stale reads"
+    return f"{format_percent(share)} stale reads"
 
 
 def _format_rebalance_time(seconds: float) -> str:
-    return "not by the end of the trial" if np.isinf(seconds) else f"after {formatting.format_number(seconds, 2)} s"
+    return "not by the end of the trial" if np.isinf(seconds) else f"after {format_number(seconds, 2)} s"

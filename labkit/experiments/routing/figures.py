@@ -6,7 +6,8 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement
+from labkit._internal.number_formatting import format_measurement
+from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,

@@ -7,12 +7,11 @@ from typing import Any
 
 import pandas as pd
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import UNKNOWN, format_measurement, format_percent, format_quantity
 from labkit.analysis import frames
-from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement
+from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import formatting
 from labkit.experiments.routing.failure_stats import format_failure_title, recommend_routes, summarize_failure_trials
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.experiments.service.request_breakdown import format_change_with_ci
@@ -39,7 +38,7 @@ def tabulate_results(run: Run) -> pd.DataFrame:
             "CPU of client, µs": format_measurement(row.client_us),
             "of balancer": format_measurement(row.balancer_us) if row.balancer_us else "",
             "of servers": format_measurement(row.servers_us),
-            "by the last replica": formatting.format_percent(row.unfit),
+            "by the last replica": format_percent(row.unfit),
             "fairness": format_measurement(row.fairness),
             "connections": format_measurement(row.held),
         }
@@ -70,7 +69,7 @@ def tabulate_failure_trials(run: Run) -> pd.DataFrame:
             "hanging requests": format_measurement(row.hanging),
             "seconds with either": format_measurement(row.bad_s),
             "longest, s": format_measurement(row.longest_s),
-            "at a wrong node": formatting.format_percent(row.misled),
+            "at a wrong node": format_percent(row.misled),
             "even again after, s": _format_rebalance_time(row),
         }
         for row in iter_rows(summarize_failure_trials(run))

@@ -6,11 +6,19 @@ from collections.abc import Sequence
 
 import pandas as pd
 
-from labkit._internal.number_formatting import format_names_or_count, format_quantity
+from labkit._internal.number_formatting import (
+    format_min_to_max,
+    format_names_or_count,
+    format_number,
+    format_percent,
+    format_quantity,
+    format_two_significant_digits,
+)
 from labkit.analysis.charts import Axis, ChangeChart, Chart, Plot, Series, Tone
+from labkit.analysis.formatting import format_row_interval
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
 from labkit.experiments.routing.failure_stats import (
     is_write_trial,
     sum_disrupted_seconds_per_route,
@@ -120,7 +128,7 @@ def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
     durations = [disrupted_s[row.label] for row in rows if row.label in disrupted_s]
     if not durations or ROUND_ROBIN not in disrupted_s:
         return "No failure was injected."
-    span = formatting.format_min_to_max(durations, formatting.format_two_significant_digits)
+    span = format_min_to_max(durations, format_two_significant_digits)
     baseline = _format_seconds(disrupted_s[ROUND_ROBIN])
     return f"{_describe_failure_count(run)}, reads failed or hung for {span} s instead of {baseline}."
 
@@ -148,7 +156,7 @@ def _add_disruption_remark(row: KeyFigure, disrupted_s: dict[str, float]) -> Key
 
 
 def _format_seconds(seconds: float) -> str:
-    return f"{formatting.format_number(seconds, 2)} s"
+    return f"{format_number(seconds, 2)} s"
 
 
 def _warn_of_missing_ci(rows: Sequence[KeyFigure]) -> list[Caveat]:
@@ -169,7 +177,7 @@ def _build_slow_replica_follow_up(run: Run) -> list[FollowUp]:
     if better := [row for row in rows if row.substantial_direction == "better"]:
         best = max(better, key=lambda row: row.change or 0.0)
         gain = paired_changes.assess_gain([best]).short
-        text = f"{best.label} serves {gain} than {ROUND_ROBIN} ({formatting.format_row_interval(best)} %)."
+        text = f"{best.label} serves {gain} than {ROUND_ROBIN} ({format_row_interval(best)} %)."
     return [FollowUp(question="What if one replica is slow?", answer=text, section=_STEADY_STATE_SECTION)]
 
 
@@ -189,7 +197,7 @@ def _build_stale_reads_follow_up(run: Run) -> list[FollowUp]:
     if behind.empty:
         return []
     shares = _describe_best_and_worst_routes(
-        {row.route: (row.misled, formatting.format_percent(row.misled)) for row in iter_rows(behind)}
+        {row.route: (row.misled, format_percent(row.misled)) for row in iter_rows(behind)}
     )
     text = f"The share of reads that went to a lagging replica: {shares}."
     return [FollowUp(question="How many reads are stale?", answer=text, section=_FAILURE_SECTION)]

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from matplotlib.axes import Axes
 
-from labkit.analysis.formatting import SMALL_FONT_PT, format_measurement, format_percent_one_decimal, wrap_arm_label
+from labkit._internal.number_formatting import format_measurement, format_percent_one_decimal
+from labkit.analysis.formatting import SMALL_FONT_PT, wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
 from labkit.analysis.plots.style import (

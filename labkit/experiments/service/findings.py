@@ -7,8 +7,9 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal.names import multiprocess_arm_name
+from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
-from labkit.analysis.formatting import UntruncatedTable, arm_label, build_placeholder_table, format_measurement
+from labkit.analysis.formatting import UntruncatedTable, arm_label, build_placeholder_table
 from labkit.analysis.frames import http_service, search_hit_ratio
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.report import tables

@@ -13,18 +13,19 @@ import pandas as pd
 
 from labkit._internal import names
 from labkit._internal.names import Policy
-from labkit.analysis import frames
-from labkit.analysis.formatting import (
-    TextTable,
-    build_placeholder_table,
+from labkit._internal.number_formatting import (
+    finite_or_none,
     format_interval,
     format_measurement,
+    format_number,
+    format_percent,
     format_quantity,
 )
+from labkit.analysis import frames
+from labkit.analysis.formatting import TextTable, build_placeholder_table
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.statistics.queueing import bound_added_service_time_s
-from labkit.analysis.summaries import formatting
 from labkit.experiments.service.request_breakdown import format_change_with_ci
 from labkit.results.schema.events import NodeSelectionTiming
 from labkit.results.store import Run
@@ -87,7 +88,7 @@ def estimate_max_mutex_cost_ns(run: Run) -> float | None:
     """Return the upper confidence limit of the time to pick a replica under a mutex, or None if it was not timed."""
     locked = [cost.pick_ns for cost in run.events_of(NodeSelectionTiming) if cost.policy == LOCKED_POLICY]
     return max(
-        (formatting.finite_or_none(float(intervals.median_with_interval(ns)[2])) or max(ns) for ns in locked),
+        (finite_or_none(float(intervals.median_with_interval(ns)[2])) or max(ns) for ns in locked),
         default=None,
     )
 
@@ -101,10 +102,10 @@ def build_mutex_cost_notes(run: Run) -> list[str]:
         return []
     original = read_reference_report_rates()
     explained = slowest_ns / original.implied_overhead_ns
-    verb = f"explains at most {formatting.format_percent(explained, math.ceil)} of" if explained < 1 else "may explain"
+    verb = f"explains at most {format_percent(explained, math.ceil)} of" if explained < 1 else "may explain"
     return [
         f"A mutex {verb} the original report's loss of "
-        f"{formatting.format_percent(original.throughput_loss_fraction)}: that loss would need "
-        f"{formatting.format_number(original.implied_overhead_ns / 1e3, 2)} µs per request, "
-        f"and picking a replica takes up to {formatting.format_number(slowest_ns / 1e3, 2, math.ceil)} µs."
+        f"{format_percent(original.throughput_loss_fraction)}: that loss would need "
+        f"{format_number(original.implied_overhead_ns / 1e3, 2)} µs per request, "
+        f"and picking a replica takes up to {format_number(slowest_ns / 1e3, 2, math.ceil)} µs."
     ]

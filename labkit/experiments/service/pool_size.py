@@ -8,13 +8,14 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import pool_size_arm_name
-from labkit.analysis.formatting import (
-    TextTable,
-    build_placeholder_table,
+from labkit._internal.number_formatting import (
     format_interval,
     format_measurement,
+    format_percent,
     format_quantity,
+    format_relative_change,
 )
+from labkit.analysis.formatting import TextTable, build_placeholder_table
 from labkit.analysis.frames.measured_blocks import MeasuredBlock, read_measured_blocks
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.request_stats import compute_request_stats
@@ -22,7 +23,6 @@ from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, queueing
 from labkit.analysis.statistics.curve_fitting import MISFIT_TOLERANCE
-from labkit.analysis.summaries import formatting
 from labkit.results.store import Run
 
 MIN_GAIN = 0.10
@@ -193,13 +193,13 @@ def tabulate_queueing_model_fit(run: Run) -> pd.DataFrame:
     if not pool.has_finite_intervals:
         return _build_model_fit_table("unknown: the measurements do not determine the model's three parameters")
     if pool.noise_margin > MISFIT_TOLERANCE:
-        noise = formatting.format_percent(pool.noise_margin)
+        noise = format_percent(pool.noise_margin)
         return _build_model_fit_table(f"unknown: noise alone may move a mean by {noise}")
     worst = (
-        f"{formatting.format_relative_change(pool.relative_errors[pool.worst_point])} at "
+        f"{format_relative_change(pool.relative_errors[pool.worst_point])} at "
         f"{format_quantity(round(pool.worst_point), 'connection')} in all"
     )
-    errors = {"largest error": worst, "error allowed": formatting.format_percent(pool.tolerance)}
+    errors = {"largest error": worst, "error allowed": format_percent(pool.tolerance)}
     if not pool.is_good_fit:
         return _build_model_fit_table("no", errors)
     largest_size = int(tabulate_throughput_by_round_and_size(run).columns[-1])

@@ -8,17 +8,21 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.names import service_bypass_arm_name
-from labkit.analysis.formatting import (
-    arm_label,
-    build_placeholder_table,
+from labkit._internal.number_formatting import (
+    finite_or_none,
+    format_change_interval,
     format_interval,
     format_measurement,
+    format_number,
+    format_percent,
     format_percent_one_decimal,
+    format_relative_change,
+    format_value_interval,
 )
+from labkit.analysis.formatting import arm_label, build_placeholder_table
 from labkit.analysis.frames import http_service
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare, intervals
-from labkit.analysis.summaries import formatting
 from labkit.results.store import Run
 
 PARTS_SUM_TOLERANCE = 0.02
@@ -84,18 +88,18 @@ def tabulate_latency_breakdown(run: Run) -> pd.DataFrame:
 
 
 def _format_share(row: Any) -> str:
-    share = f"{formatting.format_number(100 * row.share)} %"
+    share = f"{format_number(100 * row.share)} %"
     if np.isnan(row.low):
         return share
-    return f"{share} ({formatting.format_value_interval(100 * max(row.low, 0), 100 * row.high)} %)"
+    return f"{share} ({format_value_interval(100 * max(row.low, 0), 100 * row.high)} %)"
 
 
 def format_change_with_ci(row: Any) -> str:
     """Format the relative change between two arms with its confidence interval, such as `+2 % (−6 … +11 %)`."""
-    change = formatting.format_relative_change(formatting.finite_or_none(row.relative))
+    change = format_relative_change(finite_or_none(row.relative))
     if np.isnan(row.relative_low):
         return change
-    return f"{change} ({formatting.format_change_interval(row.relative_low, row.relative_high)} %)"
+    return f"{change} ({format_change_interval(row.relative_low, row.relative_high)} %)"
 
 
 def compute_cpu_breakdown(run: Run) -> pd.DataFrame:
@@ -128,5 +132,5 @@ def tabulate_cpu_per_request(run: Run) -> pd.DataFrame:
     if not rows:
         return build_placeholder_table("CPU per request", "not known")
     if len(idle := http_service.cpu_per_request(run)["idle_service_cores"].dropna()):
-        rows["idle services", "together"] = {"share of a core": formatting.format_percent(float(idle.mean()))}
+        rows["idle services", "together"] = {"share of a core": format_percent(float(idle.mean()))}
     return pd.DataFrame.from_dict(rows, orient="index").fillna("–")

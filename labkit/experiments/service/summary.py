@@ -5,13 +5,19 @@ from __future__ import annotations
 from typing import Any
 
 from labkit._internal.names import multiprocess_arm_name, service_bypass_arm_name
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import (
+    format_duration,
+    format_min_to_max,
+    format_percent,
+    format_quantity,
+    format_two_significant_digits,
+)
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, Segment, StackedCharts, Tone
 from labkit.analysis.formatting import arm_label, capitalize_first
 from labkit.analysis.frames import http_service
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
 from labkit.analysis.frames.row_helpers import iter_rows
-from labkit.analysis.summaries import caveats, formatting, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
 from labkit.experiments.service import mutex_cost, pool_size, request_breakdown
 from labkit.experiments.service.findings import PRIMARY, REPLICAS, filter_service_arms, format_process_count
 from labkit.results.schema.answer import Answer, Caveat, FollowUp
@@ -87,7 +93,7 @@ def build_latency_bar_chart(run: Run) -> BarChart | None:
         Bar(
             f"{workload}, {arm_label(str(arm))}",
             float(rows["ms"].sum()),
-            formatting.format_duration(rows["ms"].sum()),
+            format_duration(rows["ms"].sum()),
             parts=[_build_bar_segment(row) for row in iter_rows(rows)],
         )
         for (workload, arm), rows in parts.groupby(["workload", "arm"], sort=False)
@@ -97,7 +103,7 @@ def build_latency_bar_chart(run: Run) -> BarChart | None:
 
 def _build_bar_segment(row: Any) -> Segment:
     label, tone = _PART_STYLES[row.part]
-    return Segment(label, row.ms, f"{formatting.format_duration(row.ms)}, {formatting.format_percent(row.share)}", tone)
+    return Segment(label, row.ms, f"{format_duration(row.ms)}, {format_percent(row.share)}", tone)
 
 
 def _describe_largest_latency_part(run: Run) -> str:
@@ -107,7 +113,7 @@ def _describe_largest_latency_part(run: Run) -> str:
         return ""
     largest: Any = parts.groupby("part")["share"].mean().idxmax()
     shares = parts.loc[parts["part"] == largest, "share"]
-    span = formatting.format_min_to_max(shares.tolist(), formatting.format_percent)
+    span = format_min_to_max(shares.tolist(), format_percent)
     return f"A request spends {span.replace(' % to', ' to')} of its time {_PART_STYLES[largest][0]}."
 
 
@@ -115,8 +121,7 @@ def _warn_of_inconsistent_breakdown(run: Run) -> list[Caveat]:
     parts = request_breakdown.compute_latency_breakdown(run)
     return [
         Caveat(
-            phrase="No latency breakdown: the parts add up to "
-            f"{formatting.format_percent(row.added_up)} of the latency",
+            phrase=f"No latency breakdown: the parts add up to {format_percent(row.added_up)} of the latency",
             tag="parts unknown",
         )
         for row in iter_rows(parts[(parts["added_up"] - 1).abs() > request_breakdown.PARTS_SUM_TOLERANCE].head(1))
@@ -147,9 +152,7 @@ def _describe_direct_speedup(run: Run) -> str:
     rows = paired_changes.build_arm_comparison_rows(run, service_bypass_arm_name(REPLICAS), REPLICAS, _RATE)
     if not rows or any(row.substantial_direction != "better" for row in rows):
         return ""
-    times = formatting.format_min_to_max(
-        (1 + (row.change or 0.0) for row in rows), formatting.format_two_significant_digits
-    )
+    times = format_min_to_max((1 + (row.change or 0.0) for row in rows), format_two_significant_digits)
     return f"Without the service, the replicas serve {times} times as many requests."
 
 
@@ -163,7 +166,7 @@ def _build_pool_wait_follow_up(run: Run) -> list[FollowUp]:
     idle = 1 - float(pools["busy"].sum() / pools["size"].sum())
     if idle < _MIN_IDLE_SHARE or not (longest == "pool").all():
         return []
-    idle_share = formatting.format_percent(idle)
+    idle_share = format_percent(idle)
     text = f"{idle_share} of the connections are idle: the service is probably too busy to hand them out."
     return [FollowUp(question="Why do requests wait?", answer=text, section="Where does the time go?")]
 
@@ -181,7 +184,7 @@ def build_pool_size_follow_up(run: Run) -> FollowUp:
         rounds = format_quantity(len(per_s), "round")
         text = f"Inconclusive after {rounds}: {sizes.smallest_possible} per node may or may not be enough."
     else:
-        min_gain = formatting.format_percent(pool_size.MIN_GAIN)
+        min_gain = format_percent(pool_size.MIN_GAIN)
         text = f"{sizes.smallest_confirmed} per node: no pool size up to {largest} adds over {min_gain} throughput."
         compared = [sizes.smallest_confirmed, largest]
         paired = per_s[compared].dropna()

@@ -8,9 +8,9 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal.number_formatting import MIB
+from labkit._internal.number_formatting import MIB, UNKNOWN, format_measurement
 from labkit._internal.percentiles import percentile, percentiles
-from labkit.analysis.formatting import UNKNOWN, TextTable, format_measurement
+from labkit.analysis.formatting import TextTable
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.errors import RunDamaged, RunUnreadable
 from labkit.results.checkers import completeness

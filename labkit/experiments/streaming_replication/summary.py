@@ -9,10 +9,9 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from labkit._internal.number_formatting import MIB, format_quantity
+from labkit._internal.number_formatting import MIB, format_duration, format_number, format_quantity
 from labkit._internal.percentiles import percentile
 from labkit.analysis.charts import Axis, Bar, BarChart, Chart, Plot, Series, SideBySideCharts, Tone
-from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.caveats import warn_about_unflushed_commits
 from labkit.experiments.streaming_replication.findings import compute_visibility_delay_ms, read_required_events
 from labkit.results.schema import Event
@@ -58,7 +57,7 @@ class _ReadsAtCommitLevel:
 
     @property
     def longest_lag_text(self) -> str:
-        return formatting.format_duration(float(self.missed_ms.max()))
+        return format_duration(float(self.missed_ms.max()))
 
 
 def summarize_run(run: Run) -> Answer:
@@ -151,7 +150,7 @@ def _describe_stale_reads(level: _ReadsAtCommitLevel) -> str:
 
 def _build_commit_level_row(level: _ReadsAtCommitLevel) -> KeyFigure:
     missed = f"of {len(level.missed_ms):,} {_describe_stale_reads(level)}".strip()
-    remark = f"{missed}; a commit takes {formatting.format_duration(level.commit_ms)}"
+    remark = f"{missed}; a commit takes {format_duration(level.commit_ms)}"
     return KeyFigure(
         label=level.name, measure="reads that missed it", value=level.missed_count, better="less", remark=remark
     )
@@ -174,7 +173,7 @@ def _build_recovery_conflict_follow_up(run: Run) -> list[FollowUp]:
     return [
         FollowUp(
             question="What happens to a long read?",
-            answer=f"{read.node} cancelled the query {formatting.format_duration(1e3 * read.after_s)} "
+            answer=f"{read.node} cancelled the query {format_duration(1e3 * read.after_s)} "
             f"after the primary had deleted and vacuumed its rows (SQLSTATE {read.sqlstate}).",
             section="What happens to a long read on a replica?",
         )
@@ -186,10 +185,10 @@ def _build_lost_slot_follow_up(run: Run) -> list[FollowUp]:
     if not (steps := _read_events(run, SlotSample)):
         return []
     kept = [step.retained_bytes / MIB for step in steps if step.retained_bytes is not None]
-    text = f"The slot retained {formatting.format_number(max(kept))} MiB of WAL and" if kept else "The slot"
+    text = f"The slot retained {format_number(max(kept))} MiB of WAL and" if kept else "The slot"
     text += " was then lost." if steps[-1].wal_status == "lost" else " was not lost."
     for rebuilt in _read_events(run, ReplicaRebuilt)[:1]:
-        text += f" Rebuilding {rebuilt.node} took {formatting.format_duration(1e3 * rebuilt.seconds)}."
+        text += f" Rebuilding {rebuilt.node} took {format_duration(1e3 * rebuilt.seconds)}."
     return [
         FollowUp(question="What if a replica is down?", answer=text, section="What happens while a replica is down?")
     ]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from labkit._internal.number_formatting import format_measurement
 from labkit._internal.remedies import Remedy
-from labkit.analysis.formatting import format_measurement
 from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import BadInput, RunError
 from labkit.results.store import Run, RunStore

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pandas as pd
 
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS
+from labkit._internal.number_formatting import format_number
 from labkit.analysis import frames
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import formatting
 from labkit.analysis.summaries.paired_changes import build_arm_comparison_rows
 from labkit.course.exercises.recorded_runs.grading import (
     RecordedRunExercise,
@@ -102,8 +102,8 @@ def _build_throughput_change_worksheet(run: Run) -> RunResultsTable:
     rows = [
         [
             row.label,
-            formatting.format_number(row.before),
-            formatting.format_number(row.value),
+            format_number(row.before),
+            format_number(row.value),
             "none" if row.change is None else _format_change(row.change),
             "none" if row.low is None or row.high is None else _format_interval(row.low, row.high),
         ]
