@@ -93,7 +93,7 @@ def no_interval(n: int, unit: str = "round") -> str:
 def _describe_difference(row: Any, other: str, against: str, what: str, unit: str) -> str:
     if math.isnan(row.relative_low):
         return capitalize_first(f"{what}, {other} against {against}: {no_interval(row.n, unit)}.")
-    n = f"{format_quantity(row.n, unit)}{' a side' * (unit == 'run')}"
+    n = f"{format_quantity(row.n, unit)}{' a side' if unit == 'run' else ''}"
     limits = f"95 % interval {format_percent_interval(row.relative_low, row.relative_high)}, {n}"
     if row.relative_low <= 0 <= row.relative_high:
         return (

@@ -178,7 +178,7 @@ class _NotebookBar:
             self._update_cell_output(text, f'<span style="opacity:.65">{html.escape(text)}</span>')
 
     def _render(self) -> None:
-        substep = f" now: {html.escape(self._substep)}" * bool(self._substep)
+        substep = f" now: {html.escape(self._substep)}" if self._substep else ""
         self._update_cell_output(self._label, f"<b>{html.escape(self._label)}</b> {self._bar}{substep}")
 
     def _update_cell_output(self, plain: str, markup: str) -> None:

@@ -46,7 +46,7 @@ def _format_short_message(error: BaseException) -> str:
         if in_labkit or error.name not in _find_names_defined_by_lessons():
             return ""
         return f"`{error.name}` is not set yet. Run the cells above this one first: Run > Run All Above Selected Cell."
-    return "any results measured so far are kept; `labkit runs` lists them." * in_labkit
+    return "any results measured so far are kept; `labkit runs` lists them." if in_labkit else ""
 
 
 def read_lesson_code_cells() -> list[list[str]]:

@@ -247,7 +247,7 @@ FORMATS: dict[str, tuple[str, Callable[[Run, TextIO], None]]] = {
 def list_csv_formats(run: Run) -> list[str]:
     """Return the CSV formats that are available for this run: `trials`, `blocks`, both or neither."""
     has_blocks = run.experiment in _BLOCK_TABLES or _has_only_load_blocks(run)
-    return ["trials"] * (run.experiment in _TRIAL_TABLES) + ["blocks"] * has_blocks
+    return (["trials"] if run.experiment in _TRIAL_TABLES else []) + (["blocks"] if has_blocks else [])
 
 
 def _has_only_load_blocks(run: Run) -> bool:

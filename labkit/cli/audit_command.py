@@ -116,7 +116,7 @@ def _group_keys_into_ranges(keys: audit.Keys) -> list[tuple[int, int]]:
 def _print_key_ranges(name: str, keys: audit.Keys) -> None:
     ranges = _group_keys_into_ranges(keys)
     for first, last in ranges[:_MAX_RANGES]:
-        click.echo(f"  {name}: {first}" + f" to {last}" * (last > first))
+        click.echo(f"  {name}: {first}" + (f" to {last}" if last > first else ""))
     if rest := sum(last - first + 1 for first, last in ranges[_MAX_RANGES:]):
         click.echo(f"  {name}: {counted(rest, 'more key')}; --json lists all")
 

@@ -251,7 +251,7 @@ def doctor_command(as_json: bool) -> None:
     for check in checks:
         hint = error_text.format_remedies(check.remedies)
         rows.append({"name": check.name, "status": check.status, "found": check.found, "remedy": hint})
-        lines += [f"{check.status:<5} {check.name:<16} {check.found}", *[f"{'':<22} -> {hint}"] * bool(hint)]
+        lines += [f"{check.status:<5} {check.name:<16} {check.found}", *([f"{'':<22} -> {hint}"] if hint else [])]
     print_result(as_json, rows, *lines)
     if any(check.status == "fail" for check in checks):
         raise SystemExit(2)

@@ -131,8 +131,10 @@ def runs_command(last: int, as_json: bool) -> None:
     if listed:
         lines = _format_run_table(listed, max(TERMINAL_WIDTH, shutil.get_terminal_size().columns))
         if len(listed) > len(own_runs):
-            lines[1 + len(own_runs) : 1 + len(own_runs)] = [""] * bool(own_runs) + ["Samples that come with labkit:"]
-        list_all_hint = f"   All: labkit runs -n {len(all_runs)}" * (len(listed) < len(all_runs))
+            lines[1 + len(own_runs) : 1 + len(own_runs)] = ([""] if own_runs else []) + [
+                "Samples that come with labkit:"
+            ]
+        list_all_hint = f"   All: labkit runs -n {len(all_runs)}" if len(listed) < len(all_runs) else ""
         total = f"{len(listed)} of {format_quantity(len(all_runs), 'run')}, newest first.{list_all_hint}"
         click.echo("\n".join([*lines, "", f"{total}   One: labkit report {listed[0].name}"]))
     if not own_runs:

@@ -166,7 +166,7 @@ def _print_each_run_result(a: list[Run], b: list[Run]) -> None:
     for group_name, group in compare.pair_display_names_with_runs(a, b):
         for run in group:
             try:
-                result = run.answer.short + " (not valid)" * bool(run.answer.problems)
+                result = run.answer.short + (" (not valid)" if run.answer.problems else "")
             except LabkitError:
                 result = "no result"
             click.echo(f"{group_name}  {find_short_name(run.path)}  {result}", err=True)

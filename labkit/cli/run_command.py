@@ -142,7 +142,7 @@ def _describe_duration(experiment: Experiment, parameters: Parameters) -> str:
         return "Rendering the report of a recorded run; nothing is measured."
     if outlook := parameters.describe_expected_duration():
         return outlook
-    steps = f"Next: {'set up the servers, ' * (values.get('provider') != 'attach')}measure, write the report."
+    steps = f"Next: {'set up the servers, ' if values.get('provider') != 'attach' else ''}measure, write the report."
     if limit_s := values.get("time_limit_s"):
         return f"{steps} Measuring ends after about {limit_s:g} s, or sooner."
     default_duration = f"about {experiment.duration} on 2 cores"

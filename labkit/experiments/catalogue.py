@@ -180,7 +180,9 @@ def build_rerun_command(run: Run) -> str:
     if run.experiment in RUN_KINDS:
         return ""
     options = [f"-p {shlex.quote(f'{name}={value}')}" for name, value in find_changed_parameters(run).items()]
-    return " ".join(["labkit run", run.experiment, *options, *[f"--label {shlex.quote(run.label)}"] * bool(run.label)])
+    return " ".join(
+        ["labkit run", run.experiment, *options, *([f"--label {shlex.quote(run.label)}"] if run.label else [])]
+    )
 
 
 def build_report_notebook(run: Run) -> dict[str, Any]:

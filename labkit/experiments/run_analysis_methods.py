@@ -146,7 +146,7 @@ def _compute_figures_or_block_medians(run: Run, figures_of: Callable[[Run], pd.D
         raise
     except RunUnreadable as error:
         warnings.warn(f"{error.reason}; only the figures in its run.json are known", stacklevel=2)
-        keys = ["workload", "arm", *["vus"] * (figures_of is tabulate_sweep_steps)]
+        keys = ["workload", "arm", *(["vus"] if figures_of is tabulate_sweep_steps else [])]
         blocks = block_timeline.tabulate_block_times(run)
         frame = blocks.groupby(keys, sort=False)[block_timeline.METRIC_COLUMNS].median().reset_index()
     return pd.DataFrame(columns=_HEADLINE_COLUMNS) if frame.empty else frame

@@ -50,7 +50,10 @@ def expect(
     # Without `against`, a label selects only its newest run, as in `labkit report`. Averaging it with older runs of the
     # same label could hide a regression.
     runs = [open_exact_run(run)] if isinstance(run, str) and not baseline_runs else resolve_runs(run, open_exact_run)
-    problems += ["specify a threshold, such as 'p99 < 50 ms'"] * (not thresholds) + ["specify a run"] * (not runs)
+    if not thresholds:
+        problems.append("specify a threshold, such as 'p99 < 50 ms'")
+    if not runs:
+        problems.append("specify a run")
     if runs:
         problems += find_threshold_problems_in_runs(parsed, runs, baseline_runs)
     if problems:

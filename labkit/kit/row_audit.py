@@ -58,7 +58,7 @@ class RowAudit:
     def __str__(self) -> str:
         unknown = f"; the outcome of {self.unknown:,} was unknown, and {self.recovered:,} of these are present"
         rows = format_quantity(self.acknowledged, "acknowledged row")
-        return f"{self.node} lacks {self.lost:,} of {rows}{unknown * bool(self.unknown)}."
+        return f"{self.node} lacks {self.lost:,} of {rows}{unknown if self.unknown else ''}."
 
 
 def audit(run: RunReference, on: Node | Cluster) -> RowAudit:

@@ -359,7 +359,7 @@ def _walk_plan(node: _PlanNode, depth: int = 0) -> Iterator[tuple[int, _PlanNode
 
 
 def _format_plan_node(node: _PlanNode) -> str:
-    words = ["Parallel"] * node.get("Parallel Aware", False)
+    words = ["Parallel"] if node.get("Parallel Aware", False) else []
     words += [node["Strategy"]] if node.get("Strategy", "Plain") != "Plain" else []
     words.append(node["Node Type"])
     words += [f"{word} {node[key]}" for word, key in (("using", "Index Name"), ("on", "Relation Name")) if key in node]

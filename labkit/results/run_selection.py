@@ -56,7 +56,7 @@ def open_exact_run(name: RunReference, experiment: str | None = None) -> Run:
     if isinstance(name, Run):
         return name
     is_latest = str(name).rpartition("/")[2] == layout.LATEST
-    for root in (paths.runs_folder(), *[paths.sample_runs_folder()] * (not is_latest)):
+    for root in (paths.runs_folder(), *([paths.sample_runs_folder()] if not is_latest else [])):
         if (path := run_names.find_run_directory(root, name, experiment, parts=False)) is not None:
             return read_run(path)
     advice = (

@@ -26,7 +26,7 @@ def format_loss(loss: PotentialLoss, noun: str) -> str:
         return f"{f'{loss.rows:,} to' if loss.rows else 'up to'} {format_count(loss.at_most, noun)} lost"
     if not loss.rows:
         return "no loss known" if loss.at_least else "nothing lost"
-    return f"{'at least ' * loss.at_least}{format_count(loss.rows, noun)} lost"
+    return f"{'at least ' if loss.at_least else ''}{format_count(loss.rows, noun)} lost"
 
 
 def describe_promotion_loss(server: ServerView, noun: str) -> RichText:
@@ -46,7 +46,7 @@ def describe_role_and_state(server: ServerView, frame: Frame) -> str:
     role = "primary" if server.role == "primary" else "replica"
     if server.state in ("dead", "starting"):
         return server.state
-    faults = ["frozen"] * (server.state == "frozen") + ["partitioned"] * server.cut_off
+    faults = (["frozen"] if server.state == "frozen" else []) + (["partitioned"] if server.cut_off else [])
     if faults:
         return ", ".join([role, *faults])
     primaries = [node.name for node in frame.servers if node.role == "primary" and node.state == "up"]

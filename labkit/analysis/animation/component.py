@@ -83,7 +83,7 @@ def render_replay_html(clips: Sequence[ReplayClip], *, with_script: bool = True)
         raise ValueError("a replay needs at least one clip, and each clip at least one frame")
     return (
         f"<div data-labkit-replay><p>The replay needs JavaScript.</p>{''.join(map(_render_json_script, clips))}</div>"
-        + f"<script>{build_animation_script()}</script>" * with_script
+        + (f"<script>{build_animation_script()}</script>" if with_script else "")
     )
 
 

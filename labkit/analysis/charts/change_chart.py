@@ -48,9 +48,9 @@ class ChangeChart(Chart):
             parts.append(tag("div.measure", get_metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
             parts += [_render_row(row, scale) for row in rows]
         has_intervals = any(row.low is not None for row in self.rows)
-        legend_entries = [("95 % confidence interval: grey if it includes “same”", "range")] * has_intervals
+        legend_entries = [("95 % confidence interval: grey if it includes “same”", "range")] if has_intervals else []
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
-        legend_entries += [(f"one {' or '.join(units)}", "round")] * bool(units)
+        legend_entries += [(f"one {' or '.join(units)}", "round")] if units else []
         notes = [tag("small", note) for note in explain_separate_turns(self.rows)]
         return tag("figure.changes", parts, render_legend(legend_entries), notes)
 

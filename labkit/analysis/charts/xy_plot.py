@@ -190,7 +190,9 @@ def _render_annotation(mark: Annotation, x: Scale, y: Scale) -> Markup:
         )
     left = x.to_axis_fraction(mark.x)
     if mark.until is None:
-        return tag(f"span.mark.moment.{mark.tone}.{'late' * (left > 0.7)}", label, style=format_css_position(left=left))
+        return tag(
+            f"span.mark.moment.{mark.tone}.{'late' if left > 0.7 else ''}", label, style=format_css_position(left=left)
+        )
     position = format_css_position(left=left, width=x.to_axis_fraction(mark.until) - left)
     return tag(f"span.mark.span.{mark.tone}", label, style=position)
 
@@ -236,4 +238,4 @@ def _render_labels(labels: Iterable[tuple[float, float, str]]) -> Iterator[Marku
             position = format_css_position(left=label.x, bottom=label.y, height=height - label.y)
             yield tag("span", style=f"{position};{_LEADER_STYLE}")
         position = format_css_position(left=label.x, bottom=height)
-        yield tag(f"span.label.{'late' * label.extends_left}", label.text, style=position)
+        yield tag(f"span.label.{'late' if label.extends_left else ''}", label.text, style=position)

@@ -63,7 +63,7 @@ def _narrate_before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichTex
     sync_replicas = record.replication.guaranteed_replicas if record.replication else None
     if held_back := [node for node, since_ns in record.held_back_ns.items() if since_ns <= at_ns]:
         headline: RichText = (
-            bold_span(f"{join_with_and(held_back)} receive{'s' * (len(held_back) == 1)} no more WAL."),
+            bold_span(f"{join_with_and(held_back)} receive{'s' if len(held_back) == 1 else ''} no more WAL."),
         )
         if sync_replicas and sync_replicas > len(replicas) - len(held_back):
             return headline, ("Commits wait for these replicas, so no more rows are acknowledged.",)
@@ -73,7 +73,9 @@ def _narrate_before_fault(views: ServerViewBuilder, at_ns: int) -> tuple[RichTex
     if sync_replicas:
         required_replicas = "one replica" if sync_replicas == 1 else f"{sync_replicas} replicas"
         return headline, (f"A row is acknowledged once it is also on {required_replicas} ({record.replication}).",)
-    return headline, ("Commits do not wait for a replica. " * (sync_replicas == 0) + f"What if {record.old} dies now?",)
+    return headline, (
+        ("Commits do not wait for a replica. " if sync_replicas == 0 else "") + f"What if {record.old} dies now?",
+    )
 
 
 def _failure_time_ns(record: FailoverRecord) -> int:
@@ -154,7 +156,7 @@ def explain_row_count_precision(views: ServerViewBuilder) -> str:
         note += "the number of rows later found missing on that replica."
     else:
         note = "This run did not record WAL positions, so the rows missing on each replica are not known."
-    note += " Commits were synchronous, so the most advanced replica has every row." * views.losses.trusts_sync
+    note += " Commits were synchronous, so the most advanced replica has every row." if views.losses.trusts_sync else ""
     if record.estimated:
         note += " The run stores counts, not individual rows, so rates are averages."
     elif record.lost is not None and record.samples:

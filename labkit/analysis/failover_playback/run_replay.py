@@ -139,7 +139,7 @@ def _compute_writer_stats(
         if at_ns - rows.done_ns[row_count - 1] <= max(2 * _STEP_NS, 20 * mean_gap_ns):
             per_s += (row_count - rows.count_until(since_ns)) / (at_ns - since_ns) * NS_PER_SECOND
             targets.append(server.name)
-    targets = targets or [views.losses.tenure_at(at_ns).node] * (at_ns <= record.to_ns)
+    targets = targets or ([views.losses.tenure_at(at_ns).node] if at_ns <= record.to_ns else [])
     return WriterStats(views.losses.acknowledged_count(at_ns), round(per_s), tuple(targets))
 
 

@@ -115,7 +115,7 @@ def list_trial_validity_problems(trials: pd.DataFrame) -> list[str]:
         messages.append(f"{format_quantity(wrong, 'row is', 'rows are')} present but should not be")
     if len(unjudged := trials[trials["verdict"] == "unknown"]):
         reasons = list(dict.fromkeys(unjudged.get("reason", ())))
-        omitted = [f"{len(reasons) - _MAX_REASONS_SHOWN} more"] * (len(reasons) > _MAX_REASONS_SHOWN)
+        omitted = [f"{len(reasons) - _MAX_REASONS_SHOWN} more"] if len(reasons) > _MAX_REASONS_SHOWN else []
         explanation = f": {'; '.join([*reasons[:_MAX_REASONS_SHOWN], *omitted])}" if reasons else ""
         messages.append(f"{format_quantity(len(unjudged), 'trial has', 'trials have')} no verdict{explanation}")
     return messages

@@ -37,7 +37,7 @@ _LINE_STYLES = {"line": "-", "dashed": "--", "dotted": ":", "line and dots": "-"
 def render_image(charts: Sequence[Drawable], title: str = "") -> CellOutput:
     """Draw charts next to each other, and return the image as a notebook's output."""
     width_in = max(_WIDTH_IN, _COLUMN_IN * len(charts))
-    height_in = max(map(_estimate_height_inches, charts)) + 0.4 * bool(title)
+    height_in = max(map(_estimate_height_inches, charts)) + (0.4 if title else 0)
     buffer = io.BytesIO()
     # Do not parse dollar signs in users' labels as mathtext.
     with style_context(), mpl.rc_context({"text.parse_math": False, "legend.fontsize": _SMALL_PT}):

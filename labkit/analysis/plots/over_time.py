@@ -148,7 +148,9 @@ def _select_columns(
 
 
 def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axes: Any) -> None:
-    problems = ["metrics: the list is empty"] * (not names) + ["runs: no run was given"] * (not columns)
+    problems = (["metrics: the list is empty"] if not names else []) + (
+        ["runs: no run was given"] if not columns else []
+    )
     for name in (name for name in names if name not in _METRICS):
         suggestions = difflib.get_close_matches(str(name).lower(), _METRICS, n=1)
         hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"there are: {', '.join(_METRICS)}"

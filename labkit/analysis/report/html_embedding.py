@@ -61,7 +61,8 @@ def _mark_sentence_cell(cell: re.Match[str]) -> str:
     text = _plain_text(cell[1])
     if not _is_sentence(text):
         return cell[0]
-    return f'<td class="sentence{" path" * (_longest_word_length(text) > _MAX_WORD_CHARS)}">{cell[1]}</td>'
+    classes = "sentence path" if _longest_word_length(text) > _MAX_WORD_CHARS else "sentence"
+    return f'<td class="{classes}">{cell[1]}</td>'
 
 
 def _is_sentence(text: str) -> bool:

@@ -66,9 +66,9 @@ def render_page(notebook: Document, front: ReportFrontMatter) -> str:
     with_ids = list(zip([*results, *method], _assign_section_ids([*results, *method]), strict=True))
     anchors = {section.heading: name for section, name in with_ids}
     collapsed = [_render_collapsed_section(section, name) for section, name in with_ids]
-    links = [("Replay", "replay")] * bool(front.replay) + [("Over time", "over-time")] * bool(front.over_time)
+    links = ([("Replay", "replay")] if front.replay else []) + ([("Over time", "over-time")] if front.over_time else [])
     links += [(section.heading, anchors[section.heading]) for section in results]
-    links += [("Method", "method")] * bool(method)
+    links += [("Method", "method")] if method else []
     navigation = tag("nav", [tag("a", label, href=f"#{name}") for label, name in links])
     title = front.answer.question if front.answer else title or "labkit"
     main = tag(

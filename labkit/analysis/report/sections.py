@@ -137,7 +137,7 @@ def _render_html(fragment: str) -> Markup:
     # Remove the indentation and the style sheet that pandas puts into a table's HTML.
     table = re.sub(r"(?s)<style scoped>.*?</style>", "", html_embedding.mark_sentence_cells(fragment))
     table = re.sub(r">\n\s*<", "><", table)
-    classes = f"{'beyond-phone' * (min_width > _PHONE_PX)}.{'beyond-page' * (min_width > _PAGE_PX)}"
+    classes = f"{'beyond-phone' if min_width > _PHONE_PX else ''}.{'beyond-page' if min_width > _PAGE_PX else ''}"
     return tag(f"div.scrolls.{classes}", Markup(table), tabindex=0)
 
 

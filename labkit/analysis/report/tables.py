@@ -381,7 +381,7 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "host": host
         and f"{format_quantity(host.cores, 'core')} ({host.cpu}), {format_gib(host.memory_bytes)}, {host.os}",
         "PostgreSQL": record.postgresql and record.postgresql.version,
-        "labkit": f"{version}, commit {git.commit[:10]}{' + changes' * git.dirty}" if git else version,
+        "labkit": f"{version}, commit {git.commit[:10]}{' + changes' if git.dirty else ''}" if git else version,
         "servers": f"{servers}, {record.provider}",
         "checksums": _describe_checksums(run),
         "sampling cost": record.sampler and f"{format_measurement(100 * record.sampler.cost_fraction)} % of a core",

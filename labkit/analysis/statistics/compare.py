@@ -100,7 +100,7 @@ def list_server_differences(a: Sequence[Run], b: Sequence[Run]) -> list[ServerDi
         result += compare_values(f"text of {name}", [record.scripts[name].rpartition(":")[2][:6] for record in records])
     if not nodes:
         versions = [record.postgresql.version.partition(" ")[0] for record in records if record.postgresql]
-        return result + compare_values(VERSION, versions) * (len(versions) == len(records))
+        return result + (compare_values(VERSION, versions) if len(versions) == len(records) else [])
     tls = list(compare_nodes("TLS", lambda item: "on" if item.tls else "off"))
     result += [*compare_nodes(VERSION, lambda item: item.version), *tls]
     indexes = [_get_recorded_indexes(run) for run in (*a, *b)]

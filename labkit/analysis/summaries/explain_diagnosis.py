@@ -223,7 +223,7 @@ def _diagnose_timing_difference(primary: StatementTimings, replica: StatementTim
     # most the number of checked rows × the control query's time per row.
     if slow is primary or extra_ms > primary.all_visible_rows * _estimate_typical_ms(replica.control_ms) / CONTROL_ROWS:
         why = "" if slow is primary else ", and no sequential scan reads enough all-visible pages to explain it"
-        hint = " The primary may be busier." if slow is primary else _VACUUM_HINT * (pages > 0)
+        hint = " The primary may be busier." if slow is primary else (_VACUUM_HINT if pages > 0 else "")
         reason = f"The rest is unexplained: {same}{why}." if evidence else f"Cause unknown: {same}{why}.{hint}"
         return evidence | {"cannot tell": reason}
     per_row_ns = format_two_significant_digits(1e6 * extra_ms / primary.all_visible_rows)

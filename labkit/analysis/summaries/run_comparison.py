@@ -116,7 +116,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         doubts=(
             *caveats.warn_about_disabled_fsync(*a, *b),
             *errors,
-            *[client_bound_throughput.DIFFERENT_LOADS_WARNING] * bool(offered.different_rates),
+            *([client_bound_throughput.DIFFERENT_LOADS_WARNING] if offered.different_rates else []),
             *_warn_about_confounders(a, b),
             *cpu_warnings,
         ),

@@ -34,7 +34,7 @@ def fit_to_width(table: pd.DataFrame, width: int = TERMINAL_WIDTH) -> str:
         _make_column(str(head), [*map(str, cells)], available_width - len(_GAP)) for head, cells in table.items()
     ]
     return "\n\n".join(
-        _format_block(index_columns, block, str(table.columns.name or "") * (not index))
+        _format_block(index_columns, block, str(table.columns.name or "") if not index else "")
         for index, block in enumerate(_split_into_blocks(columns, available_width))
     )
 
@@ -82,7 +82,7 @@ def _are_headers_related(head: str, before: str) -> bool:
 def _format_block(index_columns: Sequence[_TextColumn], block: Sequence[_TextColumn], title: str) -> str:
     """Format one sub-table without its empty rows. Repeated index labels are omitted, as pandas does."""
     columns = [*index_columns, *block]
-    lines = [title] * bool(title) + _format_row(columns, [column.head for column in columns], head=True)
+    lines = ([title] if title else []) + _format_row(columns, [column.head for column in columns], head=True)
     previous_labels: list[str] = []
     for cells in zip(*(column.cells for column in columns), strict=True):
         labels, values = list(cells[: len(index_columns)]), cells[len(index_columns) :]

@@ -199,7 +199,7 @@ def _measure_trials(threshold: Threshold, runs: RunGroup, against: RunGroup) -> 
         if threshold.of != "change":
             estimate = measurements.estimate_trial_metric(threshold, trials)
             is_worst = threshold.is_count_or_maximum and threshold.metric != "losing" and len(trials) > 1
-            yield title, estimate, "the worst of " * is_worst + format_quantity(len(trials), "trial")
+            yield title, estimate, ("the worst of " if is_worst else "") + format_quantity(len(trials), "trial")
         elif target in baseline_of:
             baseline_trials = [trial for run in baselines[baseline_of[target]] for trial in run]
             before, after = map(measurements.outage_durations_ms, (baseline_trials, trials))

@@ -138,7 +138,7 @@ def _parse_limit(metric: Metric, number: float, unit: str, *, in_ms: bool) -> tu
         return number / 100, "share" if number else "value"  # `errors = 0 %` means the same as `errors = 0`
     if metric in ("errors", "lost", "losing"):
         if unit not in ("", {"errors": "requests", "lost": "rows", "losing": "trials"}[metric]) or number % 1:
-            raise BadInput("specify a whole number" + (", or a share in %" * (metric != "lost")))
+            raise BadInput("specify a whole number" + (", or a share in %" if metric != "lost" else ""))
         return number, "value"
     if metric == "requests/s":
         if unit not in ("", "/s", "k"):
@@ -159,7 +159,9 @@ def _check_comparison(threshold: Threshold) -> Threshold:
             raise BadInput("= applies only to counts; use < or >")
         return Threshold(**vars(threshold) | {"comparison": "="})
     if threshold.comparison == "<" and threshold.of != "change" and not threshold.limit:
-        raise BadInput("no metric can be below 0" + "; to require none, write = 0" * threshold.is_count_or_maximum)
+        raise BadInput(
+            "no metric can be below 0" + ("; to require none, write = 0" if threshold.is_count_or_maximum else "")
+        )
     if threshold.comparison.startswith(">") and threshold.metric in ("lost", "outage") and threshold.of == "value":
         raise BadInput(f"{threshold.metric} is the maximum over all trials, so only an upper limit applies; use <")
     return threshold

@@ -53,7 +53,7 @@ class ThresholdResult:
         of, metric = self.threshold.of, self.threshold.metric
         if of != "value":
             plain = 0.0 if abs(number) < 1e-7 else 100 * number
-            return "+" * (of == "change" and plain > 0) + format_number(plain, 3, rounding), " %"
+            return ("+" if of == "change" and plain > 0 else "") + format_number(plain, 3, rounding), " %"
         if metric in ("errors", "lost", "losing"):
             return f"{number:,.0f}", ""
         if metric != "requests/s" and self.value >= 1000:
@@ -136,7 +136,7 @@ class ThresholdReport:
         verdict_width = max(len(row.verdict) for row in self.rows)
         lines, previous_threshold = [f"Thresholds. {self.heading}"], None
         for row in self.rows:
-            lines += [f"  {row.threshold.text}"] * (row.threshold is not previous_threshold)
+            lines += [f"  {row.threshold.text}"] if row.threshold is not previous_threshold else []
             cells = f"{row.verdict:{verdict_width}}  {row.subject:{subject_width}}  {row.formatted_value:{value_width}}"
             lines.append(f"    {cells}  {row.remark}".rstrip())
             previous_threshold = row.threshold

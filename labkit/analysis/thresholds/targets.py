@@ -35,7 +35,7 @@ class ThresholdTarget:
 
     def is_selected_by(self, threshold: Threshold) -> bool:
         """Return whether this target has every name in the threshold's prefix, as in `replicas: p99 < 5 ms`."""
-        aliases = [*self.names, *map(arm_label, self.names), *["primary"] * (PRIMARY_ONLY in self.names)]
+        aliases = [*self.names, *map(arm_label, self.names), *(["primary"] if PRIMARY_ONLY in self.names else [])]
         return {part.strip() for name in aliases for part in name.casefold().split(",")} >= set(threshold.names)
 
     def format_short_title(self, all_targets: Sequence[ThresholdTarget]) -> str:
@@ -95,6 +95,6 @@ def _explain_mismatch(threshold: Threshold, experiment: str, targets: Sequence[T
         return f"{experiment} has no such metric; it has {metrics}"
     if targets is not None and not any(target.is_selected_by(threshold) for target in targets):
         names = [*dict.fromkeys(arm_label(name) for target in targets for name in target.names)]
-        available = ", ".join(names[:_MAX_NAMES_SHOWN]) + " and more" * (len(names) > _MAX_NAMES_SHOWN)
+        available = ", ".join(names[:_MAX_NAMES_SHOWN]) + (" and more" if len(names) > _MAX_NAMES_SHOWN else "")
         return f"no measurement is named {' and '.join(threshold.names)}; there are: {available}"
     return ""

@@ -25,8 +25,8 @@ class PoolSaturationDemo(PoolDemo):
 
     def current_view(self) -> DemoView:
         users, connections, step = self.load, self.connections, self.measure_current_load()
-        buttons = [self.build_change_load_button("Double the users", load=2 * users)] * (users < _MAX_USERS)
-        buttons += [self.build_change_load_button("Halve the users", load=users // 2)] * (users > 1)
+        buttons = [self.build_change_load_button("Double the users", load=2 * users)] if users < _MAX_USERS else []
+        buttons += [self.build_change_load_button("Halve the users", load=users // 2)] if users > 1 else []
         if connections < _MAX_CONNECTIONS:
             buttons.append(self.build_change_load_button("Double the pool", connections=2 * connections))
         setup = f"{self.format_load(users)} on {connections} connections"

@@ -26,10 +26,11 @@ class RisingRateDemo(PoolDemo):
 
     def current_view(self) -> DemoView:
         rate, step = self.load, self.measure_current_load()
-        buttons = [self.build_change_load_button(f"{_RATE_STEP} more a second", load=rate + _RATE_STEP)] * (
-            rate < _MAX_RATE
-        )
-        buttons += [self.build_change_load_button(f"{_RATE_STEP} fewer", load=rate - _RATE_STEP)] * (rate > _RATE_STEP)
+        buttons = []
+        if rate < _MAX_RATE:
+            buttons.append(self.build_change_load_button(f"{_RATE_STEP} more a second", load=rate + _RATE_STEP))
+        if rate > _RATE_STEP:
+            buttons.append(self.build_change_load_button(f"{_RATE_STEP} fewer", load=rate - _RATE_STEP))
         if step is None:
             return DemoView(f"{rate} requests a second: counting responses …", "", self.build_latency_chart(), buttons)
         status = f"{rate} requests a second: each takes {format_duration(step.latency_ms)}."

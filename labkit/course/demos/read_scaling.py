@@ -93,4 +93,4 @@ class ExplainComparisonDemo(Demo):
                 "An index-only scan checks the table's visibility map instead of its rows, and a replica trusts "
                 "that map. Now change the query: replace count(*) with sum(total), or try your own."
             )
-        return explanation.because + " Press EXPLAIN again." * (not explanation.is_ratio_known)
+        return explanation.because + (" Press EXPLAIN again." if not explanation.is_ratio_known else "")

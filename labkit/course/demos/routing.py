@@ -88,7 +88,9 @@ class ReplicaFailureDemo(Demo):
             failed = ", ".join(f"{route} {reads:,}" for route, reads in self.count_failed_reads().items())
             status = f"pg3 is {'dead' if state == 'killed' else 'frozen'}. Failed reads: {failed}."
             label = "Start pg3 again" if state == "killed" else "Resume pg3"
-            libpq_note = " libpq has no connection to pg3 any more, so it is unaffected." * self._libpq_unaffected
+            libpq_note = (
+                " libpq has no connection to pg3 any more, so it is unaffected." if self._libpq_unaffected else ""
+            )
             restore = DemoButton(label, lambda: self._set_replica_state("back"), "waiting for pg3")
             return DemoView(status, _HINTS[state] + libpq_note, chart, [restore])
         buttons = [

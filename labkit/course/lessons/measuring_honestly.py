@@ -24,9 +24,9 @@ def _answer_reported_p99(run: Run, arm: str) -> MeasuredAnswer:
     text = f"The server stalled for {format_duration(stall_ms)}, and {slow:,} of {total:,} requests were slow"
     text += f": {format_percent(slow / total)}."
     if slow < total / 100:
-        text += " A user who waits sends nothing." * (arm == CLOSED_LOOP)
+        text += " A user who waits sends nothing." if arm == CLOSED_LOOP else ""
         return MeasuredAnswer(load["p99_ms"], f"{text} The p99 ignores the slowest 1 %, and with them the stall.")
-    text += " Requests kept coming, and each had to wait for the stall's end." * (arm == OPEN_LOOP)
+    text += " Requests kept coming, and each had to wait for the stall's end." if arm == OPEN_LOOP else ""
     return MeasuredAnswer(load["p99_ms"], f"{text} At least 1 % were slow, so the p99 shows the stall.")
 
 

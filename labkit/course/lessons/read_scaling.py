@@ -61,7 +61,7 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
         f" {format_quantity(users, 'user')} share {format_quantity(connections, 'connection')}, "
         "and each connection carries one read at a time."
     )
-    return MeasuredAnswer(_WORKING if share < 0.5 else _WAITING, spent + sharing * (users > connections))
+    return MeasuredAnswer(_WORKING if share < 0.5 else _WAITING, spent + (sharing if users > connections else ""))
 
 
 def _answer_idle_cpu_share(run: Run) -> MeasuredAnswer:

@@ -29,7 +29,9 @@ def _answer_largest_latency_part(run: Run) -> MeasuredAnswer:
     text = ", ".join(f"{format_duration(ms)} {where}" for where, ms in durations_ms.items())
     longest = max(durations_ms, key=durations_ms.__getitem__)
     caveat = " The database may still be the cause: slow queries keep the pool's connections busy."
-    return MeasuredAnswer(longest, f"With the primary alone a request spent {text}.{caveat * (longest == _POOL)}")
+    return MeasuredAnswer(
+        longest, f"With the primary alone a request spent {text}.{caveat if longest == _POOL else ''}"
+    )
 
 
 def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
@@ -40,9 +42,8 @@ def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
     text = f"The primary alone served {before} requests a second, the replicas {after}"
     if row.substantial_direction == "nothing":
         text += ": about the same" if row.is_about_the_same else ": inconclusive"
-    caveat = " Every request still passes through the same single service process." * (
-        row.substantial_direction != "better"
-    )
+    is_better = row.substantial_direction == "better"
+    caveat = "" if is_better else " Every request still passes through the same single service process."
     return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {format_row_interval(row)} %).{caveat}")
 
 

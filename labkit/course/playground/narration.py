@@ -120,7 +120,7 @@ def suggest_making_server_reachable(server: ServerState, reason: str) -> Suggest
     if server.state == "starting":
         return SuggestedStep((f"{server.name} is starting and replaying its WAL.",))
     verb = {"dead": "start", "frozen": "thaw", "up": "reconnect"}[server.state]
-    instruction = bold_span(f"{verb.capitalize()} {server.name}{' again' * (verb == 'start')}.")
+    instruction = bold_span(f"{verb.capitalize()} {server.name}{' again' if verb == 'start' else ''}.")
     return SuggestedStep((reason, instruction), (verb, server.name))
 
 
@@ -139,7 +139,7 @@ def _suggest_step_to_restore_primary(state: ClusterState) -> SuggestedStep:
         else:
             undo = "Thaw it" if old.state == "frozen" else "Reconnect it"
             hint = (
-                f"{undo}, or " * bool(old.unreachable_reason),
+                f"{undo}, or " if old.unreachable_reason else "",
                 bold_span(f"{'let' if old.unreachable_reason else 'Let'} a replica take over."),
             )
         return SuggestedStep(hint, ("promote", best.name))

@@ -283,7 +283,9 @@ class QuestTracker:
             return step
         if not state.is_healthy:
             return narration.suggest_repair_step(state)
-        return SuggestedStep(("Every quest is done. " * bool(self._names) + "Try any button, or drag the time bar.",))
+        return SuggestedStep(
+            (("Every quest is done. " if self._names else "") + "Try any button, or drag the time bar.",)
+        )
 
     @property
     def are_all_orders_replicated(self) -> bool:

@@ -80,7 +80,7 @@ class GuessResult:
             return f"The answer: {actual}."
         if self.question.choices:
             return f"{guessed}{'Right.' if guess == self.answer.value else f'The answer is {actual}.'}"
-        return f"{guessed}The result was {actual}.{' Close!' * self.is_good_guess}"
+        return f"{guessed}The result was {actual}.{' Close!' if self.is_good_guess else ''}"
 
     @property
     def is_good_guess(self) -> bool:

@@ -344,7 +344,7 @@ def _describe_short_or_full_version(
     lines = [name for name in values if name in given.in_cell - given.injected and given.values[name] != values[name]]
     version = "short" if quick_preset.parse_quick_switch(is_short) else "full"
     listed = ", ".join(f"{name} = {values[name]!r}" for name in lines)
-    return f"This is the {version} version{f', with {listed}' * bool(listed)}."
+    return f"This is the {version} version{f', with {listed}' if listed else ''}."
 
 
 @dataclass(frozen=True)
@@ -405,8 +405,8 @@ class RunDisplay:
         """Explain why the run is inconclusive, and how to get a clearer result."""
         answer = self.run.answer
         sentences = [sample.reason, *(f"{doubt.phrase}." for doubt in answer.doubts if doubt.tag in _NOISE_TAGS)]
-        sentences += ["Close other programs and run it again."] * bool(had_cpu_interference(self.run))
-        sentences += ["Set `quick = False` for a longer run."] * (sample.is_short and not answer.problems)
+        sentences += ["Close other programs and run it again."] if had_cpu_interference(self.run) else []
+        sentences += ["Set `quick = False` for a longer run."] if sample.is_short and not answer.problems else []
         heading = tag("strong", "Your run is inconclusive.") + " A recorded run is shown after it."
         return build_html_output(heading, render_inline_code(" ".join(sentences)))
 

@@ -29,7 +29,7 @@ def draw_throughput_ratios(frame: pd.DataFrame, ax: Axes) -> Axes:
             ax.errorbar(position, row.ratio, [[row.ratio - row.low], [row.high - row.ratio]], color=BLACK, capsize=5)
             top = max(top, row.high)
         has_ratio = not np.isnan(row.ratio)
-        label = f"{format_measurement(row.ratio)} ×\n" * has_ratio + format_measurement(row.requests_per_s)
+        label = (f"{format_measurement(row.ratio)} ×\n" if has_ratio else "") + format_measurement(row.requests_per_s)
         # Keep the label above the horizontal line that marks the primary alone (ratio 1).
         label_position = (position, max(top, 1.0) if has_ratio else 0.0)
         ax.annotate(

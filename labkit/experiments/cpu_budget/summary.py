@@ -125,7 +125,7 @@ def _list_budget_comparisons(run: Run) -> list[_BudgetComparison]:
 
 
 def _build_labelled_row(case: _BudgetComparison, has_several_workloads: bool) -> KeyFigure:
-    label = ", ".join([case.workload] * has_several_workloads + [case.budget, arm_label(case.arm)])
+    label = ", ".join(([case.workload] if has_several_workloads else []) + [case.budget, arm_label(case.arm)])
     return case.row.model_copy(update={"label": label})
 
 

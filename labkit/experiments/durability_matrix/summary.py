@@ -93,8 +93,8 @@ def _describe_losses(subset: pd.DataFrame) -> str:
         return f"lost rows in {losing:,} of {format_quantity(judged, 'failover')}"
     if not judged:
         return "could not be checked"
-    rest = f"; {unknown:,} more could not be checked" * bool(unknown)
-    return f"survived {'all ' * (judged > 2 and not unknown)}{format_quantity(judged, 'failover')}{rest}"
+    rest = f"; {unknown:,} more could not be checked" if unknown else ""
+    return f"survived {'all ' if judged > 2 and not unknown else ''}{format_quantity(judged, 'failover')}{rest}"
 
 
 def _describe_losses_briefly(subset: pd.DataFrame) -> str:

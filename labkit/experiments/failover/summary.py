@@ -51,7 +51,7 @@ def summarize_run(run: Run) -> Answer:
         question=QUESTION,
         says=loss_sentence,
         adds=f"Writes stopped for {outage}." if has_outage else no_outage,
-        short=f"{setting}: {loss_phrase}" + f", {outage} without writes" * has_outage,
+        short=f"{setting}: {loss_phrase}" + (f", {outage} without writes" if has_outage else ""),
         setup=f"{trial.mode}, synchronous_commit = {trial.level}, {trial.fault}",
         rows=rows,
         doubts=tuple(_build_summary_warnings(run)),

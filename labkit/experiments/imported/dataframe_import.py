@@ -169,7 +169,7 @@ def _infer_rounds_from_interleaving(
 
 
 def _abbreviate_list(names: Sequence[object]) -> str:
-    return ", ".join(sanitize_name(name)[:40] for name in names[:12]) + ", …" * (len(names) > 12)
+    return ", ".join(sanitize_name(name)[:40] for name in names[:12]) + (", …" if len(names) > 12 else "")
 
 
 class _RequestColumnReader:
@@ -183,7 +183,7 @@ class _RequestColumnReader:
         for level in map(frame.index.get_level_values, range(frame.index.nlevels)):
             if level.name is not None or isinstance(level, pd.DatetimeIndex | pd.TimedeltaIndex):
                 index = level.to_series(name=level.name or "time")
-                columns += [index] * (index.name not in frame)
+                columns += [index] if index.name not in frame else []
         available = _abbreviate_list([column.name for column in columns])
         claimed = [name for name in column_by_role.values() if isinstance(name, Hashable)]
         unclaimed = [column for column in columns if not any(column.name == name for name in claimed)]
@@ -210,7 +210,7 @@ class _RequestColumnReader:
         """Add a problem if any row is marked in the mask `is_invalid`, and return whether one was."""
         if not (positions := np.flatnonzero(is_invalid)).size:
             return False
-        column, more = self.by_role[role], f" (and {len(positions) - 1:,} more rows)" * (len(positions) > 1)
+        column, more = self.by_role[role], f" (and {len(positions) - 1:,} more rows)" if len(positions) > 1 else ""
         value = sanitize_name(column.iloc[positions[0]])[:40]
         self.problems.append(
             f"{role}: {column.name!r} is {value!r} in row {self._index[positions[0]]}{more}, {explanation}"

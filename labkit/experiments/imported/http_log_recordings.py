@@ -61,7 +61,7 @@ def build_parsed_log(
         parts = _split_into_tests(unsplit, np.searchsorted(columns.test_start_lines, columns.rows.index, "right"))
     tests = [test for part in parts for test in _split_at_pauses(part, appends)]
     remark = f"{columns.name} contains {format_quantity(len(tests), 'test')}; the time between them is not counted."
-    return ParsedLog(tests, columns.left_out, columns.remarks + (remark,) * (len(tests) > 1))
+    return ParsedLog(tests, columns.left_out, columns.remarks + ((remark,) if len(tests) > 1 else ()))
 
 
 def _build_error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]) -> tuple[pd.Categorical[str], ...]:

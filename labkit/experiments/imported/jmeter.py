@@ -55,7 +55,7 @@ def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
         )
     else:
         lines = itertools.chain([first], lines)
-        required, optional = ["timestamp", "elapsed", "success"], [*_COLUMNS, *[by] * bool(by)]
+        required, optional = ["timestamp", "elapsed", "success"], [*_COLUMNS, *([by] if by else [])]
         detect_headerless = functools.partial(_infer_headerless_columns, file)
         columns = log_parsing.read_csv_columns(
             file, lines, required, optional, file_kind="a JTL of JMeter", detect_headerless=detect_headerless
@@ -138,7 +138,7 @@ class _XmlJtlReader:
             self._columns.left_out[log_parsing.TRUNCATED_ROW] += 1
         columns = self._columns.finish(_COLUMNS)
         remark = f"{columns.name} lacks its closing tag: the test was interrupted, or is still running."
-        return replace(columns, remarks=(remark,) * (not self._is_closed))
+        return replace(columns, remarks=(remark,) if not self._is_closed else ())
 
     def _merge_concatenated_documents(self, lines: Iterable[str]) -> Iterator[str]:
         """Remove all but the first declaration and root tag: files may have been concatenated."""

@@ -114,7 +114,7 @@ def find_duplicates(
         "transactions without a sample": is_empty,
     }
     remark = f"{columns.name}: a transaction counts as one request if the log has no rows for its samples."
-    return DuplicateRows(left_out, warning, [remark] * bool((is_transaction & ~is_duplicate & ~is_empty).any()))
+    return DuplicateRows(left_out, warning, [remark] if (is_transaction & ~is_duplicate & ~is_empty).any() else [])
 
 
 def read_idle_time_ms(columns: LogColumns) -> Int64Array:

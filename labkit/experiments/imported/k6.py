@@ -38,7 +38,7 @@ def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     lines = log_parsing.read_lines(file, text)
     head = list(itertools.islice(lines, _HEAD_LINES))
     lines = itertools.chain(head, lines)
-    tags = list(dict.fromkeys(["expected_response", "status", "error", "group", *[by] * bool(by)]))
+    tags = list(dict.fromkeys(["expected_response", "status", "error", "group", *([by] if by else [])]))
     if is_json_log("".join(line[:4096] for line in head)):
         columns = _read_json_columns(file, lines, tags)
     else:

@@ -43,7 +43,7 @@ def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: 
                 log = read_log(tool, file, by.strip().lower(), encoding)
             except BadInput as error:
                 is_empty = isinstance(error, pgbench.EmptyLog) and file.suffix[1:].isdigit()
-                empty += [sanitize_name(file.name)] * is_empty
+                empty += [sanitize_name(file.name)] if is_empty else []
                 # Skip a test script (.sql, .js, .jmx) even if it was passed by name, because the user's shell may have
                 # expanded `results/*` to include it.
                 if isinstance(error, NotARequestLog) and (
@@ -69,12 +69,12 @@ def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: 
             warning = f"{empty[0]} is empty: pgbench does not log an error that aborts a client"
             tests = [test.with_warning(warning, ("errors",)) for test in tests]
         if skipped:
-            names = ", ".join(list(skipped)[:5]) + ", …" * (len(skipped) > 5)
+            names = ", ".join(list(skipped)[:5]) + (", …" if len(skipped) > 5 else "")
             remark = f"Files of {side} that were skipped because they are empty or not {tool} logs: {names}."
             tests[0] = replace(tests[0], remarks=(remark, *tests[0].remarks))
         sides[side] = dict(enumerate(map(pgbench.warn_of_aborted_clients, _group_into_rounds(tests))))
     if problems := list(dict.fromkeys(problems)):
-        more = [f"and {len(problems) - _MAX_PROBLEMS} more"] * (len(problems) > _MAX_PROBLEMS)
+        more = [f"and {len(problems) - _MAX_PROBLEMS} more"] if len(problems) > _MAX_PROBLEMS else []
         raise BadInput([*problems[:_MAX_PROBLEMS], *more], subject="logs")
     return run_writer.store_run(sides, tool, warmup_s, left_out)
 

@@ -131,7 +131,7 @@ class LogColumns:
     def _reject_rows(self, column: str, is_invalid: Any, explanation: str) -> None:
         """Raise BadInput, quoting the first such row, if any row is marked in the mask `is_invalid`."""
         if len(invalid := self.rows[column][np.asarray(is_invalid)]):
-            more = f" (and in {len(invalid) - 1:,} more)" * (len(invalid) > 1)
+            more = f" (and in {len(invalid) - 1:,} more)" if len(invalid) > 1 else ""
             raise BadInput(
                 f"{self.file}, line {invalid.index[0]}{more}: {column} is {invalid.iloc[0]!r:.40}, {explanation}"
             )

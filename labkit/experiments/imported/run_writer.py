@@ -250,7 +250,7 @@ def _build_coarse_clock_remarks(recording: RequestRecording) -> list[str]:
     remark = f"Timestamps are in {_format_tick(recording)}, so requests/s excludes a recording's first and last step."
     if recording.tick_ns > SECOND_NS:
         remark += " Charts over time show all requests of a step in one second."
-    return [remark] * bool(recording.tick_ns)
+    return [remark] if recording.tick_ns else []
 
 
 def _warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:

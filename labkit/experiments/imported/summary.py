@@ -124,7 +124,9 @@ def _build_load_label(run: Run, workload: str, side: str, *, min_sides: int = 2)
     workload unless that is DEFAULT_WORKLOAD.
     """
     show_side = len({block.arm for block in list_imported_blocks(run)}) >= min_sides
-    return ", ".join([side] * show_side + [workload] * (workload != DEFAULT_WORKLOAD or not show_side))
+    return ", ".join(
+        ([side] if show_side else []) + ([workload] if workload != DEFAULT_WORKLOAD or not show_side else [])
+    )
 
 
 def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
@@ -161,7 +163,9 @@ def _describe_single_variant(run: Run) -> _SummaryTexts:
     if loads["p99_ms"].isna().all():
         return "No request succeeded.", "", "no request succeeded"
     p50, p99 = (format_duration(loads[name].max()) for name in ("p50_ms", "p99_ms"))
-    adds = f"Half of the requests took up to {p50}, and 99 % up to {p99}{', in every workload' * (len(loads) > 1)}."
+    adds = (
+        f"Half of the requests took up to {p50}, and 99 % up to {p99}{', in every workload' if len(loads) > 1 else ''}."
+    )
     return f"{rate}.", adds, f"{rate}, p99 {p99}"
 
 

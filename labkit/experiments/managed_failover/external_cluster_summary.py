@@ -48,7 +48,7 @@ def adapt_summary_to_external_cluster(run: Run, general_summary: Answer) -> Answ
         question=QUESTION,
         says=heading,
         short=f"no writes for {outage}" if math.isfinite(result.rto_p50_ms) else "outage unknown",
-        setup=f"{result.mode}/{result.level}" + f", through {through}" * bool(through),
+        setup=f"{result.mode}/{result.level}" + (f", through {through}" if through else ""),
         rows=[row.with_changes(label="your cluster") for row in general_summary.rows],
         doubts=[
             *_build_summary_warnings(run, result),
@@ -115,10 +115,10 @@ def _build_trial_bar(trial: Any) -> Bar:
     parts = []
     if np.isfinite(client_delay_ms := trial.client_ms):
         server_outage_ms = trial.rto_ms - client_delay_ms
-        client_label = "until writers reach it" + " through your proxy" * trial.through
+        client_label = "until writers reach it" + (" through your proxy" if trial.through else "")
         parts = [
             Segment("until a primary takes writes", server_outage_ms, format_outage(server_outage_ms), "blue"),
             Segment(client_label, client_delay_ms, format_outage(client_delay_ms), "sky"),
         ]
-    loss_note = f"{format_quantity(trial.lost, 'row')} lost" * bool(trial.lost)
+    loss_note = f"{format_quantity(trial.lost, 'row')} lost" if trial.lost else ""
     return Bar(f"trial {trial.block}", trial.rto_ms, format_outage(trial.rto_ms), loss_note, parts=parts)

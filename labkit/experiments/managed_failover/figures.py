@@ -95,7 +95,7 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
 
 
 def _format_arm_label(row: Any) -> str:
-    return f"{row.arm}{' (lower bound)' * (row.manager == BUILTIN_MANAGER)}"
+    return f"{row.arm}{' (lower bound)' if row.manager == BUILTIN_MANAGER else ''}"
 
 
 def _rank_by_median_outage(trials: pd.DataFrame) -> tuple[bool, float]:

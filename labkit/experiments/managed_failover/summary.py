@@ -137,7 +137,7 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
         # The median pause was too short to count as an outage, but a single trial may still have had a long one.
         longest = float(timed["rto_max_ms"].max())
         continued = "writes mostly continued" if longest > _MAX_PAUSE_MS else "writes continued"
-        return continued + f" (longest stop: {format_outage(longest)})" * (longest > _MAX_PAUSE_MS), continued
+        return continued + (f" (longest stop: {format_outage(longest)})" if longest > _MAX_PAUSE_MS else ""), continued
     ended, endless = timed[np.isfinite(timed["rto_p50_ms"])], timed[np.isinf(timed["rto_p50_ms"])]
     clauses, phrases = [], []
     if len(ended):
@@ -146,7 +146,7 @@ def _describe_outage(run: Run, managers: pd.DataFrame) -> tuple[str, str]:
         clauses.append(f"stopped for {', '.join(outages)}")
         phrases.append(f"no writes for {_format_duration_range(pd.concat(group for _, group in groups)['rto_p50_ms'])}")
     if len(endless):
-        no_recovery = f"did not {'always ' * bool((endless['endless'] < endless['timed']).any())}come back"
+        no_recovery = f"did not {'always ' if (endless['endless'] < endless['timed']).any() else ''}come back"
         clauses.append(f"{no_recovery} with {', '.join(endless['arm'])}")
         phrases.append("or never resumed" if len(ended) else f"writes {no_recovery}")
     return f"writes {', and '.join(clauses)}", ", ".join(phrases)
@@ -205,8 +205,8 @@ def _build_outage_row(row: Any) -> KeyFigure:
     remarks = [f"{row.timed} of {format_quantity(row.trials, 'trial')} timed"]
     if row.timed > 1 and math.isfinite(row.rto_max_ms):
         remarks.append(f"longest {format_outage(row.rto_max_ms)}")
-    remarks += [f"{row.endless} without an end"] * bool(row.endless)
-    remarks += [f"{row.losing} with lost rows"] * bool(row.losing)
+    remarks += [f"{row.endless} without an end"] if row.endless else []
+    remarks += [f"{row.losing} with lost rows"] if row.losing else []
     low = None if high is None else low
     label, remark = _format_arm_label(row), ", ".join(remarks)
     return KeyFigure(label=label, measure="median outage, s", value=value, low=low, high=high, remark=remark)
@@ -243,7 +243,7 @@ def _name_worst_arm_and_fault(rows: pd.DataFrame, column: str) -> str:
     """Name the manager and fault with the largest total in `column`, such as `Patroni, node-killed`."""
     summed = rows[rows[column] > 0].groupby(["arm", "fault"], sort=False)[column].sum().reset_index()
     worst = summed.sort_values(column, ascending=False, kind="stable").iloc[0]
-    return f"{worst['arm']}, {worst['fault']}" + ", and elsewhere" * (len(summed) > 1)
+    return f"{worst['arm']}, {worst['fault']}" + (", and elsewhere" if len(summed) > 1 else "")
 
 
 def _build_loss_follow_up(results: pd.DataFrame) -> FollowUp:
@@ -281,7 +281,7 @@ def _build_split_brain_follow_up(results: pd.DataFrame) -> FollowUp:
     if len(split_brains):
         survived = float(split_brains["by_two_survived"].sum(skipna=False))
         survival_note = "how many survived is unknown" if np.isnan(survived) else f"{survived:,.0f} survived"
-        worst_case = f" ({_name_worst_arm_and_fault(split_brains, 'divided')})" * (len(results) > 1)
+        worst_case = f" ({_name_worst_arm_and_fault(split_brains, 'divided')})" if len(results) > 1 else ""
         text = (
             f"In {split_brains['divided'].sum()} of {trial_count}{worst_case}. They acknowledged "
             f"{format_quantity(int(split_brains['by_two'].sum()), 'row')} meanwhile; {survival_note}."

@@ -151,8 +151,8 @@ def _build_stopped_replica_follow_ups(run: Run) -> list[FollowUp]:
             " and ".join(commit.mode for commit in one_stopped if (commit.commit_ms is None) == waits)
             for waits in (False, True)
         )
-        sentences = [f"Commits continued with {continued}."] * bool(continued)
-        sentences += [f"With {waited} a commit still waited after {deadline}."] * bool(waited)
+        sentences = [f"Commits continued with {continued}."] if continued else []
+        sentences += [f"With {waited} a commit still waited after {deadline}."] if waited else []
         section = "What happens when replicas stop?"
         follow_ups.append(FollowUp(question="What if one replica stops?", answer=" ".join(sentences), section=section))
     if cancelled := [commit for commit in demonstrations if commit.cancelled is not None]:

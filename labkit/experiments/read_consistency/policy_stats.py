@@ -118,7 +118,7 @@ def compute_anomaly_rates(run: Run) -> pd.DataFrame:
 
 def _describe_commit_levels(group: Iterable[ConsistencyBlock]) -> str:
     levels = dict.fromkeys(level for block in group for level in block.levels)
-    return " and ".join(levels) + ", mixed" * (len(levels) > 1)
+    return " and ".join(levels) + (", mixed" if len(levels) > 1 else "")
 
 
 def select_first_scenario_rows(frame: pd.DataFrame) -> pd.DataFrame:

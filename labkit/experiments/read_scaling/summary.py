@@ -278,7 +278,8 @@ def _describe_cpu_quota_result(run: Run) -> str:
         return ""
     replicas = format_quantity(len(result.arms[REPLICAS].nodes), "replica")
     is_named = len({block.workload for block in list_result_blocks(run)}) > 1
-    start, name = f"With a quota of {result.node_cpus:g} CPU per node,", f"{row.label.partition(',')[0]} " * is_named
+    start = f"With a quota of {result.node_cpus:g} CPU per node,"
+    name = f"{row.label.partition(',')[0]} " if is_named else ""
     if not _is_large_change(row):
         size = f"{format_relative_change(row.change)}, CI {format_row_interval(row)}"
         return f"{start} {name}throughput {paired_changes.choose_verb_for_change(row)} ({size})."

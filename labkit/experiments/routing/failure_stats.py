@@ -42,7 +42,7 @@ def describe_failure(kind: str) -> str:
 
 def format_failure_title(kind: str) -> str:
     """Return a title such as `built-in failover`, or `built-in failover, writes` for the results of writes."""
-    return describe_failure(kind) + ", writes" * is_write_trial(kind)
+    return describe_failure(kind) + (", writes" if is_write_trial(kind) else "")
 
 
 @cache_frame_per_run

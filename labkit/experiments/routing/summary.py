@@ -143,10 +143,10 @@ def _describe_failure_count(run: Run) -> str:
     reads = summary[~summary["trouble"].map(is_write_trial)]
     kinds, min_trials, max_trials = reads["trouble"].nunique(), reads["trials"].min(), reads["trials"].max()
     if kinds > 1:
-        return f"Across {kinds} failures" + ", on average" * int(max_trials > 1)
+        return f"Across {kinds} failures" + (", on average" if max_trials > 1 else "")
     if max_trials == 1:
         return "In one failure"
-    return f"On average over {min_trials}{' or more' * int(max_trials > min_trials)} failures"
+    return f"On average over {min_trials}{' or more' if max_trials > min_trials else ''} failures"
 
 
 def _add_disruption_remark(row: KeyFigure, disrupted_s: dict[str, float]) -> KeyFigure:

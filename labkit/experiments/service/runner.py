@@ -112,7 +112,11 @@ def _plan_pool_size_and_policy_sweeps(
 
 def _count_planned_blocks(p: ThroughAService) -> Counter[str]:
     """Count the planned blocks of each combination of workload and arm."""
-    arms = [name for arm in ARMS for name in (str(arm), *[service_bypass_arm_name(str(arm))] * p.includes_direct_reads)]
+    arms = [
+        name
+        for arm in ARMS
+        for name in (str(arm), *([service_bypass_arm_name(str(arm))] if p.includes_direct_reads else []))
+    ]
     arms += [multiprocess_arm_name(str(arm)) for arm in ARMS if p.includes_multi_process_arms]
     rounds = {(load, arm): p.rounds for load in p.workloads for arm in arms}
     if p.step_s:

@@ -127,7 +127,7 @@ def wait_healthy(cluster: Cluster, replication: SyncReplicationSetting, deadline
         try:
             return _check_healthy(cluster, replication, mark)
         except ClusterError as error:
-            problem = f"{error.node}: " * bool(error.node) + error.reason
+            problem = (f"{error.node}: " if error.node else "") + error.reason
             return None
 
     try:
@@ -227,7 +227,7 @@ def check_free_connections(cluster: Cluster, writers: int) -> None:
         raise BadInput(
             f"writers: {writers} are too many for {name}, where {limit} leaves {free} connections; labkit needs "
             f"{_MONITORING_CONNECTIONS} for monitoring, and uses at most half of the rest"
-            f"{f'; use at most {max_writers}' * bool(max_writers)}"
+            f"{f'; use at most {max_writers}' if max_writers else ''}"
         )
 
 

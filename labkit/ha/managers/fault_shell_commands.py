@@ -47,7 +47,7 @@ class UserShellCommand:
         syntax_check = subprocess.run(
             [_SHELL, "-n", "-c", self.text], stdin=subprocess.DEVNULL, capture_output=True, check=False
         )
-        return [f"{self.name}: {_SHELL} finds a syntax error; check its quotes"] * bool(syntax_check.returncode)
+        return [f"{self.name}: {_SHELL} finds a syntax error; check its quotes"] if syntax_check.returncode else []
 
     def print_with_secrets_masked(self) -> None:
         print_to_stderr(f"{self.name}: {mask_secrets(self.text)}")

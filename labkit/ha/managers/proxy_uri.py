@@ -22,7 +22,7 @@ def find_uri_problems(through: str) -> list[str]:
     keywords = conninfo_to_dict(through)
     if "," in str(keywords.get("host", "")):
         return ["the URI names several hosts; name one, or omit `through` to let the writers try all servers"]
-    return ["its port is not a number"] * (not str(keywords.get("port") or 5432).isdecimal())
+    return ["its port is not a number"] if not str(keywords.get("port") or 5432).isdecimal() else []
 
 
 def build_writer_conninfo(through: str) -> str:

@@ -171,7 +171,7 @@ class ReadLoadParameters(ClusterParameters):
     def _find_confounded_arms(self) -> list[str]:
         """Return a problem for each arm that differs from its baseline in both its nodes and its connection count."""
         roles = {
-            arm: ["primary"] * arm.primary + ["replica"] * (arm.count_nodes(self.replicas) - arm.primary)
+            arm: (["primary"] if arm.primary else []) + ["replica"] * (arm.count_nodes(self.replicas) - arm.primary)
             for arm in self.measured_arms
         }
         settings_by_arm: arm_comparisons.SettingsByArm = {

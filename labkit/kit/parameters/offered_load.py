@@ -78,7 +78,7 @@ class OfferedLoadParameters(InterleavingParameters):
         if not self.rate:
             return UNLIMITED_RATE_DESCRIPTION
         peak_rate = max([self.rate, *(stage.value for stage in self.stages)])
-        return f"{'up to ' * bool(self.stages)}{peak_rate:g} requests per second"
+        return f"{'up to ' if self.stages else ''}{peak_rate:g} requests per second"
 
     @property
     def min_block_s(self) -> float:

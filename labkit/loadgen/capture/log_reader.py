@@ -214,7 +214,7 @@ def summarize_entry_counts(tally: Mapping[str, int]) -> str:
     for label, is_counted in (("counted", True), ("left out", False)):
         kinds = {kind: number for kind, number in tally.items() if (kind in (STATEMENTS, DURATIONS)) == is_counted}
         listed = "; ".join(f"{kind}: {number:,}" for kind, number in kinds.items())
-        parts.append(f"{sum(kinds.values()):,} {label}" + f" ({listed})" * bool(kinds))
+        parts.append(f"{sum(kinds.values()):,} {label}" + (f" ({listed})" if kinds else ""))
     return f"Log entries: {', '.join(parts)}."
 
 

@@ -122,7 +122,7 @@ def start_writers(
         targets = tuple(
             Target(node.name, node.own_conninfo("app", options=SHOW_WARNINGS_OPTION), 0) for node in cluster.nodes
         )
-        targets += (UNKNOWN_SERVER,) * bool(clients.balancer_conninfo)
+        targets += (UNKNOWN_SERVER,) if clients.balancer_conninfo else ()
     else:
         serving, route_file = cluster.primary().name, layout.writer_target_file_path(run.path, block)
         nodes = [node for node in cluster.nodes if node.control.running()]

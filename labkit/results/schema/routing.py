@@ -47,7 +47,7 @@ class RouteBlock(LoadBlock):
     @property
     def fault_label(self) -> str:
         """The fault's name, with a suffix for writes: failover, failover-writes. Empty in normal operation."""
-        return (self.trouble or "") + WRITES_SUFFIX * (self.workload == names.APPEND_ROWS)
+        return (self.trouble or "") + (WRITES_SUFFIX if self.workload == names.APPEND_ROWS else "")
 
     @property
     def counts_in_results(self) -> bool:

@@ -90,6 +90,6 @@ def _read_output(process: subprocess.Popen[bytes], timeout_s: float) -> str:
     finally:
         finished.set()
         watcher.join()
-    notes = [f"Cancelled after {timeout_s:g} s."] * timed_out.is_set()
-    notes += ["The rest of the output is left out."] * (len(output) == _MAX_OUTPUT_BYTES)
+    notes = [f"Cancelled after {timeout_s:g} s."] if timed_out.is_set() else []
+    notes += ["The rest of the output is left out."] if len(output) == _MAX_OUTPUT_BYTES else []
     return "\n".join([output.decode(errors="replace").rstrip(), *notes]).strip("\n")

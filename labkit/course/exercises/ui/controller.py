@@ -225,7 +225,9 @@ def _format_as_sentence(text: str, end: str = ".") -> str:
     """Format a message as a sentence, but do not capitalise a leading identifier."""
     text = escape_control_characters(text).rstrip()
     is_name = any(character.isdigit() or character == "_" for character in text.partition(" ")[0])
-    return (text if is_name else text[:1].upper() + text[1:]) + end * (text[-1:] not in ".?" and "\n" not in text)
+    return (text if is_name else text[:1].upper() + text[1:]) + (
+        end if text[-1:] not in ".?" and "\n" not in text else ""
+    )
 
 
 def _format_field_label(name: str) -> str:

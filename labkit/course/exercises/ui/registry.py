@@ -73,6 +73,6 @@ def format_exercise_list(tasks: Collection[AnyExercise], solved: Collection[str]
     """Format one line per exercise for the terminal."""
     return [
         f"{task.name:<24} {task.lesson.removesuffix('.ipynb'):<30} {task.guide.difficulty:<6} "
-        f"{task.guide.minutes:>2} min  {'solved' * (task.name in solved)}".rstrip()
+        f"{task.guide.minutes:>2} min  {'solved' if task.name in solved else ''}".rstrip()
         for task in tasks
     ]
