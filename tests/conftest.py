@@ -1,4 +1,4 @@
-"""Fixtures live in fix_*.py beside this file."""
+"""The fixtures are in fixtures/. Within unit/ and cluster/, the tests are grouped like the packages that they test."""
 
 import gc
 import os
@@ -7,18 +7,32 @@ import sys
 from collections.abc import Generator, Sequence
 from pathlib import Path
 
-import fix_programs
 import hypothesis
 import pytest
+from fixtures import optional_programs
 
 from labkit.cli import nbformat_import_speedup
 
 # Call this before any test imports nbformat; it makes that import 10x faster.
 nbformat_import_speedup.import_jsonschema_without_rfc3987()
 
-pytest_plugins = ["fix_cluster", "fix_consistency", "fix_driven", "fix_http", "fix_load", "fix_managed"]
-pytest_plugins += ["fix_managers", "fix_providers", "fix_runs", "fix_service", "fix_browser", "fix_neighbours"]
-pytest_plugins += ["fix_attached", "fix_mending", "fix_notebooks"]
+pytest_plugins = [
+    "fixtures.attached_servers",
+    "fixtures.browser",
+    "fixtures.cluster_repair",
+    "fixtures.clusters",
+    "fixtures.loads",  # before the modules that import it, so that pytest can rewrite its assertions
+    "fixtures.consistency_runs",
+    "fixtures.each_provider",
+    "fixtures.http_servers",
+    "fixtures.http_service",
+    "fixtures.managed_failover_runs",
+    "fixtures.manager_contract",
+    "fixtures.notebook_cells",
+    "fixtures.os_users",
+    "fixtures.run_command",
+    "fixtures.synthetic_runs",
+]
 
 # A shell starts background jobs with SIGINT ignored, and their child processes inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -55,7 +69,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
     folders = ("notebooks", "cluster", "unit")
-    items.sort(key=lambda item: (folders.index(item.path.parent.name), not _on_docker(item)))
+    items.sort(
+        key=lambda item: (folders.index(item.path.relative_to(Path(__file__).parent).parts[0]), not _on_docker(item))
+    )
 
 
 def _mark_quick(items: Sequence[pytest.Item]) -> None:
@@ -75,7 +91,7 @@ def _on_docker(item: pytest.Item) -> bool:
 
 @pytest.hookimpl(tryfirst=True)  # run before any fixture needs the external program
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    fix_programs.check(item)
+    optional_programs.check(item)
 
 
 def pytest_sessionfinish() -> None:
@@ -86,5 +102,5 @@ def pytest_sessionfinish() -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     skipped: Sequence[pytest.TestReport] = terminalreporter.stats.get("skipped", [])
-    for line in fix_programs.in_one_line_each(skipped):
+    for line in optional_programs.in_one_line_each(skipped):
         terminalreporter.write_line(line)

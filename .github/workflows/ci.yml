@@ -33,6 +33,6 @@ jobs:
       # One process: the kernel allows 32 System V segments, and each server takes one.
       - run: >-
           .venv/bin/python -m pytest -m 'not long and not needs'
-          tests/cluster/test_{shared_memory,crash,failover,temporary,pytest_plugin}.py
+          tests/cluster/*/test_{shared_memory,crash_cleanup,failover,temporary,pytest_plugin}.py
       - name: No shared memory segment is left
         run: diff "$RUNNER_TEMP/segments" <(ipcs -m | grep '^m' || true)

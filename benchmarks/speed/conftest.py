@@ -3,13 +3,22 @@
 They use the fixtures of tests/, which must be on PYTHONPATH.
 """
 
-import fix_programs
 import pytest
+from fixtures import optional_programs
 
-pytest_plugins = ["fix_cluster", "fix_http", "fix_load", "fix_providers", "fix_runs", "fix_service", "fix_browser"]
-pytest_plugins += ["fix_notebooks", "fix_driven"]
+pytest_plugins = [
+    "fixtures.browser",
+    "fixtures.clusters",
+    "fixtures.loads",  # before the modules that import it, so that pytest can rewrite its assertions
+    "fixtures.each_provider",
+    "fixtures.http_servers",
+    "fixtures.http_service",
+    "fixtures.notebook_cells",
+    "fixtures.run_command",
+    "fixtures.synthetic_runs",
+]
 
 
 @pytest.hookimpl(tryfirst=True)  # before fixtures ask for the program
 def pytest_runtest_setup(item):
-    fix_programs.check(item)
+    optional_programs.check(item)

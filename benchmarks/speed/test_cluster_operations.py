@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from fix_cli import on_own
-from fix_cluster import MakeCluster, insert, paused
+from fixtures.clusters import MakeCluster, insert, paused
+from fixtures.command_line import on_own
 
 from labkit.clusters.system import processes
 from labkit.ha.failover import FailoverSteps, fault_injection

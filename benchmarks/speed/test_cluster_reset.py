@@ -3,8 +3,8 @@
 import contextlib
 import time
 
-from cluster.test_temporary import DAMAGES, query
-from fix_cluster import data_in, folder_for_servers, in_memory
+from cluster.ha.test_temporary import DAMAGES, query
+from fixtures.clusters import data_in, folder_for_servers, in_memory
 
 import labkit
 

@@ -7,8 +7,8 @@ import time
 from statistics import fmean
 
 import pytest
-from cluster.test_cpu_quota import kept_busy
-from fix_programs import needs
+from cluster.clusters.test_cpu_quota import kept_busy
+from fixtures.optional_programs import needs
 
 import labkit
 from labkit.clusters.waiting import wait_until

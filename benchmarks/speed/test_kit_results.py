@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from fix_programs import needs
+from fixtures.optional_programs import needs
 from installed import kit_programs
 
 import labkit

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from cluster.test_load import Ask
-from fix_load import drive
+from cluster.loadgen.test_load import Ask
+from fixtures.loads import drive
 
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import OpenLoop

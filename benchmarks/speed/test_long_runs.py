@@ -9,8 +9,8 @@ import tracemalloc
 from pathlib import Path
 
 import pytest
-from fix_speed import slowness
-from unit.test_chunked_frames import FRAMES, write_run
+from fixtures.machine_speed import slowness
+from unit.analysis.test_chunked_frames import FRAMES, write_run
 
 from labkit._internal import paths
 from labkit.analysis.frames import measured_blocks

@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 import psycopg
 import pytest
-from fix_cluster import paused
-from fix_load import DATA, with_connections
-from fix_programs import needs
+from fixtures.clusters import paused
+from fixtures.loads import DATA, with_connections
+from fixtures.optional_programs import needs
 
 from labkit._internal.progress import Progress
 from labkit.analysis.frames import headline, littles_law

@@ -6,7 +6,7 @@ import statistics
 import time
 
 import pytest
-from cluster.test_relay_links import Echo
+from cluster.clusters.test_relay_links import Echo
 
 from labkit.clusters.relays import control
 

@@ -1,7 +1,7 @@
 """On a quiet machine `make report` loads its servers and misses few samples."""
 
 import pytest
-from cluster import test_make_report as report
+from cluster.experiments import test_make_report as report
 
 import labkit
 from labkit._internal.names import PRIMARY_ONLY, REPLICAS

@@ -2,7 +2,7 @@
 
 import time
 
-from unit.test_sampler import Probe, sampling, values, wait_until
+from unit.metrics.test_sampler import Probe, sampling, values, wait_until
 
 from labkit.results.store import RunStore
 

@@ -1,8 +1,8 @@
 """The HTTP service's memory while clients send requests and read no response."""
 
 import psutil
-from cluster import test_service_clients as clients
-from fix_service import spec_for
+from cluster.loadgen import test_service_clients as clients
+from fixtures.http_service import spec_for
 
 from labkit.loadgen.service import run_service
 

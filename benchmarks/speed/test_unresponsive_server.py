@@ -3,7 +3,7 @@
 import contextlib
 import time
 
-from fix_cluster import paused
+from fixtures.clusters import paused
 
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover.failure_detector import FailureDetector

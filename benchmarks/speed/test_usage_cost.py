@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import psutil
 import pytest
-from fix_cluster import server as control
+from fixtures.clusters import server as control
 
 from labkit.clusters.cluster import Cluster
 

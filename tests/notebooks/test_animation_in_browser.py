@@ -9,10 +9,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import made_up_frames as made
 import pytest
-from fix_browser import Browser
-from fix_programs import needs
+from fixtures import playground_frames as made
+from fixtures.browser import Browser
+from fixtures.optional_programs import needs
 
 from benchmarks.diagram_driver import DiagramDriver, control_selector
 from labkit.analysis.animation import (

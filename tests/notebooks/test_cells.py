@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fix_notebooks import Jupyter
-from fix_runs import Recipe, build
+from fixtures.notebook_cells import Jupyter
+from fixtures.synthetic_runs import Recipe, build
 
 import labkit
 from labkit._internal import paths

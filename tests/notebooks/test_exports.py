@@ -8,7 +8,7 @@ import nbclient
 import nbformat
 import pytest
 from bs4 import BeautifulSoup
-from fix_exports import SOURCE, images_in_exports
+from fixtures.html_exports import SOURCE, images_in_exports
 from jupyter_client.manager import AsyncKernelManager
 from jupyter_core.utils import run_sync
 from matplotlib.colors import to_rgb

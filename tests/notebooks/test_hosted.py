@@ -19,10 +19,10 @@ from pathlib import Path
 
 import nbformat
 import pytest
-from fix_cli import invoke
-from fix_cluster import data_in, folder_for_servers, in_memory
-from fix_notebooks import figures, smallest_px
-from fix_runs import Recipe, build
+from fixtures.clusters import data_in, folder_for_servers, in_memory
+from fixtures.command_line import invoke
+from fixtures.notebook_cells import figures, smallest_px
+from fixtures.synthetic_runs import Recipe, build
 
 from labkit._internal import paths
 from labkit.analysis.report.sections import INTERACTIVE_TAGS

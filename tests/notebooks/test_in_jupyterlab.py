@@ -6,9 +6,9 @@ from pathlib import Path
 
 import nbformat
 import pytest
-from fix_browser import Browser
-from fix_cli import invoke
-from fix_programs import needs
+from fixtures.browser import Browser
+from fixtures.command_line import invoke
+from fixtures.optional_programs import needs
 
 from benchmarks.jupyterlab import launch_jupyterlab
 from labkit._internal import paths

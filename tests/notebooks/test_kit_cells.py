@@ -6,7 +6,7 @@ import sys
 import matplotlib.pyplot as plt
 import nbformat
 import pytest
-from fix_cluster import data_in, folder_for_servers, in_memory, prepare
+from fixtures.clusters import data_in, folder_for_servers, in_memory, prepare
 
 from labkit._internal import paths
 from labkit.clusters.providers.embedded import state

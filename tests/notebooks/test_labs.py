@@ -1,6 +1,6 @@
 """The labs through the papermill command, on embedded servers and in Docker.
 
-Lab 3 consists of the kit's programs, which tests/cluster/test_kit_programs.py runs in Docker.
+Lab 3 consists of the kit's programs, which tests/cluster/kit/test_kit_programs.py runs in Docker.
 """
 
 import ast
@@ -10,8 +10,8 @@ import sys
 
 import nbformat
 import pytest
-from fix_exports import images_in_exports
-from fix_programs import needs
+from fixtures.html_exports import images_in_exports
+from fixtures.optional_programs import needs
 
 import labkit
 from labkit.course import outline

@@ -9,8 +9,8 @@ import IPython
 import IPython.display
 import nbformat
 import pytest
-from fix_cli import invoke
-from fix_notebooks import Jupyter
+from fixtures.command_line import invoke
+from fixtures.notebook_cells import Jupyter
 
 import labkit
 from labkit._internal import paths

@@ -10,7 +10,7 @@ from typing import Any
 
 import psutil
 import pytest
-from fix_playground import is_gone, story
+from fixtures.playground_server import is_gone, story
 from jupyter_client.manager import run_kernel
 
 from labkit._internal import paths

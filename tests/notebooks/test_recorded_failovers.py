@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pandas as pd
-from fix_cli import invoke
+from fixtures.command_line import invoke
 
 from labkit._internal import paths
 from labkit.experiments.failover import findings as recovery

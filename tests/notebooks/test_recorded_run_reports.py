@@ -15,8 +15,8 @@ import papermill
 import pytest
 from bs4 import BeautifulSoup
 from click.testing import Result
-from fix_cli import invoke
-from fix_runs import Recipe, build
+from fixtures.command_line import invoke
+from fixtures.synthetic_runs import Recipe, build
 from papermill.exceptions import PapermillExecutionError
 
 from labkit._internal import paths

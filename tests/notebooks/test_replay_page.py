@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 import pytest
-from fix_browser import Browser
-from fix_programs import needs
-from fix_runs import sample_of
+from fixtures.browser import Browser
+from fixtures.optional_programs import needs
+from fixtures.synthetic_runs import sample_of
 
 import labkit
 from labkit._internal import paths

@@ -7,9 +7,9 @@ import re
 from pathlib import Path
 
 import pytest
-from fix_browser import Browser
-from fix_programs import needs
-from fix_runs import Recipe, build
+from fixtures.browser import Browser
+from fixtures.optional_programs import needs
+from fixtures.synthetic_runs import Recipe, build
 
 import labkit
 from labkit.results.store import Run

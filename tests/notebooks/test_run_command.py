@@ -13,8 +13,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from fix_cli import invoke, shell
-from fix_driven import command, interrupted, nodes_running, with_parameters
+from fixtures.command_line import invoke, shell
+from fixtures.run_command import command, interrupted, nodes_running, with_parameters
 
 from labkit.analysis import frames
 from labkit.results.store import Run, RunStore
@@ -32,7 +32,7 @@ SMALL = (
         "sample_interval_s=0.2",
         "cluster=driven",
     ),
-    *("repeat_disturbed=0", "interventions_s=0"),  # tests/cluster/test_cpu_disturbance.py is about these
+    *("repeat_disturbed=0", "interventions_s=0"),  # tests/cluster/kit/test_cpu_disturbance.py is about these
 )
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import nbformat
 import pytest
-from fix_cli import invoke
-from fix_driven import command, interrupted, nodes_running, with_parameters
+from fixtures.command_line import invoke
+from fixtures.run_command import command, interrupted, nodes_running, with_parameters
 
 from labkit.results.schema.trial_events import WritesResumed
 from labkit.results.store import Run, RunStore

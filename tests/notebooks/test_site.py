@@ -17,10 +17,10 @@ from urllib.parse import unquote, urlsplit
 import nbformat
 import pytest
 from bs4 import BeautifulSoup
-from fix_browser import Browser
-from fix_cli import invoke
-from fix_notebooks import smallest_px
-from fix_programs import needs
+from fixtures.browser import Browser
+from fixtures.command_line import invoke
+from fixtures.notebook_cells import smallest_px
+from fixtures.optional_programs import needs
 from nbformat.v4 import new_code_cell, new_notebook, new_output
 from sphinx.search.en import SearchEnglish
 

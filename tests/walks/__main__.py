@@ -8,7 +8,7 @@ import sys
 import time
 from concurrent.futures import as_completed
 
-from fix_cluster import data_in, folder_for_servers, in_memory
+from fixtures.clusters import data_in, folder_for_servers, in_memory
 
 from labkit._internal import interrupts
 from walks.side_by_side import again_one, draw_one, shorten_one, walkers

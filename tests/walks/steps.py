@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from fix_cluster import break_promotion
+from fixtures.clusters import break_promotion
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 
 import psutil
 import psycopg
-from fix_cluster import prepare, restart
+from fixtures.clusters import prepare, restart
 
 from labkit._internal import paths
 from labkit._internal.sync_replication_setting import SyncReplicationSetting

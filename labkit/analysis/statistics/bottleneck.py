@@ -18,7 +18,7 @@ The threshold of 10 % matches the definition of saturation. A machine counts as 
 idle, and that idle CPU could add about 11 % of throughput.
 
 The confidence intervals of all changes have 95 % simultaneous coverage; see `intervals.ratios_to_baseline`. This keeps
-wrong verdicts rare, at the cost of statistical power. `tests/unit/test_bottleneck_odds.py` measures these rates:
+wrong verdicts rare, at the cost of statistical power. `tests/unit/analysis/test_bottleneck_odds.py` measures this:
 
 - False bottleneck: if three changes without any effect are tried in four rounds, a bottleneck is reported in 2 % of
   runs (7 % with separate 95 % intervals).

@@ -1,0 +1,293 @@
+"""The Docker provider beyond test_provider_contract.py, including bad input. The clusters are removed afterwards."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+from fixtures.command_line import LABKIT
+from fixtures.optional_programs import needs
+
+from labkit._internal import paths
+from labkit.clusters import reservation
+from labkit.clusters.capabilities import CpuLimitable, Isolatable
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.docker.container import DATA_DIRECTORY, ContainerServer
+from labkit.clusters.providers.docker.provider import IMAGE_VARIABLE, ComposeProvider
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError, ProviderUnavailable
+from labkit.ha import cluster_for_run, up_down
+
+pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
+NAME = f"docker-{os.getpid()}"
+
+
+@pytest.fixture(scope="module")
+def containers(docker_engine: str, lab_data: Path) -> Iterator[Cluster]:
+    """A primary and a replica that the tests of this module share; each leaves both running."""
+    assert docker_engine
+    assert lab_data
+    yield ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
+    ComposeProvider().down(NAME, purge=True)
+
+
+def server(cluster: Cluster, node: str) -> ContainerServer:
+    control = cluster.node(node).control
+    assert isinstance(control, ContainerServer)
+    return control
+
+
+def docker(*words: str) -> str:
+    return subprocess.run(["docker", *words], capture_output=True, text=True, check=True, timeout=60).stdout.strip()
+
+
+def test_isolated_node_is_unreachable_and_catches_up_after_reconnecting(containers: Cluster) -> None:
+    replica = containers.node("pg2")
+    assert isinstance(replica.control, Isolatable)
+    replica.control.isolate()
+    try:
+        assert replica.control.running()
+        with pytest.raises(ClusterError):
+            replica.connect(connect_timeout=2)
+        with containers.primary().connect() as connection:
+            connection.execute("CREATE TABLE meanwhile (id int)")
+    finally:
+        replica.control.rejoin_network()
+    replica.wait_ready(30)
+    containers.wait_streaming(60)
+    containers.wait_for_catchup(30)
+    with replica.connect() as connection:
+        assert connection.execute("SELECT count(*) FROM meanwhile").fetchone() == (0,)
+
+
+def test_cpu_limit_throttles_a_container_and_shows_in_its_usage(containers: Cluster) -> None:
+    primary = containers.node("pg1")
+    assert isinstance(primary.control, CpuLimitable)
+    control = server(containers, "pg1")
+    primary.control.set_cpu_limit(0.1)
+    try:
+        before = control.read_resource_usage()
+        with primary.connect() as connection:
+            connection.execute("SELECT count(*) FROM generate_series(1, 500000)")
+        wait_until(
+            lambda: control.read_resource_usage().throttled_s > before.throttled_s, 30, "the throttling to be counted"
+        )
+        assert control.read_resource_usage().cpu_limit == 0.1
+        with pytest.raises(ClusterError, match="cannot be limited"):
+            primary.control.set_cpu_limit(10_000)
+    finally:
+        primary.control.set_cpu_limit(None)
+    assert control.read_resource_usage().cpu_limit == control._engine.read_capacity().cpus
+
+
+def test_containers_bind_to_loopback_and_drop_all_capabilities(containers: Cluster) -> None:
+    assert containers.nodes
+    for node in ("pg1", "pg2"):
+        facts = docker("inspect", "--format", "{{json .HostConfig}}", f"{NAME}-{node}")
+        assert '"HostIp":"127.0.0.1"' in facts
+        assert '"CapDrop":["ALL"]' in facts
+        assert "no-new-privileges:true" in facts
+        assert docker("inspect", "--format", "{{.Config.Labels.labkit}}", f"{NAME}-{node}") == NAME
+        effective = docker("exec", "--user", "postgres", f"{NAME}-{node}", "grep", "CapEff", "/proc/self/status")
+        assert effective.split() == ["CapEff:", "0" * 16]
+
+
+def test_password_does_not_appear_in_inspect_logs_or_auto_conf(containers: Cluster) -> None:
+    assert containers.nodes
+    file = paths.data_folder() / "docker" / NAME / "passwords"
+    assert file.stat().st_mode & 0o077 == 0
+    secret = file.read_text(encoding="utf-8").split(":")[4].splitlines()[0]
+    seen = docker("inspect", f"{NAME}-pg1") + docker("logs", f"{NAME}-pg1")
+    seen += docker("exec", f"{NAME}-pg2", "cat", f"{DATA_DIRECTORY}/postgresql.auto.conf")
+    assert secret not in seen
+
+
+def test_labkit_service_reads_from_containers_until_it_is_interrupted(containers: Cluster) -> None:
+    assert containers.nodes
+    command = [LABKIT, "service", "--provider", "docker", "--name", NAME, "--port", "0"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as service:
+        assert service.stdout is not None
+        try:
+            said = list(itertools.islice(service.stdout, 4))
+            assert "10,000 users" in said[0]
+            assert f"serves cluster {NAME} from pg2 (32 connections)" in said[1]
+            user, found = (httpx.get(line.split()[1].strip("'"), trust_env=False).json() for line in said[2:])
+            assert user in found
+        finally:
+            service.send_signal(signal.SIGINT)
+        assert "has stopped" in service.stdout.read()
+    assert service.returncode == 0
+
+
+def test_health_check_fails_when_recovery_state_contradicts_standby_signal(containers: Cluster) -> None:
+    command = ["sh", "/etc/labkit/node.sh", "healthy"]
+    docker("exec", f"{NAME}-pg2", *command)
+    docker(
+        "exec", "--user", "postgres", f"{NAME}-pg2", "mv", f"{DATA_DIRECTORY}/standby.signal", f"{DATA_DIRECTORY}/aside"
+    )
+    try:
+        # A server in recovery whose data says primary.
+        with pytest.raises(subprocess.CalledProcessError):
+            docker("exec", f"{NAME}-pg2", *command)
+    finally:
+        docker(
+            "exec",
+            "--user",
+            "postgres",
+            f"{NAME}-pg2",
+            "mv",
+            f"{DATA_DIRECTORY}/aside",
+            f"{DATA_DIRECTORY}/standby.signal",
+        )
+    assert containers.node("pg2").role() == "replica"
+
+
+def test_container_file_reads_and_directory_listings_are_not_served_from_a_stale_cache(containers: Cluster) -> None:
+    control = server(containers, "pg2")
+    shell = ("exec", "--user", "postgres", "--workdir", DATA_DIRECTORY, f"{NAME}-pg2", "sh", "-ec")
+    docker(*shell, "printf abcdef >sample; ln -s sample link")
+    assert [control.read_file(name, 2, 3) for name in ("sample", "link", "missing")] == [b"cde", b"cde", b""]
+    assert "link" in control.list_files(".")
+    docker(*shell, "printf ABCDEF >sample; rm link")
+    assert control.read_file("sample", 2, 3) == b"CDE"
+    assert "link" not in control.list_files(".")
+
+
+def test_last_use_of_a_cluster_includes_a_stop_that_labkit_did_not_make(containers: Cluster) -> None:
+    """`labkit down --older-than` must not purge a cluster that ran until a recent reboot."""
+    running_at = time.time()
+    docker("stop", f"{NAME}-pg2")
+    try:
+        assert up_down.read_last_use_time(NAME, "docker") > running_at
+    finally:
+        containers.node("pg2").control.start()
+        containers.wait_streaming(60)
+
+
+def test_a_removed_container_is_noticed_and_recreated_on_its_data(containers: Cluster) -> None:
+    docker("rm", "--force", f"{NAME}-pg2")
+    with pytest.raises(ClusterError, match=r"pg2: .*gone.*labkit\.up"):
+        containers.node("pg2").control.start()
+    again = ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
+    assert again.roles() == {"pg1": "primary", "pg2": "replica"}
+    assert containers.node("pg2").control.running(), "the earlier object finds the new container"
+    containers.nodes[:] = again.nodes
+
+
+def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_removed() -> None:
+    """As after `docker compose down`."""
+    name = f"{NAME}-kept"
+    try:
+        ComposeProvider().up(ClusterSpec(name=name, replicas=0))
+        docker("rm", "--force", f"{name}-pg1")
+        with (
+            pytest.raises(ClusterError, match="data of yours"),
+            cluster_for_run.lease_disposable_clusters("docker", "run", name),
+        ):
+            pass
+        with cluster_for_run.lease_cluster(
+            "docker", ClusterSpec(name=name, replicas=0), "run", stays=False, by_hand=False
+        ):
+            assert not reservation.read_run_id_marker("docker", name, "own")
+    finally:
+        ComposeProvider().down(name, purge=True)
+
+
+def test_data_of_another_major_version_is_refused_until_the_node_is_rebuilt(containers: Cluster) -> None:
+    pg2 = f"{NAME}-pg2"
+    docker("exec", "--user", "postgres", pg2, "sh", "-c", f"echo 17 >{DATA_DIRECTORY}/PG_VERSION")
+    server(containers, "pg2").stop()
+    with pytest.raises(ClusterError, match=r"PostgreSQL 17.*PostgreSQL 18"):
+        ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
+    assert containers.node("pg1").role() == "primary", "whatever runs keeps running"
+    ComposeProvider().rebuild_replica(NAME, "pg2")
+    containers.wait_streaming(30)
+
+
+def test_log_tail_reports_an_out_of_memory_kill(containers: Cluster) -> None:
+    control = server(containers, "pg2")
+    docker("update", "--memory", "64m", "--memory-swap", "64m", f"{NAME}-pg2")
+    try:
+        # A file in shared memory belongs to the container, and nothing can swap it out.
+        subprocess.run(
+            ["docker", "exec", f"{NAME}-pg2", "sh", "-c", "head -c 200m /dev/zero >/dev/shm/ballast"],
+            capture_output=True,
+            check=False,
+            timeout=60,
+        )
+        control.stop("immediate")
+        assert "out of memory" in control.log_tail()
+        assert "LABKIT_NODE_MEMORY" in control.log_tail()
+    finally:
+        docker("update", "--memory", "2g", "--memory-swap", "2g", f"{NAME}-pg2")
+        control.start()
+        containers.node("pg2").wait_ready(30)
+        containers.wait_streaming(30)
+
+
+def test_invalid_cpu_and_memory_limits_are_refused_before_anything_starts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("LABKIT_NODE_CPUS", "1000")
+    monkeypatch.setenv("LABKIT_NODE_MEMORY", "1m")
+    with pytest.raises(BadInput) as refused:
+        ComposeProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
+    assert len(refused.value.problems) == 2
+    assert f"{NAME}-none" not in ComposeProvider().list_cluster_names()
+
+
+def test_unavailable_image_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(IMAGE_VARIABLE, "labkit/there-is-no-such-image:0")
+    with pytest.raises(ProviderUnavailable, match=r"there-is-no-such-image.*LABKIT_PG_IMAGE"):
+        ComposeProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
+    assert f"{NAME}-none" not in ComposeProvider().list_cluster_names()
+
+
+def test_unreachable_engine_error_suggests_the_embedded_provider(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/absent.sock")
+    with pytest.raises(ProviderUnavailable, match=r"DOCKER_HOST, .*provider embedded"):
+        ComposeProvider().find("lab")
+
+
+def test_lost_passwords_are_reported_and_nothing_is_deleted(containers: Cluster) -> None:
+    file = paths.data_folder() / "docker" / NAME / "passwords"
+    kept = file.rename(file.with_name("aside"))
+    try:
+        with pytest.raises(ClusterError, match=r"passwords of cluster .* are gone"):
+            ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
+    finally:
+        kept.rename(file)
+    assert containers.node("pg1").role() == "primary"
+
+
+def test_down_removes_leftover_sidecars_but_not_unlabelled_containers(containers: Cluster, docker_engine: str) -> None:
+    assert containers.nodes
+    sleep = ("--network", "none", "--entrypoint", "sleep", docker_engine, "600")
+    left = docker("run", "--detach", "--label", f"labkit.program={NAME}", *sleep)
+    stranger = docker("run", "--detach", "--rm", "--name", f"{NAME}-pg9", *sleep)
+    try:
+        assert [name for name in ComposeProvider().list_cluster_names() if NAME in name] == [NAME]
+        found = ComposeProvider().find(NAME)
+        assert found is not None
+        assert [node.name for node in found.nodes] == ["pg1", "pg2"]
+        ComposeProvider().down(NAME)
+        assert left not in docker("ps", "--all", "--quiet", "--no-trunc")
+        again = f'labkit.up("{NAME}", provider="docker")'
+        assert again in str(found.stopped_error), "without the provider it would make another cluster"
+        with pytest.raises(ClusterError, match=re.escape(again)):
+            found.primary()
+        assert docker("inspect", "--format", "{{.State.Running}}", stranger) == "true"
+    finally:
+        docker("kill", stranger)
+        ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))

@@ -1,0 +1,91 @@
+"""SQL, settings and operations on a cluster from `labkit.up()`."""
+
+import time
+
+import pytest
+from fixtures.clusters import insert, rows
+
+import labkit
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError
+
+
+def test_sql_returns_a_frame_of_plain_values(cluster):
+    node = cluster.primary()
+    found = node.sql("SELECT %s AS name, 0.5 AS rough, (1::int8 << 60)::numeric + 1 AS exact", ["a'b"])
+    assert found.name[0] == "a'b"
+    assert found.exact[0] == 2**60 + 1
+    assert found.rough.dtype == float
+    assert list(node.sql("SELECT 1 AS one WHERE 'a' LIKE 'b%'")) == ["one"]
+    assert node.sql("SET work_mem = '7MB'; SHOW work_mem").work_mem[0] == "7MB"
+    assert node.sql("CHECKPOINT") is None
+    with pytest.raises(ClusterError, match="read-only") as refused:
+        cluster.replicas()[0].sql("CREATE TABLE t ()")
+    assert refused.value.node == "pg2"
+
+
+def test_rows_survive_partition_failover_rejoin_and_switchover(own_cluster):
+    cluster = own_cluster
+    old, behind, fresh = cluster.nodes
+    insert(old)
+    cluster.wait_for_catchup()
+    cluster.partition(behind)
+    insert(old)
+    cluster.wait_for_catchup()
+    assert cluster.partitioned() == {behind.name}
+    assert rows(fresh) == 2
+    old.kill()
+    assert cluster.failover(old=old, accept_data_loss=True) is fresh
+    for node in (old, behind):
+        cluster.rejoin(node)
+    assert cluster.switchover(old) is old
+    cluster.wait_for_catchup()
+    assert [rows(node) for node in cluster.nodes] == [2, 2, 2]
+
+
+def test_synchronous_method_accepts_mode_strings_such_as_any_1_and_async(own_cluster):
+    assert set(own_cluster.synchronous("ANY 1").values()) == {"quorum"}
+    assert set(own_cluster.synchronous("async").values()) == {"async"}
+
+
+def test_injected_network_delay_survives_a_restart_but_not_down_and_up(own_cluster):
+    primary, stopped, _ = own_cluster.nodes
+    own_cluster.synchronous("ANY", 2)
+    stopped.stop()
+    own_cluster.delay(stopped, 100)
+    stopped.start()
+    own_cluster.wait_streaming()
+    with primary.connect() as connection:
+        connection.execute("CREATE TABLE kept (n int)")
+        began = time.monotonic()
+        connection.execute("INSERT INTO kept VALUES (1)")
+        assert time.monotonic() - began >= 0.2
+    labkit.down("own")
+    again = labkit.up("own")
+    senders = [node.sql("SELECT sender_host, sender_port FROM pg_stat_wal_receiver") for node in again.replicas()]
+    assert [tuple(each.iloc[0]) for each in senders] == [primary.replication_address] * 2
+    assert primary.peer == (primary.host, primary.port)
+    own_cluster.partition(stopped)  # the object from before still works
+    wait_until(lambda: again.partitioned() == {stopped.name}, 20, "the partition")
+
+
+@pytest.mark.parametrize("delay_ms", [-1, float("nan"), "5", None, True])
+def test_delay_rejects_negative_and_non_numeric_values(cluster, delay_ms):
+    with pytest.raises(BadInput, match="delay_ms"):
+        cluster.delay("pg2", delay_ms)
+
+
+def test_attached_servers_refuse_cluster_operations(attached):
+    node = attached.replicas()[0]
+    for operation in (
+        lambda: attached.delay(node, 1),
+        lambda: attached.partition(node),
+        lambda: attached.rejoin(node),
+        lambda: node.configure({"work_mem": "5MB"}, restart=True),
+        attached.failover,
+        attached.switchover,
+        lambda: attached.synchronous(wait=False),
+        node.kill,
+    ):
+        with pytest.raises(ClusterError, match="attached"):
+            operation()

@@ -1,0 +1,94 @@
+"""Each cause of a slower replica is provoked on real servers. Times vary with the machine, so evidence is asserted."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from fixtures.clusters import MakeCluster
+
+import labkit
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput
+from labkit.experiments import explain_statements
+from labkit.experiments.read_scaling import findings
+from labkit.experiments.read_scaling.summary import summarize_run
+from labkit.loadgen.explain import ReplayConflict, time_concurrent_cpu_query
+
+SLOW = "SELECT count(*), pg_sleep(0.05) FROM towns"
+
+
+@pytest.fixture
+def towns(make_cluster: MakeCluster) -> Cluster:
+    """Return a cluster whose replica immediately cancels queries that conflict with replay."""
+    made = make_cluster(replicas=1)
+    made.nodes[1].configure({"hot_standby_feedback": "off", "max_standby_streaming_delay": "0"})
+    with made.primary().session() as connection:
+        connection.execute("CREATE TABLE towns AS SELECT i AS id FROM generate_series(1, 10) AS i")
+        connection.execute("CREATE INDEX ON towns (id)")
+    made.wait_for_catchup(20)
+    return made
+
+
+@contextlib.contextmanager
+def vacuuming(cluster: Cluster) -> Iterator[None]:
+    """Repeatedly vacuum away row versions that queries on the replica may still need."""
+    done = threading.Event()
+
+    def clean() -> None:
+        with cluster.primary().session() as connection:
+            connection.execute("SET synchronous_commit = local")
+            while not done.wait(0.05):
+                connection.execute("UPDATE towns SET id = id")
+                connection.execute("VACUUM (TRUNCATE off) towns")
+
+    (thread := threading.Thread(target=clean)).start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+@pytest.mark.usefixtures("steady")
+def test_replay_conflicts_are_diagnosed_even_when_many_requests_fail(
+    towns: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(explain_statements, "EXPLAIN_BUDGET_S", 0.2)
+    (script := tmp_path / "slow.sql").write_text(f"{SLOW};", encoding="utf-8")
+    asked = {"cluster": towns.name, "replicas": 1, "workload": str(script), "rounds": 1, "duration_s": 2, "vus": 2}
+    asked |= {"connections": 2, "warmup_s": 0.1, "interventions_s": 0, "repeat_disturbed": 0}
+    with vacuuming(towns):
+        run = labkit.read_scaling(labkit.ReadScaling.build(asked))
+        with pytest.raises(ReplayConflict, match="3 times"):
+            labkit.explain(towns, "SELECT count(*), pg_sleep(20) FROM towns", seconds=0.001)
+    assert summarize_run(run).next[0].answer.startswith("Replay conflicts cancelled")
+    assert "replay conflicts" in set(findings.tabulate_slowdown_causes(run)["cause"])
+
+
+def test_lock_timeout_is_a_replay_conflict_only_if_the_primary_is_not_locked(towns: Cluster) -> None:
+    primary, replica = towns.nodes
+    with primary.session() as connection, replica.session() as watching:
+        connection.execute("BEGIN; LOCK towns")
+        towns.wait_for_catchup(20)
+        with pytest.raises(BadInput, match=r"pg1 rejects .* lock timeout"):
+            labkit.explain(towns, "TABLE towns", seconds=0.001)
+        watching.execute("SELECT pg_wal_replay_pause()")
+        connection.execute("COMMIT")
+        with pytest.raises(ReplayConflict, match="a lock"):
+            labkit.explain(towns, "TABLE towns", seconds=0.001)
+
+
+def test_explain_accepts_connection_strings_and_reflects_replica_settings(towns: Cluster) -> None:
+    primary, replica = towns.nodes
+    replica.configure({"enable_seqscan": "off", "work_mem": "64kB"})
+    wait_until(lambda: replica.settings(["work_mem"]) == {"work_mem": "64kB"}, 20, "the settings")
+    found = labkit.explain(f"{replica.url} {primary.url}", "SELECT * FROM towns WHERE id > 0", seconds=0.2)
+    assert found.measured.primary.plan != found.measured.replica.plan
+    with pytest.raises(BadInput, match="primaries: 1, replicas: 0"):
+        labkit.explain(str(primary.url), "SELECT 1")
+    assert [len(times) for times in time_concurrent_cpu_query(towns.nodes, 2, 0.001, 30)] == [1, 1]

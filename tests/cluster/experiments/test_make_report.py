@@ -1,0 +1,137 @@
+"""`make report` with its own configuration, on embedded servers and in Docker."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+from fixtures.command_line import LABKIT
+from fixtures.optional_programs import needs
+
+import labkit
+from labkit._internal import paths
+from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS
+from labkit.analysis.report import html_embedding
+from labkit.kit.measuring import cpu_quota
+
+pytestmark = pytest.mark.usefixtures("lab_data")
+ON_LINUX = sys.platform == "linux"
+PER_NODE = ["cpu_percent", *["memory_bytes", "read_bytes_per_s", "written_bytes_per_s"] * ON_LINUX]
+IN_DOCKER = ["cached_bytes", "received_bytes_per_s", "sent_bytes_per_s"]
+
+
+def arguments_of(target, *variables):
+    """Return the arguments that the Makefile passes to labkit."""
+    command = ["make", "--dry-run", "--old-file=install", "-C", str(paths.project_folder()), target, *variables]
+    lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+    (line,) = (line for line in lines if "labkit run" in line)
+    return shlex.split(line)[1:]
+
+
+@pytest.fixture(scope="module", params=["report", pytest.param("docker-report", marks=needs("docker"))])
+def made(request):
+    """The run and the command's output. The table is smaller than by default: seeding takes long.
+
+    Docker gets one workload, as the second takes the same path through the provider. benchmarks/speed keeps both.
+    """
+    name, provider = f"report-{os.getpid()}", "docker" if "docker" in request.param else "embedded"
+    command = [LABKIT, *arguments_of(request.param, "USERS=20000"), "-p", f"cluster={name}", "--label", name + provider]
+    if provider == "docker" and request.module.__name__ == __name__:
+        command += ["-p", f"workloads={GET_USER}"]
+    try:
+        done = subprocess.run(
+            command, cwd=paths.project_folder(), capture_output=True, text=True, timeout=280, check=False
+        )
+    finally:
+        labkit.down(name, provider=provider, purge=True)
+    assert done.returncode == 0, done.stderr
+    return labkit.open_run(name + provider), done
+
+
+def count_workloads(run):
+    return run.table().workload.nunique()
+
+
+def test_primary_is_busy_in_the_primary_only_arm_and_nearly_idle_when_replicas_serve_reads(made):
+    run, _ = made
+    usage = labkit.resources(run).query("metric == 'cpu_percent'")
+    for workload in [GET_USER] if run.record.provider == "docker" else [GET_USER, SEARCH_USERS]:
+        cpu = usage[usage.workload == workload].groupby(["arm", "node"])["value"].median()
+        assert cpu[REPLICAS, "pg1"] < cpu[PRIMARY_ONLY, "pg1"] / 5, workload
+        for replica in ("pg2", "pg3"):
+            assert cpu[PRIMARY_ONLY, replica] < cpu[REPLICAS, replica] / 2, workload
+
+
+def fewest_points(run):
+    """Check that each metric has a series per node, workload and arm, and return the length of the shortest."""
+    points = labkit.resources(run).drop_duplicates().groupby(["node", "metric", "workload", "arm"]).size()
+    uncounted = labkit.frames.not_measured(run).query("reason.str.contains('block I/O')")["metric"].tolist()
+    metrics = [name for name in PER_NODE + IN_DOCKER * (run.record.provider == "docker") if name not in uncounted]
+    every = [("host", "load1"), *((node, name) for node in ("pg1", "pg2", "pg3") for name in metrics)]
+    for series in every:
+        assert len(points[series]) == 2 * count_workloads(run), series
+    return min(points[series].min() for series in every)
+
+
+def test_every_metric_has_a_series_per_node_and_arm(made):
+    run, _ = made
+    assert fewest_points(run) >= 2
+    assert run.per_second().groupby(["workload", "arm"]).size().min() >= 8
+
+
+def test_results_appear_in_the_heading_and_not_in_progress_output(made):
+    run, done = made
+    shared, *_ = rows = [row for row in run.answer.rows if row.measure == "requests/s"]
+    assert "CPU fell" in run.answer.heading
+    assert "CI" in run.answer.heading
+    assert shared.low < shared.change < shared.high
+    assert shared.interleaved or "too long" in run.record.interleaved[0].skipped, "on a very busy machine"
+    assert "reads" not in done.stderr
+    if cpu_quota.explain_quota_unavailable(run.record.provider, 2, 0.25):
+        assert "left out" in run.answer.heading
+    else:
+        assert len(rows) == count_workloads(run) + 1
+        assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].low <= 0.15
+        assert labkit.compare.arms(run).iloc[-1]["relative"] == pytest.approx(rows[-1].change)
+        assert [arm.connections for arm in run.record.interleaved[-1].arms.values()] == [4, 8]
+
+
+def test_terminal_shows_throughput_p50_and_p99_and_each_change_is_the_ratio_of_its_figures(made):
+    run, done = made
+    for measure, metric in {"requests/s": "requests_per_s", "p50, ms": "p50_ms", "p99, ms": "p99_ms"}.items():
+        rows = [row for row in run.answer.rows if row.measure == measure]
+        assert done.stdout.count(f"  {measure}  ") == len(rows) >= count_workloads(run)
+        figures = [figure for row in rows[: count_workloads(run)] for figure in (row.before, row.value)]
+        assert figures == pytest.approx(run.table()[metric].tolist())
+        assert [row.change for row in rows] == pytest.approx([row.value / row.before - 1 for row in rows])
+    assert len(done.stdout.splitlines()) < 24
+
+
+def test_report_page_shows_every_metric_without_a_click(made):
+    run, _ = made
+    page = run.report_path.read_text(encoding="utf-8")
+    visible = page[page.index("<main") : page.index("<details")]
+    titles = ["Throughput", "Latency", "CPU", "Load average", *["Memory", "Disk reads", "Disk writes"] * ON_LINUX]
+    titles += ["Page cache", "Network received", "Network sent"] * (run.record.provider == "docker")
+    for title in titles:
+        if "block I/O" in visible and title.startswith("Disk"):
+            continue
+        figures = re.findall(rf'<figure class="panels"><figcaption>{title}\b.*?</figure>', visible)
+        assert len(figures) == count_workloads(run), title
+        for figure in figures:
+            assert re.findall(r'class="plot" data-name="([^"]+)"', figure) == ["primary alone", "replicas"]
+            assert figure.count("<svg") == 2
+    assert "pg1 (primary)" in visible
+    assert "queries differ" not in page
+    assert max(len(html_embedding._plain_text(cell)) for cell in re.findall(r"(?s)<td[^>]*>(.*?)</td>", page)) <= 150
+
+
+def test_make_variables_set_dataset_size_users_and_duration():
+    words = arguments_of("report", "USERS=5000", "VUS=70", "DURATION=300")
+    given = dict(word.split("=") for word in words if "=" in word)
+    p = labkit.ReadScaling.load(paths.project_folder() / words[words.index("-f") + 1], given)
+    assert (p.users, p.vus, p.measured_in_turns_s) == (5000, 70, 300)

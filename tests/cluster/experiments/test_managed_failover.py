@@ -1,0 +1,87 @@
+"""A managed cluster whose primary is partitioned but reachable by clients: what writers and the audit observe."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from fixtures.counted_loads import WATCH_S, watch_until_written
+from fixtures.optional_programs import needs
+
+import labkit
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.waiting import wait_until
+from labkit.experiments.managed_failover import findings, tables
+from labkit.ha.managers.fault_types import ManagedFault
+from labkit.ha.managers.managed_cluster import ManagedClusterSpec
+from labkit.ha.managers.repmgr.manager import RepmgrManager
+from labkit.ha.managers.role_monitor import RoleMonitor
+from labkit.loadgen.generator import write_load
+from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
+from labkit.results.schema import ManagedFailoverBlock
+
+
+@needs("repmgr")
+def test_partitioned_primary_without_fencing_causes_split_brain(
+    provider: EmbeddedProvider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both primaries acknowledge rows, and those of the old primary are lost."""
+    asked = {"manager": "repmgr", "faults": "primary-cut-off", "modes": "async", "cluster": "divided"}
+    times = {"before_s": 0.5, "return_s": 2, "lifetime_s": 1, "writers": 6, "think_s": 0.1, "replicas": 1}
+    watch_until_written(monkeypatch, lambda: provider.find("divided"), primaries=2)
+    run = labkit.managed_failover(labkit.ManagedFailover.build(asked | times | {"watch_s": WATCH_S}))
+    (block,) = run.blocks_of(ManagedFailoverBlock)
+    assert (run.status, block.verdict, block.false_failover, block.by_itself) == ("complete", "false", True, False)
+    assert block.split_brain is not None
+    assert block.split_brain.acknowledged[block.old] > 0
+    assert block.split_brain.survived is not None
+    assert block.split_brain.survived[block.old] == 0
+    assert block.counts is not None
+    assert block.counts.lost >= block.split_brain.acknowledged[block.old]
+    (shown,) = tables.tabulate_split_brains(run).to_dict("records")
+    assert shown["two acknowledged rows"] == "1 of 1"
+    assert "Two primaries" in run.answer.heading
+    assert findings.tabulate_managed_trials(run)["writable_ms"].item() > 0
+    assert "divided" not in provider.list_cluster_names()
+
+
+@needs("repmgr")
+def test_repmgr_with_fencing_stops_a_partitioned_primary(provider: EmbeddedProvider) -> None:
+    try:
+        cluster = RepmgrManager().up(ManagedClusterSpec("fenced", replicas=1, preset="fastest-fenced", links=True))
+        old = cluster.primary()
+        assert old.settings(["wal_sender_timeout"]) == {"wal_sender_timeout": "2s"}
+        log = cluster.agents[old.name].log_file
+        wait_until(lambda: "is attached" in log.read_text(), 60, "repmgrd to know its replica", old)
+        cluster.inject_fault(ManagedFault.parse("primary-cut-off"), old)
+        wait_until(lambda: not old.control.running(), 60, "the fence", old)
+    finally:
+        provider.down("fenced", purge=True)
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "sign"),
+    [
+        ("synchronous_standby_names", "nobody", "wait_event = 'SyncRep'"),
+        ("default_transaction_read_only", "on", "query = 'ROLLBACK'"),
+    ],
+)
+def test_role_monitor_counts_a_primary_as_writable_only_after_a_commit(
+    make_cluster: Callable[..., Cluster], setting: str, value: str, sign: str
+) -> None:
+    cluster, rows = make_cluster(replicas=0), AppendRowsWorkload()
+    node = cluster.primary()
+    write_load.recreate_append_table(cluster, rows)
+    node.configure({setting: value, "synchronous_commit": "on"})
+    node.control.stop()  # after a reload commits wait only once the checkpointer has seen it
+    node.control.start()
+    node.wait_ready()
+    with node.session() as asking:
+        asking.execute("CHECKPOINT")
+        with RoleMonitor([node], rows.table, 0) as claims:
+            wait_until(lambda: asking.execute(f"SELECT 1 FROM pg_stat_activity WHERE {sign}").fetchone(), 30, "a try")
+            assert {claim.committed_ns for claim in claims.list_primary_periods()} == {None}
+            node.configure({setting: None})
+            wait_until(lambda: claims.list_primary_periods()[-1].committed_ns, 30, "the commit")
+        assert asking.execute(f"SELECT count(*) FROM {rows.table}").fetchone() == (0,)

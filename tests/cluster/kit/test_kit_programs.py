@@ -1,0 +1,26 @@
+"""The kit programs of docs/python.md as a script. tests/installed/test_kit.py runs them on embedded servers."""
+
+import os
+
+import pytest
+from fixtures.optional_programs import needs
+from installed import kit_programs
+
+import labkit
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
+
+
+@needs("docker")
+def test_documented_library_example_programs_give_expected_results_in_docker(tmp_path):
+    name = f"homework-{os.getpid()}"
+    try:
+        kit_programs.run_as_script(kit_programs.cells("docker", name), tmp_path)
+    finally:
+        labkit.down(name, provider="docker", purge=True)
+
+
+def test_documented_program_with_a_temporary_cluster_gives_expected_results(tmp_path):
+    """Docker refuses `delay`, so the other test leaves this program out."""
+    (program,) = (cell for cell in kit_programs.cells() if "labkit.cluster(" in cell)
+    kit_programs.run_as_script(["import labkit", program, kit_programs.MEDIANS], tmp_path)

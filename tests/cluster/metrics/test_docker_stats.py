@@ -1,0 +1,179 @@
+"""labkit's container metrics compared with `docker stats` and with the files of the container's cgroup."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+from fixtures.optional_programs import needs
+
+from labkit.clusters.capabilities import ResourceUsage
+from labkit.clusters.node import Node
+from labkit.clusters.providers.docker import engine
+from labkit.clusters.providers.docker.container import ContainerServer
+from labkit.clusters.providers.docker.provider import ComposeProvider
+from labkit.clusters.providers.docker.stats import STALE_AFTER_S
+from labkit.clusters.providers.interface import ClusterSpec
+from labkit.clusters.waiting import wait_until
+
+pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
+NAME = f"stats-{os.getpid()}"
+CPUS = 0.5
+KERNEL_BYTES = 48 * 2**20  # sockets, page tables and the like, which `docker stats` counts and labkit does not
+AGREE_S = 60.0
+MB = 1_000_000
+
+
+@pytest.fixture(scope="module")
+def node(docker_engine: str) -> Iterator[Node]:
+    """A primary alone."""
+    assert docker_engine
+    yield ComposeProvider().up(ClusterSpec(name=NAME, replicas=0)).primary()
+    ComposeProvider().down(NAME, purge=True)
+
+
+@pytest.fixture
+def control(node: Node) -> ContainerServer:
+    assert isinstance(node.control, ContainerServer)
+    return node.control
+
+
+def docker_stats(column: str) -> list[float]:
+    """The figures of one column, in bytes or percent. Network and disk are in powers of 1000, memory of 1024."""
+    command = ["docker", "stats", "--no-stream", "--format", f"{{{{.{column}}}}}", f"{NAME}-pg1"]
+    shown = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+    units = {"%": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "kB": 10**3, "MB": 10**6, "GB": 10**9, "B": 1}
+    found = []
+    for word in shown.split("/"):
+        unit = next(unit for unit in units if word.strip().endswith(unit))
+        found.append(float(word.strip().removesuffix(unit)) * units[unit])
+    return found
+
+
+def next_reading(control: ContainerServer) -> tuple[float, ResourceUsage]:
+    """Wait for the engine's next reading, sent once a second. Return its arrival time and the reading."""
+    old = control.read_resource_usage()
+    wait_until(lambda: control.read_resource_usage() != old, 30, "another reading")
+    return time.monotonic(), control.read_resource_usage()
+
+
+@pytest.fixture
+def busy(node: Node, control: ContainerServer) -> Iterator[None]:
+    """Run queries back to back under a limit of half a core."""
+    ending = threading.Event()
+
+    def work() -> None:
+        with node.connect() as connection:
+            while not ending.is_set():
+                connection.execute("SELECT count(*) FROM generate_series(1, 200000)")
+
+    control.set_cpu_limit(CPUS)
+    thread = threading.Thread(target=work)
+    thread.start()
+    yield
+    ending.set()
+    thread.join()
+    control.set_cpu_limit(None)
+
+
+@pytest.mark.usefixtures("busy")
+def test_cpu_time_grows_under_load_and_is_in_seconds(control: ContainerServer) -> None:
+    began, before = time.monotonic(), control.read_resource_usage().cpu_s
+    wait_until(lambda: control.read_resource_usage().cpu_s > before + 0.2, 60, "CPU time to be counted")
+    assert control.read_resource_usage().cpu_s - before < (time.monotonic() - began + STALE_AFTER_S) * os.cpu_count()
+
+
+def read_cgroup(control: ContainerServer) -> dict[str, float]:
+    """Return fields of ResourceUsage from the container's own cgroup files, of version 1 or 2."""
+    script = (
+        "cd /sys/fs/cgroup; cat cpu.stat memory.stat cpu/cpu.stat memory/memory.stat 2>/dev/null;"
+        " echo usage_ns $(cat cpuacct/cpuacct.usage 2>/dev/null || echo 0)"
+    )
+    lines = engine.execute_in_container(control.container(), ["sh", "-c", script]).splitlines()
+    values = {name: int(value) for name, value in map(str.split, lines)}
+    is_v2 = "usage_usec" in values
+    return {
+        "cpu_s": values["usage_usec"] / 1e6 if is_v2 else values["usage_ns"] / 1e9,
+        "throttled_s": values["throttled_usec"] / 1e6 if is_v2 else values["throttled_time"] / 1e9,
+        "memory_bytes": values["anon" if is_v2 else "rss"] + values["shmem"],
+        "cached_bytes": values["file" if is_v2 else "cache"] - values["shmem"],
+    }
+
+
+@pytest.mark.usefixtures("busy")
+def test_cpu_throttling_and_memory_lie_between_two_readings_of_the_cgroup(control: ContainerServer) -> None:
+    control.set_cpu_limit(0.1)  # low enough to be reached on a busy machine
+    wait_until(lambda: control.read_resource_usage().throttled_s, 60, "the container to be throttled")
+    before, since_ns = read_cgroup(control), time.monotonic_ns()
+    wait_until(lambda: control.read_resource_usage().read_at_ns > since_ns, 30, "another reading")
+    usage, after = next_reading(control)[1], read_cgroup(control)
+    for field in before:
+        margin = 16 * MB if field.endswith("_bytes") else 0  # the query's work_mem comes and goes
+        low, high = sorted((before[field], after[field]))
+        assert low - margin <= getattr(usage, field) <= high + margin, field
+
+
+def test_on_demand_container_usage_is_newer_than_the_request_for_it(
+    control: ContainerServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An older engine responds to the same request, only up to a second later."""
+    monkeypatch.setattr(control._engine, "has_stats_on_demand", True)
+    streamed, requested_ns = control.read_resource_usage(), time.monotonic_ns()
+    fresh = control.read_fresh_resource_usage()
+    assert streamed.read_at_ns < requested_ns < fresh.read_at_ns
+    assert fresh.cpu_s >= streamed.cpu_s
+
+
+def wait_until_matches_stats(ours: Callable[[], list[int | None]], column: str) -> None:
+    """Wait up to a minute for a match with `docker stats`, within 2 % or 0.1 MB of background activity."""
+    seen: list[tuple[list[int | None], list[float]]] = []
+
+    def same() -> bool:
+        measured, shown = ours(), docker_stats(column)
+        seen.append((measured, shown))
+        return measured == [pytest.approx(value, rel=0.02, abs=0.1 * MB) for value in shown]
+
+    try:
+        wait_until(same, AGREE_S, f"the same {column}")
+    finally:
+        print(column, seen)
+
+
+def test_network_disk_and_memory_usage_match_docker_stats(node: Node, control: ContainerServer) -> None:
+    """100 MB of rows are written to disk, and 100 MB are sent to the client."""
+    before = next_reading(control)[1]
+    with node.connect() as connection:
+        connection.execute("CREATE TABLE big AS SELECT repeat('x', 1000) AS x FROM generate_series(1, 100000)")
+        connection.execute("CHECKPOINT")
+        assert len(connection.execute("SELECT x FROM big").fetchall()) == 100_000
+    control.read_resource_usage()
+
+    wait_until_matches_stats(
+        lambda: [control.read_resource_usage().received_bytes, control.read_resource_usage().sent_bytes], "NetIO"
+    )
+    after = control.read_resource_usage()
+    assert after.sent_bytes is not None
+    assert before.sent_bytes is not None
+    assert after.sent_bytes - before.sent_bytes == pytest.approx(100 * MB, rel=0.05)
+
+    if "written_bytes" in control.unmeasured_metrics:
+        assert docker_stats("BlockIO") == [0, 0], "docker stats has no block I/O counters either"
+    else:
+        wait_until_matches_stats(
+            lambda: [control.read_resource_usage().read_bytes, control.read_resource_usage().written_bytes], "BlockIO"
+        )
+        # The rows, and their WAL.
+        assert (control.read_resource_usage().written_bytes or 0) - (before.written_bytes or 0) >= 200 * MB
+
+    shown = docker_stats("MemUsage")[0]
+    usage = control.read_resource_usage()
+    counts = control._engine.read_container_stats(control.container())["memory_stats"]["stats"]
+    used_of_late = counts.get("total_active_file", counts["active_file"])  # the page cache that `docker stats` counts
+    assert usage.memory_bytes is not None
+    assert usage.memory_bytes > 100 * MB, "shared buffers hold the table"
+    kernel = shown - usage.memory_bytes - used_of_late
+    assert -0.05 * shown <= kernel <= KERNEL_BYTES

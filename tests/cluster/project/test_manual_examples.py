@@ -1,0 +1,101 @@
+"""Run the Python examples of the manual.
+
+The `python` blocks of a page run in order as one program, in an empty folder and with an empty $LABKIT_DATA. A page
+that defines test functions runs under pytest. test_manual_links.py checks that no example lacks its fence.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from fixtures import manual_pages
+from fixtures.clusters import data_in, folder_for_servers, in_memory
+from installed import kit_programs
+
+import labkit
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.clusters.system import processes
+
+TIMEOUT_S = 600
+pytestmark = pytest.mark.timeout(TIMEOUT_S + 120)
+
+REPLACEMENTS = {"python.md": {'mode="ANY 1"': 'mode="ANY 1", think_s=0.02'}}
+"""Page -> edits that make its examples cheaper. The writers of a failover need not saturate the CPU."""
+
+ASSERTIONS = {
+    "python.md": """
+assert len(objective) == len(run.table())
+assert 0 <= objective["min"].min() < objective["max"].max() <= 1
+assert changes.relative.sub(changes.after / changes.before - 1).abs().max() < 1e-9
+counted = requests[requests.in_table & (requests.outcome == "ok")].groupby(["workload", "arm"], observed=True)
+both = run.table().merge(counted.latency_ms.quantile(0.99).reset_index())
+assert len(both) == len(objective) and abs(both.latency_ms - both.p99_ms).max() < 0.001
+"""
+}
+"""Page -> code that runs after its examples, and checks their values."""
+
+FAILOVER_STEPS = ("started", "servers are up", "is lost", "is chosen", "audit passed", "block 0 has ended", "complete")
+OUTPUT = {"python.md": (r"\Afailover/\S+: No .*lost", ".*".join(FAILOVER_STEPS))}
+"""Page -> patterns for the standard output and the standard error of its examples."""
+
+
+def read_examples(page: Path) -> list[str]:
+    """Return the page's Python blocks, except those that test_kit_programs.py or test_teaching.py run."""
+    if page.name == "teaching.md":  # its one example needs nbgrader's folders
+        return []
+    tested_elsewhere = kit_programs.read_programs() if page.name == "python.md" else []
+    blocks = manual_pages.read_code_blocks(page)
+    return [code for language, code in blocks if language == "python" and code not in tested_elsewhere]
+
+
+@pytest.fixture
+def empty_data_folder() -> Iterator[None]:
+    """Point $LABKIT_DATA at an empty folder, and afterwards stop every server that was started there."""
+    with folder_for_servers(in_memory()) as folder, data_in(folder):
+        try:
+            yield
+            for name in EmbeddedProvider().list_cluster_names():
+                labkit.down(name, purge=True)
+        finally:
+            processes.kill_processes_in_folder(folder)
+
+
+def run_python(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run Python in the folder, without the caller's attached servers and pytest options. Assert that it succeeds."""
+    environment = {name: value for name, value in os.environ.items() if not re.match("PYTEST_|LABKIT_ATTACH", name)}
+    ended = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=folder,
+        env=environment | {"MPLBACKEND": "Agg"},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert "Logging error" not in ended.stderr
+    return ended
+
+
+@pytest.mark.parametrize("page", list(filter(read_examples, manual_pages.PAGES)), ids=lambda page: page.stem)
+@pytest.mark.usefixtures("empty_data_folder")
+def test_python_examples_of_each_docs_page_run(page: Path, tmp_path: Path) -> None:
+    program = "\n".join(read_examples(page))
+    for old, new in REPLACEMENTS.get(page.name, {}).items():
+        assert old in program
+        program = program.replace(old, new)
+    (tmp_path / "page_examples.py").write_text(program + ASSERTIONS.get(page.name, ""), encoding="utf-8")
+
+    has_tests = re.search(r"(?m)^\s*(async )?def test_", program)
+    if has_tests:  # importing the module also runs the code outside the tests
+        run_python(tmp_path, "-m", "pytest", "page_examples.py")
+    if not has_tests or "__main__" in program:
+        ended = run_python(tmp_path, "page_examples.py")
+        for pattern, text in zip(OUTPUT.get(page.name, ("", "")), (ended.stdout, ended.stderr), strict=True):
+            assert re.search(pattern, text, re.DOTALL), text

@@ -1,0 +1,83 @@
+"""Data stored by earlier releases still works: their runs are readable, and their clusters start intact."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tarfile
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+import pytest
+from fixtures.clusters import data_in, folder_for_servers, in_memory
+from fixtures.command_line import invoke
+from matplotlib.figure import Figure
+from releases import lists, storing
+
+import labkit
+from labkit import Run
+from labkit._internal import paths
+from labkit.clusters.providers.embedded import state
+from labkit.clusters.system import server_account
+from labkit.experiments import catalogue
+from labkit.experiments.failover import figures, findings
+
+RELEASES = sorted(file.parent for file in lists.FOLDER.glob("*/cluster.tar.xz"))
+FIGURES: Mapping[str, Callable[[Run], Figure]] = {
+    "read-scaling": lambda run: labkit.plots.headline(labkit.rounds(run), labkit.reference(run)),
+    "failover": lambda run: figures.plot_outage(
+        findings.compute_acknowledged_write_rate(run), findings.load_step_times(run)
+    ),
+}
+RUNS = [run for release in RELEASES for run in sorted(release.glob("runs/*/*"))]
+
+
+@pytest.mark.parametrize("path", RUNS, ids=lambda path: f"{path.parents[2].name}-{path.parent.name}")
+def test_run_stored_by_an_earlier_release_is_readable(path: Path, tmp_path: Path) -> None:
+    run = labkit.open_run(str(shutil.copytree(path, tmp_path / path.parent.name / path.name)))
+    tables = {part.parent.name for part in path.glob("*/*.parquet")}
+    assert tables >= {"ops", "samples"}
+    for table in tables:
+        assert set(lists.read(path.parents[2])["fields"][table].split(", ")) <= set(run.table(table).columns)
+    assert len(catalogue.get_experiment(run.experiment).findings.tabulate_main_metrics(run))
+    assert FIGURES[run.experiment](run).axes
+    if run.has_table("writes"):
+        assert invoke("audit", str(run.path)).exit_code == 0
+
+
+def unpack(release: Path, clusters: Path) -> None:
+    """Put a stored cluster into a folder of clusters, as if it had been made there."""
+    with tarfile.open(release / "cluster.tar.xz") as archive:
+        archive.extraction_filter = lambda member, _: member  # as Python before 3.14 does; it is the project's own
+        archive.extractall(clusters)
+    home = clusters / storing.CLUSTER
+    recorded = state.read_cluster_state(clusters, storing.CLUSTER)
+    assert recorded is not None
+    for file in [home / "cluster.json", *home.glob("servers/*/data/postgresql.auto.conf")]:
+        text = file.read_text(encoding="utf-8")
+        file.write_text(text.replace(str(recorded.servers), str(home / "servers")), encoding="utf-8")
+    owner = server_account.choose_server_account()
+    subprocess.run(["chown", "-R", f"{owner.uid}:{owner.gid}", *home.glob("servers/*")], check=True)
+
+
+@pytest.fixture
+def clusters() -> Iterator[Path]:
+    """A folder for clusters, where labkit looks for them."""
+    with folder_for_servers(in_memory()) as folder, data_in(folder):
+        yield paths.clusters_folder()
+        labkit.down(storing.CLUSTER, purge=True)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+def test_cluster_stored_by_an_earlier_release_starts_and_fails_over(release: Path, clusters: Path) -> None:
+    unpack(release, clusters)
+    cluster = labkit.up(storing.CLUSTER, 1)
+    with cluster.primary().connect() as connection:
+        assert connection.execute("SELECT count(*) FROM mine").fetchone() == (storing.ROWS,)
+    seeded = labkit.seed(cluster, labkit.DatasetSpec(storing.USERS))
+    # Python 3.12 and later use another numpy, which generates different rows, so the table is seeded again.
+    assert seeded.already_there or sys.version_info >= (3, 12)
+    gone = list(lists.gone(lists.KINDS[lists.ON_A_CLUSTER], lists.read(release)[lists.ON_A_CLUSTER]))
+    assert not gone, "\n".join(gone)
+    assert not any(node.control.running() for node in cluster.nodes)

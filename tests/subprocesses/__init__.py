@@ -1,0 +1,1 @@
+"""Code that tests run in other processes. It does not import pytest."""

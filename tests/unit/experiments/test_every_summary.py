@@ -1,0 +1,116 @@
+"""Properties of every experiment's summary, for complete, interrupted and disturbed runs."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+import nbformat
+import pytest
+from fixtures.run_records import a_host_cpu
+from fixtures.synthetic_runs import sample_of, shared_run, shares_samples
+
+from labkit._internal import paths
+from labkit.analysis.statistics.intervals import MIN_ROUNDS
+from labkit.analysis.summaries import plain_text
+from labkit.course import outline
+from labkit.errors import RunUnreadable
+from labkit.experiments import catalogue
+from labkit.results.schema.answer import MAX_SHORT_LENGTH, Answer
+from labkit.results.store import Run, RunStore, read_run
+
+EVERY_EXPERIMENT = pytest.mark.parametrize("experiment", catalogue.EXPERIMENTS)
+ALSO_SHOWN_IN = {"failover": ["00_start_here.ipynb"], "read-scaling": ["15_your_own_queries.ipynb"]}
+FORMATTING_ERRORS = re.compile(
+    r"\b(?:nan|inf|None)\b(?! of)|0\.0000|\b0 of 0\b|\b0 rounds|\d\.\d+ rows"
+    r"|(?<![\d.,])\b1 (?:row|user|trial|round|cell|transaction|commit|connection|run|core|block|failover)s\b"
+)
+
+
+def checked(run: Run) -> Answer:
+    """Return the run's summary after checking its length, its formatting, and that CIs support its claims."""
+    answer, picture = run.answer, catalogue.build_answer_chart(run)
+    assert not FORMATTING_ERRORS.findall(
+        f"{catalogue.verdicts(run)} {plain_text.render_summary(answer)} {picture.html() if picture else ''}"
+    )
+    assert len(answer.short) <= MAX_SHORT_LENGTH
+    assert len(answer.rows) <= 6
+    assert Answer.model_validate_json(answer.model_dump_json()) == answer
+    for row in answer.rows:
+        if 0 < len(row.rounds) < MIN_ROUNDS:
+            assert (row.change, row.low, row.high) == (None, None, None)
+        if row.change is not None and row.low is not None and row.high is not None:
+            assert row.low <= row.change <= row.high
+    if re.search(r"% (more|fewer|higher|lower|longer)|times as many", answer.says):
+        assert {row.significant_direction for row in answer.rows} - {"nothing"}, answer.says
+    return answer
+
+
+def counted(answer: Answer) -> list[tuple[str, int]]:
+    return [(row.label, row.value) for row in answer.rows if isinstance(row.value, int)]
+
+
+@shares_samples
+@pytest.mark.parametrize("path", sorted(RunStore(paths.sample_runs_folder()).paths()), ids=lambda path: path.name[-6:])
+def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path) -> None:
+    run = shared_run(path)
+    kind, answer = catalogue.get_experiment(run.experiment), checked(run)
+    assert answer.problems == ()
+    assert len(answer.heading) <= 140
+    assert answer.rows
+    assert len(kind.findings.tabulate_main_metrics(run))
+    assert 2 <= len(answer.next) <= 3
+    in_report = set(re.findall(r"(?m)^## (.+)$", kind.report_template.read_text(encoding="utf-8")))
+    assert {each.section for each in answer.next if each.section} <= in_report
+    for lesson in (
+        kind.notebook_path,
+        *(paths.notebooks_folder() / name for name in ALSO_SHOWN_IN.get(run.experiment, ())),
+    ):
+        texts = [cell.source for cell in nbformat.read(lesson, as_version=4).cells]
+        texts.append(outline.find_extra_sections_template(lesson.name).read_text(encoding="utf-8"))
+        headings = set(re.findall(r"(?m)^## (.+)$", "\n".join(texts)))
+        assert {each.section for each in answer.next if each.section} <= headings, lesson.name
+    shown = run._repr_mimebundle_()
+    assert answer.says in shown["text/plain"].replace("\n", " ")
+    assert "<figure" in shown["text/html"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(kind.findings, "find_validity_problems", lambda _: ["nothing was right"])
+        said = catalogue.verdicts(run)
+    assert (said[0], str(said).count("nothing was right")) == ("Not valid: nothing was right.", 1)
+
+
+@EVERY_EXPERIMENT
+def test_interrupted_run_is_marked_invalid_and_still_summarized(tmp_path: Path, experiment: str) -> None:
+    whole = sample_of(experiment)
+    run = read_run(shutil.copytree(whole.path, tmp_path / whole.id, ignore=shutil.ignore_patterns("derived")))
+    run.set_status("failed", "interrupted by SIGTERM")
+    for kept in sorted({1, 3, len(whole.blocks) // 2} - {0}):
+        run.update(blocks=whole.blocks[:kept])
+        cut = read_run(run.path)
+        assert "not finish" in checked(cut).problems[0]
+        assert not FORMATTING_ERRORS.findall(
+            catalogue.get_experiment(experiment).findings.tabulate_results(cut).to_string()
+        )
+        assert "Not valid" in cut._repr_mimebundle_()["text/html"]
+    assert catalogue.build_summary(cut).valid is False
+    with pytest.raises(RunUnreadable, match="no finished block"):
+        catalogue.build_answer(RunStore(tmp_path).create(experiment, dict(whole.parameters)))
+
+
+@shares_samples
+@EVERY_EXPERIMENT
+def test_cpu_use_by_other_programs_adds_a_warning_and_changes_no_count(experiment: str) -> None:
+    """Only promotion-crash has no such warning, because its result does not depend on CPU load."""
+
+    def beside(others: float) -> Answer:
+        run, used = sample_of(experiment), a_host_cpu(others=others, idle=0.0)
+        run.record.blocks = [block.with_changes(host_cpu=used, disturbed=used.has_interference) for block in run.blocks]
+        return checked(run)
+
+    recorded = shared_run(min((paths.sample_runs_folder() / experiment).iterdir()))
+    was_quiet = all(block.disturbed is False for block in recorded.blocks)
+    quiet, busy = checked(recorded) if was_quiet else beside(0.0), beside(0.9)
+    assert "shared CPU" not in [doubt.tag for doubt in quiet.doubts]
+    assert ("Other programs used 45 % of the CPU" in str(busy.doubts)) == (experiment != "promotion-crash")
+    assert counted(busy) == counted(quiet)

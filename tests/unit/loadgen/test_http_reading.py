@@ -1,0 +1,99 @@
+"""An HTTP response is parsed correctly however the network fragments it."""
+
+from __future__ import annotations
+
+import select
+import socket
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from fixtures.http_servers import Echo
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from labkit.errors import BadInput, LoadError
+from labkit.loadgen.generator.arrivals import ClosedLoop
+from labkit.loadgen.generator.http import HttpConnection, HttpTransport
+from labkit.loadgen.generator.spec import LoadSpec, Target
+
+
+@dataclass
+class Wire:
+    """A connection to a service, and the service's end of it."""
+
+    slot: HttpConnection
+    served: socket.socket
+
+    def send_request(self, path: bytes) -> bytes:
+        """Send a request and return the bytes that the service receives."""
+        self.slot.sent_ns = time.monotonic_ns()
+        self.slot.send((path,))
+        return self.served.recv(65536)
+
+    def deliver(self, data: bytes) -> None:
+        self.served.sendall(data)
+        assert select.select([self.slot], [], [], 5)[0], "nothing came"
+        self.slot.consume()
+
+
+def http(target: Target) -> HttpConnection:
+    spec = LoadSpec(Echo(), (target,), ClosedLoop(1), 1, 0, 1, seed=1, part=Path("none"), checked_share=0)
+    slot = HttpTransport(spec, Echo()).create_connections(target)[0]
+    assert isinstance(slot, HttpConnection)
+    return slot
+
+
+@pytest.fixture(scope="module")
+def wire() -> Iterator[Wire]:
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        slot = http(Target("service", f"http://127.0.0.1:{listening.getsockname()[1]}/api/", 1))
+        slot.start_connect()
+        served, _ = listening.accept()
+        assert select.select([], [slot], [], 5)[1]
+        assert slot.poll_connect() == 0
+        with served:
+            yield Wire(slot, served)
+        slot.disconnect()
+
+
+@st.composite
+def responses(draw: st.DrawFn) -> tuple[int, bytes, bytes]:
+    """Generate a status, a body and their encoding: with Content-Length or chunked, with or without Early Hints."""
+    status, parts = (
+        draw(st.integers(200, 599).filter(lambda s: s != 304 and s != 204)),
+        draw(st.lists(st.binary(min_size=1))),
+    )
+    body = b"".join(parts)
+    hint = draw(st.sampled_from([b"", b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"]))
+    head = b"HTTP/1.1 %d Some Words\r\nServer: test\r\n" % status
+    if draw(st.booleans()):
+        return status, body, hint + head + b"content-length: %d\r\n\r\n%b" % (len(body), body)
+    chunks = b"".join(b"%x\r\n%b\r\n" % (len(part), part) for part in (*parts, b""))
+    return status, body, hint + head + b"Transfer-Encoding: chunked\r\n\r\n" + chunks
+
+
+@settings(max_examples=40)
+@given(responses(), st.lists(st.integers(min_value=1), max_size=12))
+def test_response_is_parsed_the_same_however_it_is_fragmented(
+    wire: Wire, made: tuple[int, bytes, bytes], cuts: list[int]
+) -> None:
+    status, body, data = made
+    assert wire.send_request(b"/some").startswith(b"GET /api/some HTTP/1.1\r\nHost: 127.0.0.1:")
+    ends = [*sorted({cut % len(data) for cut in cuts} - {0}), len(data)]
+    for begin, end in zip([0, *ends], ends, strict=False):
+        assert wire.slot.busy()
+        wire.deliver(data[begin:end])
+    assert not wire.slot.busy()
+    response, wire.slot.result = wire.slot.result, None
+    assert (response.code, response.body) == (status, body)
+
+
+def test_malformed_url_and_unknown_host_are_refused() -> None:
+    for address in ("http://", "http://user:word@host", "http://host/?a=b", "http://host:port"):
+        with pytest.raises(BadInput, match=r"service: .* address"):
+            http(Target("service", address, 1))
+    with pytest.raises(LoadError, match=r"service: host nowhere\.invalid is unknown"):
+        http(Target("service", "http://nowhere.invalid", 1))
