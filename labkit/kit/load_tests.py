@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
+import math
 import os
 import threading
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
-from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
@@ -29,6 +30,7 @@ from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.kit.seeding import precompute_user_keys
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
+from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.workloads import create_workload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
@@ -173,43 +175,25 @@ class BackgroundLoad:
         self._exit_stack.__exit__(kind, error, trace)
 
 
-def _run_load_rounds(load: PreparedReadLoad, request: ValidatedLoadTest) -> None:
+def _run_load_rounds(load: PreparedReadLoad, request: ValidatedLoadTest) -> Run:
     p = request.options
-    plan = plan_rounds(load, p.rounds, build_arrival_process(p), p.block_s)
-    measure_arms(load, plan, p)
+    measure_arms(load, plan_rounds(load, p.rounds, build_arrival_process(p), p.block_s), p)
+    return load.run
 
 
 @contextlib.contextmanager
 def _run_load_in_thread(load: PreparedReadLoad, request: ValidatedLoadTest) -> Iterator[None]:
-    """Run the load in a background thread. Yield once its warm-up has ended, and stop the load on exit."""
-    started, ended, stop_file = Future[int](), Future[None](), layout.make_stop_file_path(load.run.path)
-    load = dataclasses.replace(load, stop_file=stop_file, on_start=started.set_result)
-
-    def run_load_and_set_futures() -> None:
-        try:
-            _run_load_rounds(load, request)
-        except BaseException as error:
-            ended.set_exception(error)
-            if not started.done():
-                started.set_exception(error)
-        else:
-            ended.set_result(None)
-
-    threading.Thread(target=run_load_and_set_futures, name="labkit-background-load", daemon=True).start()
-    try:
-        time.sleep(max(0, started.result() - time.monotonic_ns()) / 1e9)
+    """Direct the load from a background thread. Yield once its warm-up has ended, and stop the load on exit."""
+    measured_from_ns = Future[int]()
+    stop_file = layout.make_stop_file_path(load.run.path)
+    load = dataclasses.replace(load, stop_file=stop_file, on_start=measured_from_ns.set_result)
+    job = BackgroundJob(None, functools.partial(_run_load_rounds, request=request), load, drain_timeout_s=None)
+    with contextlib.ExitStack() as stack:
+        stack.push(interrupts.defer_sigterm()(job.__exit__))  # SIGTERM must not interrupt the storing of the results
+        job.wait_until(measured_from_ns.done, math.inf, "the load to begin")
+        time.sleep(max(0, measured_from_ns.result() - time.monotonic_ns()) / 1e9)
         yield
         load.sampler.sample_now()  # Take a last sample while the connections are still open.
-    finally:
-        _stop_load_and_wait(stop_file, ended)
-    ended.result()
-
-
-def _stop_load_and_wait(stop_file: Path, ended: Future[None]) -> None:
-    with interrupts.defer_sigterm():
-        stop_file.touch()
-        ended.exception()
-        stop_file.unlink(missing_ok=True)
 
 
 @contextlib.contextmanager

@@ -16,12 +16,10 @@ from labkit.loadgen.generator.block_runner import RoutingStrategy, TargetProvide
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.live_stats import LiveStatsReader, PerSecondStats
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.threaded_loads import ConcurrentLoadsSpec, run_concurrent_loads
+from labkit.loadgen.generator.threaded_loads import start_concurrent_loads
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.schema import LoadStats
-
-_START_TIMEOUT_S, _STOP_TIMEOUT_S = 30.0, 10.0
 
 
 class DemoReadLoads:
@@ -41,24 +39,19 @@ class DemoReadLoads:
     def start_loads(self, loads: Mapping[str, tuple[TargetProvider, Arrivals]]) -> None:
         """Replace the running loads with `loads`, and wait until they have started. Raises LoadError."""
         self.stop()
-        stop_file, started_file = self.folder / "stop", self.folder / "begun"
         specs: list[LoadSpec] = []
         for name, (route, arrivals) in loads.items():
             part, live_file = (self.folder / f"{next(self._file_numbers)}.{kind}" for kind in ("parquet", "live"))
             spec_arguments = arrivals, MAX_DURATION_S, 0.0, self._timeout_s, len(specs), part
-            spec = LoadSpec(self._workload, route.targets, *spec_arguments, stop_file=stop_file, live_file=live_file)
+            spec = LoadSpec(self._workload, route.targets, *spec_arguments, live_file=live_file)
             specs.append(route.apply_routing(spec) if isinstance(route, RoutingStrategy) else spec)
             self._stats_readers[name] = LiveStatsReader([live_file])
-        started_file.unlink(missing_ok=True)
-        self._loads = BackgroundJob(
-            self._generators, run_concurrent_loads, ConcurrentLoadsSpec(specs, started_file, stop_file), _STOP_TIMEOUT_S
-        )
-        self._loads.wait_until(started_file.exists, _START_TIMEOUT_S, "the readers to begin")
+        self._loads = start_concurrent_loads(self._generators, specs, self.folder)
 
     def stats_by_second(self, name: str) -> dict[int, PerSecondStats]:
         """Return a load's statistics for each full second of the monotonic clock. Raises LoadError if a load failed."""
-        if self._loads is not None and self._loads.future.done():
-            self._loads.stop()
+        if self._loads is not None:
+            self._loads.raise_if_failed()
         seconds = list(self._stats_readers[name].read_stats_by_second().items())
         return dict(seconds[1:])  # the first second is incomplete
 

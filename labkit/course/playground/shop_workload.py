@@ -5,6 +5,7 @@ An order's text is derived from its key, so the page can describe an order that 
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import statistics
 import time
@@ -15,10 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from labkit.clusters.cluster import Cluster
+from labkit.errors import LoadError
 from labkit.loadgen.generator import target_selection, write_load
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.generator.threaded_loads import ENDLESS_DURATION_S, EndlessLoad
+from labkit.loadgen.generator.threaded_loads import ENDLESS_DURATION_S, start_unrecorded_load
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.base import Parameters, Rng
 from labkit.results.client_write_log import INTENT, OK, WriteLogEntry, WriteLogTail
@@ -98,7 +100,7 @@ class OrderWriters:
             warmup_s=0.0,
             timeout_s=ENDLESS_DURATION_S,
             seed=0,
-            part=folder,
+            part=folder / "customers.parquet",
             write_log=write_log,
             write_log_transactions=_WRITE_LOG_ORDERS,
             # In a split brain, commits may hang on one of the two primaries. `least-in-flight` then sends new orders to
@@ -106,7 +108,7 @@ class OrderWriters:
             policy="least-in-flight",
             route=self._route,
         )
-        self._tail, self._load = WriteLogTail(write_log), EndlessLoad(spec)
+        self._tail, self._load = WriteLogTail(write_log), start_unrecorded_load(spec)
 
     def route_to_servers(self, servers: Sequence[str]) -> None:
         """Route the writers to `servers`, abandoning orders in flight elsewhere. An empty list pauses them."""
@@ -149,5 +151,6 @@ class OrderWriters:
         return sum(sent_ns < since for sent_ns in self._sent_ns.values())
 
     def close(self) -> None:
-        self._load.stop()
+        with contextlib.suppress(LoadError, OSError):  # the servers must be stopped in any case
+            self._load.stop()
         self._tail.close()

@@ -29,10 +29,9 @@ from labkit.kit.measuring.metrics_sampling import record_host_cpu
 from labkit.kit.measuring.read_load import PreparedReadLoad
 from labkit.loadgen.generator import block_runner, write_load
 from labkit.loadgen.generator.arrivals import OpenLoop
-from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.generator.block_runner import RoutingStrategy, TargetProvider
 from labkit.loadgen.generator.spec import LoadSpec
-from labkit.loadgen.generator.threaded_loads import ConcurrentLoadsSpec, run_concurrent_loads
+from labkit.loadgen.generator.threaded_loads import start_concurrent_loads
 from labkit.loadgen.routing.routes import ReadRoutingMethod
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.loadgen.workloads.base import Workload
@@ -45,7 +44,6 @@ from labkit.results.store import Run
 
 _START_TIMEOUT_S = 60.0
 _RECOVERY_TIMEOUT_S = 60.0
-_STOP_TIMEOUT_S = 10.0
 _ATTEMPTS = 3
 PRIMARY_FAULTS: Sequence[RouteFault] = ("failover", "patroni-failover")
 """The failures that affect the primary. All others affect a replica."""
@@ -106,7 +104,6 @@ def _attempt_trial(
     p: Routing,
 ) -> None:
     run, first_block = reads.run, len(reads.run.blocks)
-    stop_file = layout.make_stop_file_path(run.path)
     read_workload = reads.workloads[p.workload_names[0]]
     streams: list[tuple[ReadRoutingMethod, TargetProvider, Workload]] = [
         (route, active.build_read_target(route, p.pool), read_workload) for route in routes
@@ -122,24 +119,21 @@ def _attempt_trial(
         _build_load_spec(reads.run, target, load, first_block + i, failure, p)
         for i, (_, target, load) in enumerate(streams)
     ]
-    loads = ConcurrentLoadsSpec(specs, stop_file.with_suffix(".begun"), stop_file)
-    with contextlib.ExitStack() as stack:
-        stack.callback(loads.started_file.unlink, missing_ok=True)
-        job = BackgroundJob(reads.generators, run_concurrent_loads, loads, _STOP_TIMEOUT_S)
-        future = stack.enter_context(job).future
-        wait_until(lambda: loads.started_file.exists() or future.done(), _START_TIMEOUT_S, "the loads to begin")
-        if future.done() and isinstance(cause := future.exception(), LoadError):
-            for spec in specs:
-                for part in (spec.part, layout.partial_parquet_file_path(spec.part)):
-                    part.unlink(missing_ok=True)
-            raise _LoadStartFailed(cause)
+    try:
+        job = start_concurrent_loads(reads.generators, specs, run.path)
+    except LoadError as cause:
+        for spec in specs:
+            for part in (spec.part, layout.partial_parquet_file_path(spec.part)):
+                part.unlink(missing_ok=True)
+        raise _LoadStartFailed(cause) from cause
+    with job, contextlib.ExitStack() as stack:
         if failure in PRIMARY_FAULTS:
             stack.enter_context(WalPositionRecorder(active.cluster.nodes, run, first_block))
         began_s = time.monotonic()
         _sleep_until(began_s + p.before_s)
         with _FAULT_INJECTORS[failure](active.cluster, active.replicas[-1], run, p) as fault:
             _sleep_until(began_s + p.trial_duration_s(failure))
-            results = future.result(p.timeout_s + _START_TIMEOUT_S)
+            results = job.future.result(p.timeout_s + _START_TIMEOUT_S)
     fault_fields = {"trouble": failure, "node": fault.node, "trouble_ns": fault.from_ns, "back_ns": fault.recovered_ns}
     load_blocks = [
         block_runner.build_block_record(

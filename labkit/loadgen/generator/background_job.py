@@ -1,10 +1,11 @@
-"""A load that runs in a worker process while the caller continues, and can be rerouted or stopped."""
+"""The one way to run a load in the background: start it, wait until it runs, stop it and collect its result."""
 
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Callable
-from concurrent.futures import BrokenExecutor, wait
+from concurrent.futures import BrokenExecutor, Future, wait
 from pathlib import Path
 from typing import Generic, Self
 
@@ -19,7 +20,10 @@ _ABANDON_TIMEOUT_S = 1.0
 
 
 class BackgroundJob(Generic[T]):
-    """A load that runs in a worker process. It starts at once, and stops on leaving the with-block.
+    """A load, `run(spec)`, that starts at once and stops on leaving the with-block. The spec's stop file ends it.
+
+    The load runs on a worker of `generators`. If that is None, it runs in a daemon thread, which shares the GIL with
+    the caller: use a thread only for a light, unmeasured load, or for code that merely directs the workers.
 
     `drain_timeout_s` is how long `stop` waits for the last responses. If the load can be rerouted, `route` is the file
     from which the worker reads the name of the node to send requests to.
@@ -27,14 +31,15 @@ class BackgroundJob(Generic[T]):
 
     def __init__(
         self,
-        generators: GeneratorPool,
+        generators: GeneratorPool | None,
         run: Callable[[S], T],
         spec: S,
-        drain_timeout_s: float,
+        drain_timeout_s: float | None,
         route: Path | None = None,
     ) -> None:
         assert spec.stop_file is not None
-        self.future, self.stop_file, self.route = generators.submit_job(run, spec), spec.stop_file, route
+        self.future = generators.submit_job(run, spec) if generators else _submit_to_thread(run, spec)
+        self.stop_file, self.route = spec.stop_file, route
         self._generators, self._drain_timeout_s = generators, drain_timeout_s
         self.result: T | None = None
         """The result of the load, set by `stop`."""
@@ -44,40 +49,54 @@ class BackgroundJob(Generic[T]):
         assert self.route is not None
         target_selection.write_route_file(self.route, node.name)
 
-    def wait_until(self, condition: Callable[[], bool], deadline_s: float, what: str) -> None:
-        """Wait until `condition` is true.
+    def wait_until_started(self, has_started: Callable[[], bool], deadline_s: float, what: str) -> Self:
+        """Wait like `wait_until` for the sign that the load runs. If the wait fails, stop the load."""
+        with contextlib.ExitStack() as on_failure:
+            on_failure.push(self)
+            self.wait_until(has_started, deadline_s, what)
+            on_failure.pop_all()
+        return self
 
-        Raises LoadError if the load ends first, and WaitTimeout if the wait takes too long.
-        """
+    def wait_until(self, condition: Callable[[], bool], deadline_s: float, what: str) -> None:
+        """Wait until `condition` is true. Raises LoadError if the load ends first, and WaitTimeout."""
 
         def is_condition_met() -> bool:
-            if self.future.done():
+            has_ended = self.future.done()
+            if self.result is None and condition():  # `stop` may have removed the files that `condition` reads
+                return True
+            if has_ended:
                 self.stop()
                 raise LoadError("the load ended unexpectedly")
-            return condition()
+            return False
 
         wait_until(is_condition_met, deadline_s, what)
+
+    def raise_if_failed(self) -> None:
+        """Raise the error that ended the load, if there is one."""
+        if self.future.done():
+            self.stop()
 
     def stop(self) -> T:
         """Stop the load, wait for the last responses and return the result. Raises LoadError."""
         if self.result is None:
-            self.stop_file.touch()
+            if not self.future.done():
+                self.stop_file.touch()
             try:
                 self.result = self.future.result(self._drain_timeout_s)
             except BrokenExecutor as error:
                 raise self._build_crash_error() from error
             finally:
-                self.stop_file.unlink(missing_ok=True)
+                if self.future.done():  # after Ctrl-C or a timeout, the load may not have seen the file yet
+                    self.stop_file.unlink(missing_ok=True)
             self._on_stopped()
         return self.result
 
     def abandon(self) -> None:
         """Stop the load quickly after an error or Ctrl-C. Commits that still wait for a replica get no outcome."""
-        if self.result is not None:
-            return
-        self.stop_file.touch()
-        if not wait([self.future], _ABANDON_TIMEOUT_S).done:
-            self._generators.kill()
+        if self._generators and not self.future.done():
+            self.stop_file.touch()
+            if not wait([self.future], _ABANDON_TIMEOUT_S).done:
+                self._generators.kill()
         # An error from stopping the load must not mask the error that the caller is already handling.
         with contextlib.suppress(LoadError, ClusterError):
             self.stop()
@@ -93,5 +112,19 @@ class BackgroundJob(Generic[T]):
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
         # An error from stopping the load must not mask an exception raised in the with-block.
-        with contextlib.suppress(*((LoadError, ClusterError, TimeoutError) if failure else ())):
+        with contextlib.suppress(Exception) if failure else contextlib.nullcontext():
             self.stop()
+
+
+def _submit_to_thread(run: Callable[[S], T], spec: S) -> Future[T]:
+    """Start `run(spec)` in a daemon thread. Python would wait for a ThreadPoolExecutor's thread before it exits."""
+    future = Future[T]()
+
+    def run_and_set_result() -> None:
+        try:
+            future.set_result(run(spec))
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run_and_set_result, name="labkit-background-load", daemon=True).start()
+    return future

@@ -1,4 +1,4 @@
-"""Light loads that run in threads: an endless one in the caller's process, or several that start at the same time."""
+"""Light background loads in threads: an unrecorded one in the caller's process, or several on one worker."""
 
 from __future__ import annotations
 
@@ -6,65 +6,57 @@ import concurrent.futures
 import contextlib
 import threading
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from labkit.errors import LoadError
+from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.generator.engine import LoadEngine, run_load
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.records import RequestRecorder
 from labkit.loadgen.generator.spec import LoadSpec
+from labkit.results import layout
 from labkit.results.schema import LoadStats
 
 ENDLESS_DURATION_S = 10 * 365 * 24 * 3600.0
-_JOIN_TIMEOUT_S = 5.0
-
-_BARRIER_TIMEOUT_S = 60.0
+_START_TIMEOUT_S, _STOP_TIMEOUT_S = 60.0, 10.0
 
 
-class EndlessLoad:
-    """A load that runs in a daemon thread until it is stopped, and is not part of a run.
+def start_unrecorded_load(spec: LoadSpec) -> BackgroundJob[LoadStats]:
+    """Start a load in a thread of this process, and return once all connections are open. Raises LoadError.
 
-    The constructor returns once all connections are open, or raises LoadError. It logs its write transactions, but
-    keeps no request records. The thread shares the GIL with its caller, so use it only for a light, unmeasured load.
+    The load is not part of a run: it logs its write transactions, but keeps no request records.
     """
+    started, stop_file = threading.Event(), layout.make_stop_file_path(spec.part.parent)
 
-    def __init__(self, spec: LoadSpec) -> None:
-        self._stopping, self._started = threading.Event(), threading.Event()
-        self._failure: Exception | None = None
-        self._thread = threading.Thread(target=self._run_engine, args=(spec,), name="labkit-load", daemon=True)
-        self._thread.start()
+    def signal_start() -> int:
+        started.set()
+        return 0
+
+    def run_engine(spec: LoadSpec) -> LoadStats:
+        recorder = RequestRecorder(None, spec.block, [target.name for target in spec.targets])
         try:
-            self._started.wait()
-            self.raise_if_failed()
-        except BaseException:
-            self.stop()
-            raise
-
-    def raise_if_failed(self) -> None:
-        """Raise the error that ended the load, if there is one."""
-        if isinstance(self._failure, OSError):
-            raise LoadError(f"the load has ended: {self._failure}") from self._failure
-        if self._failure is not None:
-            raise self._failure
-
-    def stop(self) -> None:
-        """Stop the load. A blocked commit gets one second to finish."""
-        self._stopping.set()
-        self._thread.join(_JOIN_TIMEOUT_S)
-
-    def _run_engine(self, spec: LoadSpec) -> None:
-        def signal_start() -> int:
-            self._started.set()
-            return 0
-
-        try:
-            recorder = RequestRecorder(None, spec.block, [target.name for target in spec.targets])
             with contextlib.closing(LoadEngine(spec, recorder)) as engine:
-                engine.run(signal_start, self._stopping.is_set)
-        except Exception as error:  # `raise_if_failed` raises it in the caller's thread
-            self._failure = error
-        finally:
-            self._started.set()
+                return engine.run(signal_start, stop_file.exists)
+        except OSError as error:
+            raise LoadError(f"the load has ended: {error}") from error
+
+    job = BackgroundJob(None, run_engine, replace(spec, stop_file=stop_file), _STOP_TIMEOUT_S)
+    return job.wait_until_started(started.is_set, _START_TIMEOUT_S, "the load to begin")
+
+
+def start_concurrent_loads(
+    generators: GeneratorPool, specs: Sequence[LoadSpec], folder: Path
+) -> BackgroundJob[list[LoadStats]]:
+    """Start loads on one worker, and return once all of them run. `folder` gets the stop file. Raises LoadError."""
+    stop_file = layout.make_stop_file_path(folder)
+    specs = [replace(spec, stop_file=stop_file) for spec in specs]
+    loads = ConcurrentLoadsSpec(specs, stop_file.with_suffix(".begun"), stop_file)
+    try:
+        job = BackgroundJob(generators, run_concurrent_loads, loads, _STOP_TIMEOUT_S)
+        return job.wait_until_started(loads.started_file.exists, _START_TIMEOUT_S, "the loads to begin")
+    finally:
+        loads.started_file.unlink(missing_ok=True)
 
 
 @dataclass(frozen=True)
@@ -90,7 +82,7 @@ def run_concurrent_loads(loads: ConcurrentLoadsSpec) -> list[LoadStats]:
 
             def wait_for_start() -> int:
                 connect_lock.close()
-                barrier.wait(_BARRIER_TIMEOUT_S)
+                barrier.wait(_START_TIMEOUT_S)
                 return 0
 
             try:
@@ -104,6 +96,6 @@ def run_concurrent_loads(loads: ConcurrentLoadsSpec) -> list[LoadStats]:
     errors = [error for future in futures if (error := future.exception()) is not None]
     for error in sorted(errors, key=lambda error: isinstance(error, threading.BrokenBarrierError)):
         if isinstance(error, threading.BrokenBarrierError):
-            raise LoadError(f"{len(futures)} loads could not start together within {_BARRIER_TIMEOUT_S:g} s")
+            raise LoadError(f"{len(futures)} loads could not start together within {_START_TIMEOUT_S:g} s")
         raise error
     return [future.result() for future in futures]
