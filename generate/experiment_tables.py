@@ -5,17 +5,15 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterable, Mapping
-from typing import get_args
 
 from generate.declarations import load_experiments
 from generate.markdown import format_table, join_words
 from generate.regions import Renderers
-from labkit._internal.names import ReadScenario, RouteFault
+from labkit._internal.faults import FAULT_TYPES, NODE_FAULTS, PRIMARY_FAULTS, READ_SCENARIOS, ROUTE_FAULTS, PrimaryFault
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.promotion_crash.findings import CAUSE_DESCRIPTIONS
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.ha.failover.fault_spec import FAULTS, Injection, PrimaryFault
-from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
+from labkit.ha.managers.fault_types import ManagedFault
 from labkit.kit.parameters.base import Parameters
 
 _COMMON = ("provider", "cluster", "replicas", "keep_cluster", "seed", "run_id")
@@ -36,28 +34,7 @@ _EXTRA_PARAMETERS: Mapping[str, tuple[str, ...]] = {
 
 _CHOICES_EXPLAINED_IN_TEXT = {"arm", "arms", "fault", "faults", "policies", "routes", "scenarios", "troubles"}
 
-_INJECTIONS: Mapping[Injection, str] = {
-    "kill": "all processes of the server receive SIGKILL at once",
-    "postmaster": "only the postmaster receives SIGKILL, so its backends keep running briefly",
-    "pause": "all processes are frozen, and their connections stay open",
-    "isolate": "the server keeps running but is partitioned from the network (Docker only)",
-    "switchover": "the server shuts down cleanly, after sending all its WAL to the replicas",
-}
 _LAGGING_REPLICAS = {"one": "one replica receives", "all": "the replicas receive"}
-_ROUTING_FAULTS: Mapping[RouteFault, str] = {
-    "killed": "a replica is killed, and restarted after `trouble_s` seconds",
-    "paused": "a replica's processes are frozen for `trouble_s` seconds",
-    "behind": "a replica's WAL replay is paused for `behind_s` seconds",
-    "failover": "the primary is killed, and labkit promotes a replica",
-    "patroni-failover": "the primary is killed, and Patroni promotes a replica",
-}
-_READ_SCENARIOS: Mapping[ReadScenario, str] = {
-    "steady": "no fault is injected",
-    "replica-behind": "a replica stops receiving WAL but keeps serving reads",
-    "replay-held": "a query on a replica holds a lock that blocks WAL replay",
-    "replica-dies": "a replica is killed and restarted",
-    "failover": "the primary is killed, and labkit promotes a replica",
-}
 
 
 def _tabulate_experiments() -> str:
@@ -104,7 +81,7 @@ def _tabulate_faults(effects: Iterable[tuple[str, str]]) -> str:
 def _describe_primary_fault(fault: PrimaryFault) -> str:
     if fault.behind:
         return f"{_LAGGING_REPLICAS[fault.behind]} no WAL for `behind_s` seconds, and then `{fault.does}` is injected"
-    return _INJECTIONS[fault.does]
+    return NODE_FAULTS[fault.does].description
 
 
 RENDERERS: Renderers = {
@@ -115,11 +92,11 @@ RENDERERS: Renderers = {
         f"parameters of {experiment.name}": functools.partial(_tabulate_own_parameters, experiment)
         for experiment in load_experiments()
     },
-    "primary faults": lambda: _tabulate_faults((fault, _describe_primary_fault(fault)) for fault in FAULTS),
+    "primary faults": lambda: _tabulate_faults((fault, _describe_primary_fault(fault)) for fault in PRIMARY_FAULTS),
     "managed faults": lambda: _tabulate_faults(
         (str(ManagedFault.parse(name)), kind.description) for name, kind in FAULT_TYPES.items()
     ),
-    "routing faults": lambda: _tabulate_faults((name, _ROUTING_FAULTS[name]) for name in get_args(RouteFault)),
-    "read scenarios": lambda: _tabulate_faults((name, _READ_SCENARIOS[name]) for name in get_args(ReadScenario)),
+    "routing faults": lambda: _tabulate_faults((name, fault.description) for name, fault in ROUTE_FAULTS.items()),
+    "read scenarios": lambda: _tabulate_faults((name, fault.description) for name, fault in READ_SCENARIOS.items()),
     "promotion faults": lambda: _tabulate_faults(CAUSE_DESCRIPTIONS.items()),
 }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import get_args
+from typing import Literal, get_args
 
 import pandas as pd
 
@@ -12,11 +12,11 @@ from labkit.analysis.frames.interleaved_time_slices import _is_invalid
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, scalability_law
 from labkit.experiments.concurrency_sweep import findings as sweep
-from labkit.ha.failover import fault_spec
 from labkit.loadgen.workloads import READ_WORKLOADS
 from labkit.results.store import Run
 
-FAULTS = get_args(fault_spec.Injection)
+Injection = Literal["kill", "postmaster", "pause", "isolate", "switchover"]
+FAULTS = get_args(Injection)
 KILL, POSTMASTER, PAUSE, ISOLATE, SWITCHOVER = FAULTS
 MODES = (ASYNC, "FIRST 1", "ANY 1", "ANY 2")
 WORKLOADS = tuple(READ_WORKLOADS)

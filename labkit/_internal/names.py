@@ -45,9 +45,7 @@ alike: all are identical. slowed: one replica gets half its CPU time. behind: on
 """
 
 RouteFault = Literal["killed", "paused", "behind", "failover", "patroni-failover"]
-"""A fault injected while reads are routed to replicas. In `failover` and `patroni-failover` the primary is lost, and
-the built-in failover or Patroni promotes a replica.
-"""
+"""A fault injected while reads are routed to replicas; see ROUTE_FAULTS in faults.py."""
 
 Manager = Literal["labkit", "patroni", "pg_auto_failover", "repmgr", "external"]
 """The HA manager that performs a cluster's failovers.
@@ -85,14 +83,7 @@ token-any: drop the token as soon as any replica has replayed the LSN (a deliber
 """
 
 ReadScenario = Literal["steady", "replica-behind", "replay-held", "replica-dies", "failover"]
-"""The fault that is injected while sessions read.
-
-steady: no fault.
-replica-behind: a replica receives no WAL.
-replay-held: a query on a replica conflicts with WAL replay.
-replica-dies: a replica is killed and restarted.
-failover: the primary is killed and a replica is promoted.
-"""
+"""The fault that is injected while sessions read; see READ_SCENARIOS in faults.py."""
 
 Anomaly = Literal["stale-own-write", "older-than-before", "reply-before-original", "long-fork", "unseen-write"]
 """A read anomaly that a single server would never show; see `labkit.results.checkers.consistency`."""

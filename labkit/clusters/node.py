@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, Any, Literal
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit._internal.faults import NODE_FAULTS
 from labkit._internal.listed_members import UserFacing
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import connection_reuse, promotion, reconfiguration, replay_blockers, sql
+from labkit.clusters import connection_reuse, fault_injection, promotion, reconfiguration, replay_blockers, sql
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.sql import Connection, Role, WalPosition
@@ -141,18 +142,34 @@ class Node(UserFacing):
         with contextlib.closing(self.connect()) as connection:
             return query_to_frame(connection, query, params, self.name)
 
+    def inject(self, fault: str) -> None:
+        """Inject a fault by name, until `heal(fault)`: `node.inject("postmaster")`.
+
+        Raises BadInput, which lists the names, if the fault is unknown or the provider lacks it, and ClusterError.
+        """
+        fault_injection.check_fault_supported(self, fault)
+        self._inject(fault)
+
+    def _inject(self, fault: str) -> None:
+        with announce_operation(self, f"{NODE_FAULTS[fault].operation or fault} {self.name}"):
+            fault_injection.inject_unchecked(self, fault)
+
+    def heal(self, fault: str) -> None:
+        """Undo `inject(fault)`. After a failover, use `cluster.rejoin(node)` instead. Raises BadInput, ClusterError."""
+        fault_injection.check_fault_supported(self, fault)
+        with announce_operation(self, f"{NODE_FAULTS[fault].heal} {self.name}"):
+            fault_injection.heal_fault(self, fault)
+
     def kill(self) -> None:
         """Crash the server, with SIGKILL to all its processes: `cluster.primary().kill()`.
 
         `start()` brings it back. Raises ClusterError if the server is not running.
         """
-        with announce_operation(self, f"kill {self.name}"):
-            mark_effect(self.control.kill().first_ns)
+        self._inject("kill")
 
     def stop(self) -> None:
         """Shut the server down cleanly, which disconnects its clients: `node.stop()`. Raises WaitTimeout."""
-        with announce_operation(self, f"stop {self.name}"):
-            self.control.stop("fast")
+        self._inject("switchover")
 
     def start(self, deadline_s: float = 60.0) -> None:
         """Start the server in its previous role, and wait up to `deadline_s` until it is ready: `node.start()`.
@@ -168,8 +185,7 @@ class Node(UserFacing):
 
         Raises ClusterError if the server is not running.
         """
-        with announce_operation(self, f"freeze {self.name}"):
-            mark_effect(self.control.pause().first_ns)
+        self._inject("pause")
 
     def resume(self) -> None:
         """Resume a frozen server. Raises ClusterError if the server is not running."""

@@ -13,7 +13,7 @@ from fixtures.clusters import prepare, restart
 
 from labkit._internal import paths
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
@@ -22,7 +22,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.sql import Role
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, LabkitError, WaitTimeout
-from labkit.ha.failover import fault_injection, progress_journal
+from labkit.ha.failover import progress_journal
 from walks.commands import Commands, Ended, Surprise
 from walks.writers import TABLE, Writers
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
 
+from labkit._internal.faults import FaultAppearance
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.analysis.animation import Icon
 from labkit.results.schema import ReportedPrimaryPeriod
 
 IntArray = npt.NDArray[np.int64]
@@ -75,16 +74,6 @@ class MissingRows:
     def count_until(self, at_ns: int, primary: str) -> int:
         """Count the missing rows that `primary` had acknowledged by `at_ns`."""
         return self.rows[primary].count_until(at_ns) if primary in self.rows else 0
-
-
-@dataclass(frozen=True)
-class FaultAppearance:
-    """How a replay shows a fault. `description` is a sentence such as "{} is dead", with {} for the node's name."""
-
-    description: str
-    icon: Icon = "kill"
-    state: Literal["up", "dead", "frozen"] = "up"
-    cuts: Literal["", "wires", "everything"] = ""
 
 
 @dataclass(frozen=True)

@@ -11,11 +11,11 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal import names
+from labkit._internal.faults import ROUTE_FAULTS, find_appearance
 from labkit.analysis.failover_playback.failover_record import (
     NEVER_NS,
     AcknowledgedRows,
     FailoverRecord,
-    FaultAppearance,
     MissingRows,
     NodeSample,
     to_int_array,
@@ -27,30 +27,6 @@ from labkit.results.schema import Block, BuiltinFailoverBlock, ConsistencyBlock,
 from labkit.results.schema import trial_events as happened
 from labkit.results.store import Run
 
-_KILLED = FaultAppearance("{} is dead", "kill", "dead")
-_UNRESPONSIVE = FaultAppearance("{} is unresponsive", "freeze", "frozen")
-_FAULT_EFFECTS: Mapping[str, FaultAppearance] = {
-    "kill": _KILLED,
-    "server-killed": _KILLED,
-    "postmaster": _KILLED,
-    "postgres-killed": _KILLED,
-    "node-killed": FaultAppearance("{} is dead, and so is its agent", "plug", "dead"),
-    "pause": _UNRESPONSIVE,
-    "host-silent": _UNRESPONSIVE,
-    "isolate": FaultAppearance("{} is isolated from the network", "cut", cuts="everything"),
-    "switchover": FaultAppearance("{} is shut down cleanly", "switch", "dead"),
-    "agent-killed": FaultAppearance("The agent of {} is dead"),
-    "agent-paused": FaultAppearance("The agent of {} is paused", "freeze"),
-    "store-gone": FaultAppearance("The manager's DCS is down", "plug"),
-    "primary-cut-off": FaultAppearance(
-        "{} is partitioned from its replicas, not from its clients", "cut", cuts="wires"
-    ),
-    "replica-cut-off": FaultAppearance("{} is partitioned from the other nodes", "cut", cuts="wires"),
-    "slow-link": FaultAppearance("The links of {} are slow", "switch"),
-    "lossy-link": FaultAppearance("The links of {} fail repeatedly", "cut"),
-}
-"""The effect of each fault, keyed by a prefix of the fault's name."""
-_DEFAULT_EFFECT = FaultAppearance("The operator is in control of the servers", "switch")
 _STEP_TEXTS = {
     failover_steps.SURVEY: "Each replica is queried for its WAL position.",
     failover_steps.DECIDE: "A replica is being chosen.",
@@ -70,7 +46,7 @@ def find_failovers(run: Run) -> list[Block]:
     trials = set()
     for block in sorted(run.blocks, key=lambda b: b.block):
         if isinstance(block, RouteBlock):
-            if block.trouble in ("failover", "patroni-failover") and block.trouble_ns not in trials:
+            if block.trouble and ROUTE_FAULTS[block.trouble].to == "primary" and block.trouble_ns not in trials:
                 trials.add(block.trouble_ns)
                 blocks.append(block)
         elif isinstance(block, BuiltinFailoverBlock | ManagedFailoverBlock) or (
@@ -111,9 +87,7 @@ def _read_audited_trial(
         old=block.old,
         new=block.new,
         faulted_node=faults[-1].node if faults else block.old,
-        fault_effect=next(
-            (effect for name, effect in _FAULT_EFFECTS.items() if block.fault.startswith(name)), _DEFAULT_EFFECT
-        ),
+        fault_effect=find_appearance(block.fault),
         from_ns=block.from_ns,
         fault_ns=block.fault_ns,
         to_ns=block.to_ns,
@@ -235,7 +209,7 @@ def _read_consistency_failover(run: Run, block: ConsistencyBlock) -> FailoverRec
         old=block.primary,
         new=block.promoted,
         faulted_node=block.primary,
-        fault_effect=_KILLED,
+        fault_effect=find_appearance("kill"),
         from_ns=block.from_ns,
         fault_ns=kills[0].from_ns,
         to_ns=block.to_ns,
@@ -270,7 +244,7 @@ def _read_routing_failover(run: Run, first: RouteBlock) -> FailoverRecord | None
         old=old,
         new=first.node,
         faulted_node=old,
-        fault_effect=_KILLED,
+        fault_effect=find_appearance("kill"),
         from_ns=first.from_ns,
         fault_ns=first.trouble_ns,
         to_ns=first.to_ns,

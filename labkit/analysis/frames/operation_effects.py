@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 
+from labkit._internal.faults import NODE_FAULTS
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.service_periods import list_tenures
 from labkit.results.schema import CANNOT_CONNECT, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES, LoadBlock
@@ -48,10 +49,9 @@ _ERRORS_BY_SETTING = {
     "synchronous_standby_names": _TIMEOUTS,
     "synchronous_commit": _TIMEOUTS,
 }
+_FAULT_BY_VERB = {fault.operation or name: fault for name, fault in NODE_FAULTS.items()}
 _UNDONE_BY = {
-    "kill": ("start", "rejoin"),
-    "stop": ("start", "rejoin"),
-    "freeze": ("resume", "start", "rejoin"),
+    **{verb: (fault.heal, "start", "rejoin") for verb, fault in _FAULT_BY_VERB.items()},
     "partition": ("heal", "rejoin"),
     "delay": ("delay", "heal", "rejoin"),
     "limit": ("limit", "lift"),
@@ -126,8 +126,11 @@ def _derive_effects(
         yield OperationEffect(old_primaries, from_ns, _NEVER, _READ_ONLY)
         for old in old_primaries if verb == "failover" else ():  # The old primary is fenced, and stays down.
             yield OperationEffect({old}, from_ns, _find_recovery(run, {old}, to_ns), _UNAVAILABLE)
-    elif verb in ("kill", "stop", "freeze"):  # The node may also be brought back without a recorded operation.
-        yield OperationEffect(nodes, from_ns, min(to_ns, _find_recovery(run, nodes, operation.t_ns)), _UNAVAILABLE)
+    elif fault := _FAULT_BY_VERB.get(verb):  # The node may also be brought back without a recorded operation.
+        back_ns = min(to_ns, _find_recovery(run, nodes, operation.t_ns))
+        yield OperationEffect(nodes, from_ns, back_ns, _UNAVAILABLE)
+        if fault.sqlstates:
+            yield OperationEffect(nodes, from_ns, back_ns, fault.sqlstates)
     elif verb == "partition":
         # Clients still reach an embedded server, but an HA manager stops a partitioned primary.
         stopped = nodes & _find_primaries(run, operation.at_ns) if run.record.provider == "embedded" else nodes
@@ -141,7 +144,7 @@ def _derive_effects(
     if verb == "configure":
         for setting in _ERRORS_BY_SETTING.keys() & re.findall(r"\w+", operation.what.lower()):
             yield OperationEffect(nodes, from_ns, _NEVER, _ERRORS_BY_SETTING[setting])
-    disturbs_replication = verb in ("kill", "stop", "freeze", "partition", "delay", "limit", "promote", "repoint")
+    disturbs_replication = verb in (*_FAULT_BY_VERB, "partition", "delay", "limit", "promote", "repoint")
     if (disturbs_replication or verb in ("rejoin", "configure")) and _may_wait_for_replicas(run, earlier):
         yield OperationEffect(_list_node_names(run), from_ns, _NEVER if verb == "promote" else to_ns, _TIMEOUTS)
 

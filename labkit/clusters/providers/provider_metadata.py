@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Literal, get_args
 
 from labkit._internal import paths
+from labkit._internal.faults import NODE_FAULTS
+from labkit.clusters import capabilities
 from labkit.clusters.capabilities import (
     CpuLimitable,
     Isolatable,
@@ -23,6 +25,10 @@ from labkit.clusters.capabilities import (
 )
 
 ProviderName = Literal["embedded", "docker", "attach"]
+REQUIRED_CAPABILITY: Mapping[str, type] = {
+    name: getattr(capabilities, fault.capability) for name, fault in NODE_FAULTS.items() if fault.capability
+}
+"""Fault -> the protocol that the node's `control` must implement."""
 
 
 class SupportsServerControl:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from labkit._internal.faults import PrimaryFault
 from labkit._internal.sync_replication_setting import LEVELS, SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.kit.parameters.base import DefaultAdjustment, param, param_with_new_default
 from labkit.kit.parameters.parameter_types import CommaSeparatedTuple, OneOrMore, join_list
 from labkit.kit.parameters.server_parameters import (

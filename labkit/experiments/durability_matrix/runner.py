@@ -6,13 +6,13 @@ import random
 import time
 from collections import Counter
 
+from labkit._internal.faults import PrimaryFault
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.trial import FailoverTrialSettings, run_trial
 from labkit.ha.failover import Policy
-from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu
 from labkit.kit.measuring.run_setup import open_interrupted_run, open_recorded_run, run_on_fresh_clusters
 from labkit.loadgen.generator.generator_pool import GeneratorPool

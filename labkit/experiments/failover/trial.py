@@ -10,15 +10,15 @@ from typing import Any, Self
 
 import psycopg
 
+from labkit._internal.faults import PrimaryFault
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import connection_reuse
+from labkit.clusters import connection_reuse, fault_injection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.ha.failover import fault_injection, readback, rejoining, rules, surviving_replicas, unreplicated_rows
+from labkit.ha.failover import readback, rejoining, rules, surviving_replicas, unreplicated_rows
 from labkit.ha.failover.failure_detector import FailureDetector
-from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.steps import FailoverSteps
 from labkit.loadgen.generator import write_load
@@ -137,9 +137,7 @@ class FailoverTrialSteps:
                 )
                 reason = detector.wait_for_failure(_DEADLINE_S)
                 self._recorder.record_step(happened.FailureDetected, node=self.old_primary.name, reason=reason)
-                last_known_state = {"primary_lsn": detector.primary_lsn, "replication": detector.replication}
-                last_known_state |= {"timeline": detector.timeline, "logging": detector.logging}
-                last_known_state["sessions"] = detector.take_replica_connections()
+                last_known_state = detector.take_last_state()
         self._failover = FailoverSteps(
             self.cluster, self.old_primary, self.settings.policy, log=self._recorder.record_event, **last_known_state
         )

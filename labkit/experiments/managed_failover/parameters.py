@@ -11,11 +11,12 @@ from typing import Annotated
 from pydantic import Field, PlainSerializer
 
 from labkit._internal import names
+from labkit._internal.faults import FAULT_TYPES
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.experiments.experiment_declaration import Experiment
 from labkit.experiments.failover.parameters import PrimaryLossParameters
-from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
+from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, FENCED_SUFFIX, MANAGER_DECLARATIONS
 from labkit.kit.parameters import sensitive_parameters
 from labkit.kit.parameters.base import param, param_with_new_default

@@ -204,10 +204,10 @@ class ManagedFailoverTrial(TrialObserver):
     def _undo_fault(self, node: Node) -> tuple[str, int | None]:
         """Undo the fault, and return (error message or "", the time in ns at which it was undone or None).
 
-        `postgres-killed` is not undone, because restarting PostgreSQL is the manager's job.
+        A fault such as `postgres-killed` is not undone, because restarting PostgreSQL is the manager's job.
         """
         fault = self.cell.fault
-        if fault.name == "postgres-killed":
+        if fault.kind.is_healed_by_manager:
             return "", None
         try:
             self.cluster.heal(fault, node)

@@ -9,9 +9,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.clusters.capabilities import Killable
+from labkit.clusters import fault_injection
 from labkit.clusters.node import Node
-from labkit.errors import BadInput
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
 from labkit.kit.measuring.read_load import prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
@@ -89,20 +88,15 @@ def _schedule_server_stall(node: Node, after_s: float, for_s: float, run: Run) -
 
     Raises BadInput if the node's provider cannot pause a server.
     """
-    control = node.control
-    if not isinstance(control, Killable):
-        raise BadInput(f"{node.name}: its provider cannot pause a server, so there is no stall to measure")
+    fault_injection.check_fault_supported(node, "pause")
     ended = threading.Event()
 
     def pause_and_resume_server() -> None:
         if ended.wait(after_s):
             return
-        control.pause()
-        began_ns = run.now_ns()
-        try:
+        with fault_injection.hold_fault(node, "pause"):
+            began_ns = run.now_ns()
             time.sleep(for_s)  # This sleep is the stall itself, so its length is fixed.
-        finally:
-            control.resume()
         run.record_event(ServerStalled(node=node.name, from_ns=began_ns, to_ns=run.now_ns()))
 
     thread = threading.Thread(target=pause_and_resume_server, name="labkit-stall")

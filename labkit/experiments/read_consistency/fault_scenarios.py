@@ -10,14 +10,15 @@ from typing import assert_never
 
 import psycopg
 
+from labkit._internal.faults import READ_SCENARIOS
 from labkit._internal.names import ReadScenario
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.operation_events import mark_effect, time_effect
+from labkit.clusters.operation_events import time_effect
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover import FailoverSteps, Policy, fault_injection, rejoining
+from labkit.ha.failover import FailoverSteps, Policy, rejoining
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.results.schema import FaultInterval
 
@@ -57,15 +58,17 @@ class FaultScenario:
         primary, replica = self.cluster.primary(), self.cluster.replicas()[-1]
         time.sleep(duration_s / 4)
         ends = time.monotonic() + duration_s / 2
+        fault = READ_SCENARIOS[self.kind].does
         match self.kind:
             case "replica-behind":
                 self._pause_wal_receiver(replica, primary, duration_s / 2)
             case "replay-held":
                 self._block_replay(replica, primary, duration_s / 2)
             case "replica-dies":
-                self._kill_and_restart(replica, duration_s / 2)
+                with self._record_disturbance("replica killed", replica), fault_injection.hold_fault(replica, fault):
+                    time.sleep(duration_s / 2)
             case "failover":
-                self._fail_over(primary)
+                self._fail_over(primary, fault)
             case _:
                 assert_never(self.kind)
         time.sleep(max(0.0, ends - time.monotonic()) + duration_s / 4)
@@ -127,34 +130,18 @@ class FaultScenario:
                 writer.execute("SET synchronous_commit = local")
                 writer.execute(f"DROP TABLE IF EXISTS {_CONFLICT_TABLE}")
 
-    def _kill_and_restart(self, replica: Node, down_s: float) -> None:
-        with self._record_disturbance("replica killed", replica):
-            try:
-                mark_effect(fault_injection.inject_fault(replica, "kill").first_ns)
-                time.sleep(down_s)
-            finally:
-                replica.control.start()
-                replica.wait_ready(DEADLINE_S)
-
-    def _fail_over(self, old_primary: Node) -> None:
-        """Kill the primary, and promote a replica with the built-in failover."""
+    def _fail_over(self, old_primary: Node, fault: str) -> None:
+        """Fail the primary, and promote a replica with the built-in failover."""
         self._failed_primary = old_primary
         with (
             self._record_disturbance("primary killed", old_primary),
             FailureDetector(old_primary, self.cluster.replicas()) as detector,
         ):
             self._replication = detector.replication
-            mark_effect(fault_injection.inject_fault(old_primary, "kill").first_ns)
+            fault_injection.inject_fault(old_primary, fault)
             detector.wait_for_failure(DEADLINE_S)
             steps = FailoverSteps(
-                self.cluster,
-                old_primary,
-                Policy(accept_data_loss=True),
-                primary_lsn=detector.primary_lsn,
-                replication=detector.replication,
-                timeline=detector.timeline,
-                logging=detector.logging,
-                sessions=detector.take_replica_connections(),
+                self.cluster, old_primary, Policy(accept_data_loss=True), **detector.take_last_state()
             )
             with contextlib.closing(steps):
                 self.promoted = steps.run(self._redirect_sessions)

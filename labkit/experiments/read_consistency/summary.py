@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal.faults import READ_SCENARIOS
 from labkit._internal.names import PRIMARY_ONLY, REGISTERS, Anomaly
 from labkit._internal.number_formatting import (
     finite_or_none,
@@ -54,12 +55,6 @@ _LONG_FORK_VERDICTS = {
     "down": "long forks were rarer than with",
     "about the same": "long forks were about as frequent as with",
     "inconclusive": "it is inconclusive whether long forks are rarer than with",
-}
-_SCENARIO_PHRASES = {
-    "replica-behind": "While a replica lagged",
-    "replay-held": "While a replica's replay was blocked",
-    "replica-dies": "When a replica died",
-    "failover": "During a failover",
 }
 
 
@@ -249,7 +244,7 @@ def _build_fault_follow_up(run: Run, all_anomalies: pd.DataFrame) -> FollowUp:
         return FollowUp(question=question, answer="This run injected no faults.", command=command)
     if (worst := own_write_rows[0]).count:
         missed = f"{format_percent(worst.share)} of reads missed the user's write"
-        during = _SCENARIO_PHRASES.get(worst.scenario, worst.scenario)
+        during = READ_SCENARIOS[worst.scenario].label
         text = f"{during}, {missed} with {worst.policy} (level `{worst.levels}`)."
     elif undecided := [row.policy for row in own_write_rows if row.verdict == "unknown"]:
         text = f"Unknown: too few reads with {join_with_and(dict.fromkeys(undecided))}."

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import cast
 
 import numpy as np
 import pandas as pd
 
+from labkit._internal.faults import ROUTE_FAULTS
 from labkit._internal.names import RouteFault
 from labkit._internal.number_formatting import format_number, format_percent, format_quantity, format_relative_change
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
@@ -21,14 +23,6 @@ from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE
 from labkit.results.schema.routing import WRITES_SUFFIX
 from labkit.results.store import Run
 
-_FAILURE_LABELS: Mapping[str, str] = {
-    "killed": "a replica is killed and restarted",
-    "paused": "a replica hangs",
-    "behind": "a replica is behind",
-    "failover": "built-in failover",
-    "patroni-failover": "failover by Patroni",
-}
-
 
 def is_write_trial(kind: str) -> bool:
     """Return whether results labelled `kind` measure writes during a failure (`failover-writes`) rather than reads."""
@@ -37,7 +31,7 @@ def is_write_trial(kind: str) -> bool:
 
 def describe_failure(kind: str) -> str:
     """Return the phrase that reports use for a kind of failure, such as `a replica hangs` for `paused`."""
-    return _FAILURE_LABELS[kind.removesuffix(WRITES_SUFFIX)]
+    return ROUTE_FAULTS[cast(RouteFault, kind.removesuffix(WRITES_SUFFIX))].label
 
 
 def format_failure_title(kind: str) -> str:

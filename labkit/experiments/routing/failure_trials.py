@@ -6,19 +6,19 @@ During a failover, the routes that can reach the primary also carry writes.
 from __future__ import annotations
 
 import contextlib
-import functools
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
+from labkit._internal.faults import ROUTE_FAULTS
 from labkit._internal.names import RouteFault
-from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.fault_injection import hold_fault, inject_fault
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
-from labkit.errors import ClusterError, LoadError
+from labkit.errors import LoadError
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import lag_replica
 from labkit.experiments.routing.route_setup import RouteTargets
@@ -45,7 +45,7 @@ from labkit.results.store import Run
 _START_TIMEOUT_S = 60.0
 _RECOVERY_TIMEOUT_S = 60.0
 _ATTEMPTS = 3
-PRIMARY_FAULTS: Sequence[RouteFault] = ("failover", "patroni-failover")
+PRIMARY_FAULTS = tuple(name for name, fault in ROUTE_FAULTS.items() if fault.to == "primary")
 """The failures that affect the primary. All others affect a replica."""
 _READ_ONLY_SQLSTATE = "25006"
 """The SQLSTATE read_only_sql_transaction, which a replica returns for a write."""
@@ -59,8 +59,8 @@ class InjectedFault:
     or had become the primary.
     """
 
-    node: str = ""
-    from_ns: int = 0
+    node: str
+    from_ns: int
     recovered_ns: int | None = None
     ineligible_ns: tuple[int, int] | None = None
 
@@ -131,7 +131,7 @@ def _attempt_trial(
             stack.enter_context(WalPositionRecorder(active.cluster.nodes, run, first_block))
         began_s = time.monotonic()
         _sleep_until(began_s + p.before_s)
-        with _FAULT_INJECTORS[failure](active.cluster, active.replicas[-1], run, p) as fault:
+        with _inject_failure(failure, active.cluster, active.replicas[-1], run, p) as fault:
             _sleep_until(began_s + p.trial_duration_s(failure))
             results = job.future.result(p.timeout_s + _START_TIMEOUT_S)
     fault_fields = {"trouble": failure, "node": fault.node, "trouble_ns": fault.from_ns, "back_ns": fault.recovered_ns}
@@ -187,50 +187,37 @@ def _measure_fault_impact(run: Run, block: LoadBlock, fault: InjectedFault, repl
 
 
 @contextlib.contextmanager
-def _inject_kill_or_pause(
-    cluster: Cluster, node: Node, run: Run, p: Routing, *, paused: bool = False
+def _inject_failure(
+    failure: RouteFault, cluster: Cluster, replica: Node, run: Run, p: Routing
 ) -> Iterator[InjectedFault]:
-    """Kill and restart the node's server, or pause and resume it. A paused server keeps its connections open."""
-    control = _require_killable(node)
-    stop, restore = (control.pause, control.resume) if paused else (control.kill, node.control.start)
-    fault = InjectedFault(node.name, stop().first_ns - run.epoch_ns)
-    try:
-        time.sleep(p.trouble_s)
-    finally:
-        restore()
-    if not paused:
-        node.wait_ready(_RECOVERY_TIMEOUT_S)
-    fault.recovered_ns = run.now_ns()
-    yield fault
-    cluster.wait_streaming(_RECOVERY_TIMEOUT_S)
+    """Inject a failure, and enter the with-block once it is over. On exit, wait until the cluster is healthy."""
+    declared = ROUTE_FAULTS[failure]
+    if declared.to == "primary":
+        yield from _fail_over(declared.does, cluster, run, p)
+    elif declared.does:
+        with hold_fault(replica, declared.does) as timing:
+            time.sleep(p.trouble_s)
+        yield InjectedFault(replica.name, timing.first_ns - run.epoch_ns, run.now_ns())
+        cluster.wait_streaming(_RECOVERY_TIMEOUT_S)
+    else:  # The replica serves stale data.
+        from_ns = run.now_ns()
+        with lag_replica(cluster, replica, 2 * p.max_lag_bytes):
+            since_ns = run.now_ns()
+            time.sleep(p.behind_s)
+            stale_ns = since_ns, run.now_ns()
+        yield InjectedFault(replica.name, from_ns, run.now_ns(), stale_ns)
 
 
-@contextlib.contextmanager
-def _inject_lag(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[InjectedFault]:
-    """Make the replica serve stale data for `behind_s` seconds."""
-    fault = InjectedFault(node.name, run.now_ns())
-    with lag_replica(cluster, node, 2 * p.max_lag_bytes):
-        since_ns = run.now_ns()
-        time.sleep(p.behind_s)
-        fault.ineligible_ns = since_ns, run.now_ns()
-    fault.recovered_ns = run.now_ns()
-    yield fault
-
-
-@contextlib.contextmanager
-def _inject_failover(cluster: Cluster, node: Node, run: Run, p: Routing) -> Iterator[InjectedFault]:
-    """Kill the primary and have a replica promoted, by the cluster's HA manager or else by the built-in failover.
+def _fail_over(fault: str, cluster: Cluster, run: Run, p: Routing) -> Iterator[InjectedFault]:
+    """Fail the primary and have a replica promoted, by the cluster's HA manager or else by the built-in failover.
 
     The routes should then stop sending reads to the new primary. On exit the old primary rejoins as a replica.
     """
-    del node
     old = cluster.primary()
-    fault = InjectedFault(from_ns=_require_killable(old).kill().first_ns - run.epoch_ns)
+    from_ns = inject_fault(old, fault).first_ns - run.epoch_ns
     new = _await_new_primary(cluster, old)
     promoted_ns = run.now_ns()
-    fault.node = new.name
-    fault.ineligible_ns = promoted_ns, promoted_ns + int((p.trouble_s + p.after_s) * 1e9)
-    yield fault
+    yield InjectedFault(new.name, from_ns, None, (promoted_ns, promoted_ns + int((p.trouble_s + p.after_s) * 1e9)))
     if isinstance(cluster, ManagedCluster):
         cluster.wait_healthy()
     else:
@@ -251,20 +238,3 @@ def _await_new_primary(cluster: Cluster, old: Node) -> Node:
         return new
     with contextlib.closing(FailoverSteps(cluster, old)) as steps:
         return steps.run()
-
-
-def _require_killable(node: Node) -> Killable:
-    if not isinstance(node.control, Killable):
-        raise ClusterError("the provider cannot kill or pause this node", node=node.name)
-    return node.control
-
-
-_FAULT_INJECTORS: dict[
-    RouteFault, Callable[[Cluster, Node, Run, Routing], contextlib.AbstractContextManager[InjectedFault]]
-] = {
-    "killed": _inject_kill_or_pause,
-    "paused": functools.partial(_inject_kill_or_pause, paused=True),
-    "behind": _inject_lag,
-    "failover": _inject_failover,
-    "patroni-failover": _inject_failover,
-}

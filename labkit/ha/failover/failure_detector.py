@@ -6,7 +6,7 @@ import contextlib
 import json
 import time
 from collections.abc import Sequence
-from typing import Self
+from typing import Any, Self
 
 import psycopg
 
@@ -123,6 +123,11 @@ class FailureDetector:
         """Hand over the connections to the replicas, by node name. The caller must close them."""
         sessions, self._others = self._others, {}
         return sessions
+
+    def take_last_state(self) -> dict[str, Any]:
+        """Return the primary's last known state and the replica connections, as keyword arguments of FailoverSteps."""
+        known = {name: getattr(self, name) for name in ("primary_lsn", "replication", "timeline", "logging")}
+        return known | {"sessions": self.take_replica_connections()}
 
     def close(self) -> None:
         """Close all connections, except those that `take_replica_connections` has returned."""

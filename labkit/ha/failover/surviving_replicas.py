@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 
 import psycopg
 
-from labkit.clusters import replay_blockers, sql
+from labkit.clusters import fault_injection, replay_blockers, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import divergence, fault_injection, offline_state, rules
+from labkit.ha.failover import divergence, offline_state, rules
 from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
 from labkit.ha.failover.rules import SurveyedReplica
 

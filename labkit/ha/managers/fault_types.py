@@ -1,98 +1,15 @@
-"""Faults for managed clusters: their names, their targets, and the components that they need. No I/O."""
+"""The name and size of a fault under an HA manager, and whether a manager supports it. No I/O."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal, get_args
 
 from labkit._internal import names
+from labkit._internal.faults import FAULT_TYPES, FaultType
 from labkit.errors import BadInput
-from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS, Component
+from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
 
-
-@dataclass(frozen=True)
-class FaultType:
-    """A type of fault. `ManagedCluster.inject_fault` performs the actions in its fields, and `heal` undoes them.
-
-    Attributes:
-        description: one sentence that explains the fault to the user.
-        server, agent, store, links: what the fault does to PostgreSQL, to the manager's process on the node, to the
-            DCS, and to the network. Empty if it leaves that component alone.
-        to: the role of the node that the fault targets. If the fault targets no node, the role of the node to observe.
-        unit: the unit of the fault's size, such as `ms` for a delay; empty if the fault has no size.
-        default_amount, max_amount: the size if the user gives none, and the largest allowed size, in `unit`.
-    """
-
-    description: str
-    server: Literal["", "kill", "pause"] = ""
-    agent: Literal["", "kill", "pause"] = ""
-    store: Literal["", "kill"] = ""
-    links: Literal["", "cut", "slow", "lossy"] = ""
-    to: Literal["primary", "replica"] = "primary"
-    unit: str = ""
-    default_amount: float = 0
-    max_amount: float = 0
-
-    @property
-    def leaves_postgres_running(self) -> bool:
-        """Whether PostgreSQL keeps running during the fault, so that a failover would be a false positive."""
-        return not self.server
-
-    @property
-    def required_components(self) -> list[Component]:
-        """The components that a manager must have for this fault to be injected.
-
-        A fault such as `node-killed` hits both the server and the manager's agent. It does not require an agent: under
-        a manager that has none, it hits only the server.
-        """
-        return [part for part in get_args(Component) if getattr(self, part) and not (part == "agent" and self.server)]
-
-
-FAULT_TYPES: Mapping[str, FaultType] = {
-    "postgres-killed": FaultType("PostgreSQL on the primary is killed; its HA agent stays up", server="kill"),
-    "node-killed": FaultType(
-        "PostgreSQL and the HA agent on the primary are killed together; the host stays up and refuses connections",
-        server="kill",
-        agent="kill",
-    ),
-    "host-silent": FaultType(
-        "the primary's host stops responding to clients and other nodes; connections hang instead of being refused",
-        server="pause",
-        agent="pause",
-        links="cut",
-    ),
-    "agent-killed": FaultType("the primary's HA agent is killed; PostgreSQL keeps running", agent="kill"),
-    "agent-paused": FaultType(
-        "the primary's HA agent is paused for the given time; PostgreSQL keeps running",
-        agent="pause",
-        unit="s",
-        default_amount=30,
-        max_amount=3600,
-    ),
-    "store-gone": FaultType("every member of the manager's DCS is killed", store="kill"),
-    "primary-cut-off": FaultType(
-        "the primary is partitioned from the replicas and the DCS; clients can still reach it", links="cut"
-    ),
-    "replica-cut-off": FaultType(
-        "a replica is partitioned from the other nodes and the DCS", links="cut", to="replica"
-    ),
-    "slow-link": FaultType(
-        "the primary's traffic to and from the replicas and the DCS is delayed by the given time",
-        links="slow",
-        unit="ms",
-        default_amount=200,
-        max_amount=60_000,
-    ),
-    "lossy-link": FaultType(
-        "the given share of the connections between the primary, the replicas and the DCS breaks every second",
-        links="lossy",
-        unit="%",
-        default_amount=20,
-        max_amount=100,
-    ),
-}
 _FAULT_PATTERN = re.compile(r"([a-z-]+?)(?:-(\d+(?:\.\d+)?)(s|ms|%))?")
 
 

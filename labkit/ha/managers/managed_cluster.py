@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from labkit._internal import names
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
-from labkit.clusters import sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import Killable, SignalTiming, SupportsNetworkFaults
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -253,14 +253,13 @@ class ManagedCluster(Cluster):
         if kind.links and links is None:
             reason = f"fault: {fault} needs relays between the nodes, and cluster {self.name} has none"
             raise BadInput(reason, remedy=make_text_remedy("bring the cluster up with `links`"))
-        assert isinstance(node.control, Killable)
         agent = self.agents.get(node.name) if kind.agent else None
         signalled = None
         with time_effect() as effect:
             if agent and (kind.server or kind.agent == "pause"):
                 agent.pause()  # pause the agent first, so that it cannot react to its server's failure
             if kind.server:
-                signalled = node.control.kill() if kind.server == "kill" else node.control.pause()
+                signalled = fault_injection.inject_fault(node, kind.server)
             if agent and kind.agent == "kill":
                 agent.kill()
             if kind.store:
@@ -292,6 +291,8 @@ class ManagedCluster(Cluster):
                 node.control.kill()
             if agent:
                 agent.kill()
+        elif kind.server and not kind.agent and not kind.is_healed_by_manager:
+            fault_injection.heal_fault(node, kind.server)
         if self.links and kind.links:
             self.links.heal()
         if kind.store:

@@ -76,7 +76,7 @@ class ManagerMetadata:
     majors: tuple[int, ...] = ()
     why_timings_invalid: Callable[[Mapping[str, int]], str] | None = None
     why_sync_unsupported: Callable[[SyncReplicationSetting, int], str] = lambda _mode, _replicas: ""
-    missing_components: Mapping[Component, str] = field(default_factory=dict)
+    missing_components: Mapping[str, str] = field(default_factory=dict)
     can_grow: bool = False
 
     def resolve_timings(self, preset: str = DEFAULT_PRESET, changed: Mapping[str, int] | None = None) -> dict[str, int]:

@@ -49,13 +49,13 @@ class TemporaryNode(Node):
         host, port = self.peer
         return Url.from_libpq_keywords(conninfo_to_dict(super().url_for(user)) | {"host": host, "port": port})
 
-    def kill(self) -> None:
+    def _inject(self, fault: str) -> None:
         frozen_time.use_real_time()
-        super().kill()
+        super()._inject(fault)
 
-    def stop(self) -> None:
+    def heal(self, fault: str) -> None:
         frozen_time.use_real_time()
-        super().stop()
+        super().heal(fault)
 
     def start(self, deadline_s: float = 60.0) -> None:
         frozen_time.use_real_time()

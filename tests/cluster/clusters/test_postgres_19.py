@@ -17,7 +17,7 @@ from fixtures.optional_programs import needs, postgres_19
 
 from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit.cli import doctor
-from labkit.clusters import sql, wal
+from labkit.clusters import fault_injection, sql, wal
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
@@ -30,15 +30,7 @@ from labkit.experiments.read_consistency import findings
 from labkit.experiments.read_consistency.parameters import ReadConsistency
 from labkit.experiments.read_consistency.runner import read_consistency
 from labkit.ha import up_down
-from labkit.ha.failover import (
-    FailoverSteps,
-    Policy,
-    fault_injection,
-    readback,
-    rejoining,
-    surviving_replicas,
-    unreplicated_rows,
-)
+from labkit.ha.failover import FailoverSteps, Policy, readback, rejoining, surviving_replicas, unreplicated_rows
 from labkit.ha.managers.builtin.node_recovery import recover_node
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.sessions.node_connections import NodeConnections, NodeTracker

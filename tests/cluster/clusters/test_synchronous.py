@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from labkit.clusters import fault_injection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.sync_replication import read_logged_sync_standbys
 from labkit.errors import BadInput, WaitTimeout
-from labkit.ha.failover import fault_injection
 
 
 def standby_names(cluster: Cluster) -> str:

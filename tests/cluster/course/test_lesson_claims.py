@@ -10,10 +10,9 @@ import pytest
 from fixtures.clusters import MakeCluster, insert, rows, write_wal
 
 from labkit._internal.lsn import parse_lsn
-from labkit.clusters import sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover import fault_injection
 
 WAITING = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 

@@ -15,7 +15,7 @@ from fixtures.clusters import write_wal
 from fixtures.command_line import invoke
 
 import labkit
-from labkit.clusters import providers, sync_replication
+from labkit.clusters import fault_injection, providers, sync_replication
 from labkit.clusters.providers.embedded.cluster_template import ClusterTemplate
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.interface import ClusterSpec
@@ -26,7 +26,7 @@ from labkit.errors import BadInput, ClusterError, RunUnreadable
 from labkit.experiments.failover import findings
 from labkit.experiments.failover.drill import FailoverDrill
 from labkit.experiments.failover.step_summary import StepSummary
-from labkit.ha.failover import Refused, fault_injection
+from labkit.ha.failover import Refused
 from labkit.results import client_write_log
 from labkit.results.schema.trial_events import ReplicasHeldBack
 from labkit.results.store import RunStore

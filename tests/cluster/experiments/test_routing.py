@@ -61,19 +61,16 @@ def loads_outlast_failures(steady: SteadyGenerator, monkeypatch: pytest.MonkeyPa
         steady.hold_blocks.touch()
         failures.run_trial(*arguments)
 
-    def ending_the_hold(happens: Any) -> Any:
-        @contextlib.contextmanager
-        def happening(*arguments: Any) -> Iterator[failures.InjectedFault]:
-            with happens(*arguments) as happened:
-                steady.hold_blocks.unlink()
-                yield happened
+    inject_failure = failures._inject_failure
 
-        return happening
+    @contextlib.contextmanager
+    def inject_and_end_hold(*arguments: Any) -> Iterator[failures.InjectedFault]:
+        with inject_failure(*arguments) as fault:
+            steady.hold_blocks.unlink()
+            yield fault
 
     monkeypatch.setattr(runner, "run_trial", trial)
-    monkeypatch.setattr(
-        failures, "_FAULT_INJECTORS", {what: ending_the_hold(each) for what, each in failures._FAULT_INJECTORS.items()}
-    )
+    monkeypatch.setattr(failures, "_inject_failure", inject_and_end_hold)
 
 
 @needs("patroni", "haproxy")

@@ -10,6 +10,7 @@ import pytest
 from fixtures.clusters import taken_port, write_wal
 from fixtures.manager_contract import ManagedContract, folder_of, new_primary, rows, to_take_over
 
+from labkit.clusters.fault_injection import stop_wal_receiver
 from labkit.clusters.node import query_role_or_none
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.relays import control
@@ -17,7 +18,6 @@ from labkit.clusters.system import background_agents
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 from labkit.ha import up_down
-from labkit.ha.failover.fault_injection import stop_wal_receiver
 from labkit.ha.managers import find_managed_cluster, get_manager
 from labkit.ha.managers.builtin.cluster import BuiltinCluster
 from labkit.ha.managers.builtin.watcher import STATUS_FILE

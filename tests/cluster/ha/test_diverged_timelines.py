@@ -11,10 +11,10 @@ from fixtures.clusters import MakeCluster, insert, rows, write_wal
 from fixtures.command_line import on_own
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import timeline_history
+from labkit.clusters import fault_injection, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.ha.failover import FailoverSteps, Refused, divergence, fault_injection, offline_state
+from labkit.ha.failover import FailoverSteps, Refused, divergence, offline_state
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 

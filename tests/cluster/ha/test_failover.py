@@ -14,14 +14,14 @@ from fixtures.optional_programs import needs
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
+from labkit.clusters import fault_injection
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers import get_provider
 from labkit.errors import BadInput
-from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection, readback, rejoining, unreplicated_rows
+from labkit.ha.failover import FailoverSteps, Policy, Refused, readback, rejoining, unreplicated_rows
 from labkit.ha.failover.failure_detector import FailureDetector
-from labkit.ha.failover.fault_spec import Injection
 from labkit.ha.failover.offline_state import read_last_lsn
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.generator.generator_pool import GeneratorPool
@@ -122,13 +122,13 @@ def test_an_embedded_server_cannot_be_isolated(processes: Cluster) -> None:
 
 @pytest.mark.parametrize("fault", ["kill", "postmaster", "pause", "switchover"])
 def test_failover_with_quorum_commit_loses_no_acknowledged_row(
-    processes: Cluster, run: Run, generators: GeneratorPool, fault: Injection
+    processes: Cluster, run: Run, generators: GeneratorPool, fault: str
 ) -> None:
     check_failover_under_load(processes, run, generators, fault, think_s=0.0)
 
 
 def check_failover_under_load(
-    cluster: Cluster, run: Run, generators: GeneratorPool, fault: Injection, think_s: float
+    cluster: Cluster, run: Run, generators: GeneratorPool, fault: str, think_s: float
 ) -> None:
     """Fail over under a write load, audit the acknowledged rows, and rejoin the old primary."""
     cluster.synchronous("ANY", 1, "on", deadline_s=15)

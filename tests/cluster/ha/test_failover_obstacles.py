@@ -13,10 +13,10 @@ import pytest
 from fixtures.clusters import break_promotion, commits, insert, lose_disk, restart, rows, write_wal
 from fixtures.command_line import on_own
 
-from labkit.clusters import sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection
+from labkit.ha.failover import FailoverSteps, Policy, Refused
 from labkit.ha.failover.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")

@@ -8,12 +8,12 @@ import pytest
 from fixtures.clusters import insert, restart
 from fixtures.command_line import on_own
 
-from labkit.clusters import sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection, offline_state
+from labkit.ha.failover import FailoverSteps, Policy, Refused, offline_state
 
 
 def files(node: Node) -> SupportsOfflineFileAccess:

@@ -9,11 +9,12 @@ from fixtures.clusters import write_wal
 from fixtures.command_line import on_own
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
+from labkit.clusters import fault_injection
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
-from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection, readback
+from labkit.ha.failover import FailoverSteps, Policy, Refused, readback
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 from labkit.results.checkers import audit

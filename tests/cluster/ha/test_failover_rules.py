@@ -12,12 +12,12 @@ import pytest
 from fixtures.clusters import MakeCluster, commits, insert, restart, rows
 from fixtures.command_line import invoke, on_own
 
-from labkit.clusters import sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection, fencing
+from labkit.ha.failover import FailoverSteps, Policy, Refused, fencing
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 

@@ -11,11 +11,11 @@ import pytest
 from fixtures.clusters import MakeCluster, commits, insert, lose_disk, rows, write_wal
 from fixtures.command_line import on_own
 
+from labkit.clusters import fault_injection
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.ha.failover import FailoverSteps, Policy, Refused, fault_injection
-from labkit.ha.failover.fault_spec import Injection
+from labkit.ha.failover import FailoverSteps, Policy, Refused
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -98,7 +98,7 @@ def test_refusal_reports_lost_commits_if_only_an_ineligible_replica_has_them(own
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-def test_no_commit_waits_for_a_replica_that_fails_during_the_failover(own_cluster: Cluster, fault: Injection) -> None:
+def test_no_commit_waits_for_a_replica_that_fails_during_the_failover(own_cluster: Cluster, fault: str) -> None:
     pg1, pg2, pg3 = own_cluster.nodes
     own_cluster.synchronous("ANY", 1, "on", deadline_s=20)
     pg1.control.stop("fast")

@@ -9,13 +9,13 @@ from fixtures.clusters import MakeCluster, commits, insert, lose_disk, restart, 
 from fixtures.command_line import on_own
 
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import fault_injection, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, explain_why_not_following_primary
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.failover import fault_injection, offline_state
+from labkit.ha.failover import offline_state
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 

@@ -13,12 +13,12 @@ from fixtures.clusters import MakeCluster, paused, write_wal
 from fixtures.command_line import invoke, on_own
 
 from labkit._internal.number_formatting import MIB
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import fault_injection, sql, sync_replication
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import FailoverSteps, Policy, fault_injection, progress_journal
+from labkit.ha.failover import FailoverSteps, Policy, progress_journal
 from labkit.ha.failover.failure_detector import FailureDetector
 
 pytestmark = pytest.mark.usefixtures("small_clusters")

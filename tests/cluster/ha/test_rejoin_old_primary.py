@@ -10,11 +10,11 @@ import pytest
 from fixtures.clusters import MakeCluster, write_wal
 from fixtures.command_line import on_own
 
-from labkit.clusters import sql, timeline_history
+from labkit.clusters import fault_injection, sql, timeline_history
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.ha.failover import FailoverSteps, fault_injection, readback, unreplicated_rows
+from labkit.ha.failover import FailoverSteps, readback, unreplicated_rows
 from labkit.loadgen.generator import write_load
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
 

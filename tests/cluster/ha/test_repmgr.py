@@ -16,13 +16,13 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.fault_injection import stop_wal_receiver
 from labkit.clusters.node import Node
 from labkit.clusters.system import binaries
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable, WaitTimeout
 from labkit.ha.failover import surviving_replicas
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
-from labkit.ha.failover.fault_injection import stop_wal_receiver
 from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET

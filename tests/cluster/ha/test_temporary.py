@@ -20,11 +20,11 @@ from fixtures.clusters import data_in, folder_for_servers, in_memory, lose_disk,
 
 import labkit
 from labkit import BadInput, ClusterError, Node, Refused, TemporaryCluster
-from labkit.clusters import sync_replication
+from labkit.clusters import fault_injection, sync_replication
 from labkit.clusters.relays import control
 from labkit.clusters.waiting import wait_until
 from labkit.errors import WaitTimeout
-from labkit.ha.failover import FailoverSteps, fault_injection, progress_journal
+from labkit.ha.failover import FailoverSteps, progress_journal
 
 ORDER, ORDERS, NODE_NAME = "INSERT INTO orders VALUES (1)", "TABLE orders", "SHOW cluster_name"
 STANDBY_NAMES = "SHOW synchronous_standby_names"

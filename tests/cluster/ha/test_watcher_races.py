@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 from fixtures.clusters import MakeCluster, commits, insert, lose_disk, rows
 
-from labkit.clusters import sync_replication
+from labkit.clusters import fault_injection, sync_replication
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.failover import FailoverSteps, Refused, fault_injection, rejoining
+from labkit.ha.failover import FailoverSteps, Refused, rejoining
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.ha.managers.builtin.watcher import FailoverWatcher
 

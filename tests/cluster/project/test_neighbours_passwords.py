@@ -14,6 +14,7 @@ from fixtures.command_line import invoke
 from fixtures.os_users import User
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit.clusters import fault_injection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers import startup_checks
@@ -23,7 +24,6 @@ from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
 from labkit.course.exercises.live_cluster import connection_strings
 from labkit.errors import ClusterError
-from labkit.ha.failover import fault_injection
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
 
 LISTENER = r"""

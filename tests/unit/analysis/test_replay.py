@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from labkit._internal import paths
+from labkit._internal.faults import FaultAppearance
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.analysis.animation import Frame, PotentialLoss, ReplayClip, to_plain_text
 from labkit.analysis.failover_playback import replay
@@ -21,7 +22,6 @@ from labkit.analysis.failover_playback.failover_record import (
     NS_PER_MS,
     AcknowledgedRows,
     FailoverRecord,
-    FaultAppearance,
     NodeSample,
     to_int_array,
 )

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
 
-from labkit.clusters import capabilities
+from labkit.clusters import capabilities, fault_injection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedNode, AttachProvider
 from labkit.clusters.providers.docker.container import ContainerServer
@@ -18,13 +18,14 @@ from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.provider_metadata import (
     PROVIDER_DECLARATIONS,
+    REQUIRED_CAPABILITY,
     ProviderName,
     SupportsServerControl,
     describe_missing_capabilities,
 )
+from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS
-from labkit.ha.failover import fault_injection, progress_journal
-from labkit.ha.failover.fault_spec import REQUIRED_CAPABILITY, Injection
+from labkit.ha.failover import progress_journal
 
 NODE_CAPABILITIES = (
     capabilities.Killable,
@@ -72,12 +73,10 @@ def test_clusters_of_the_same_name_have_a_separate_folder_per_provider(
         assert (declared.root() / "own" / "failover.json").is_relative_to(tmp_path)
 
 
-def test_unhandled_fault_raises_without_touching_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An unhandled fault is a bug and must raise. It once killed the node's process tree instead."""
-    monkeypatch.setattr(fault_injection, "Injection", Literal["unplug"])
+def test_undeclared_fault_raises_without_touching_the_node() -> None:
     node = MagicMock()
-    with pytest.raises(AssertionError):
-        fault_injection.inject_fault(node, cast(Injection, "unplug"))
+    with pytest.raises(BadInput, match="unplug"):
+        fault_injection.inject_fault(node, "unplug")
     assert node.control.method_calls == []
 
 

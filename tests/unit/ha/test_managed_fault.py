@@ -7,8 +7,9 @@ from typing import get_args
 import pytest
 
 from labkit._internal import names
+from labkit._internal.faults import FAULT_TYPES
 from labkit.errors import BadInput
-from labkit.ha.managers.fault_types import FAULT_TYPES, ManagedFault
+from labkit.ha.managers.fault_types import ManagedFault
 
 
 @pytest.mark.parametrize("text", ["node-killed", "agent-paused-10s", "slow-link-2.5ms", "lossy-link-30%"])

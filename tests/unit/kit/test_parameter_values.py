@@ -12,6 +12,7 @@ import yaml
 from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 
+from labkit._internal.faults import PrimaryFault
 from labkit._internal.sync_replication_setting import LEVELS, SyncReplicationSetting
 from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS
@@ -21,7 +22,6 @@ from labkit.experiments.durability_matrix.parameters import DurabilityMatrix
 from labkit.experiments.failover.parameters import Failover
 from labkit.experiments.quorum_commit.parameters import QuorumCommit
 from labkit.experiments.read_scaling.parameters import ReadScaling
-from labkit.ha.failover.fault_spec import PrimaryFault
 from labkit.kit.parameters.base import Parameters
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, make_first_replicas_arm
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,6 +18,7 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.fault_injection import hold_fault
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.provider_metadata import EMBEDDED
@@ -231,15 +232,9 @@ def is_streaming_from(node: Node, primary: Node) -> bool:
         )
 
 
-@contextlib.contextmanager
-def freeze_temporarily(node: Node) -> Iterator[None]:
+def freeze_temporarily(node: Node) -> contextlib.AbstractContextManager[object]:
     """Freeze a server for the duration of the block: its connections stay open, but it does not respond."""
-    assert isinstance(node.control, Killable)
-    node.control.pause()
-    try:
-        yield
-    finally:
-        node.control.resume()
+    return hold_fault(node, "pause")
 
 
 def becomes_true_within(condition: Callable[[], bool], within_s: float) -> bool:

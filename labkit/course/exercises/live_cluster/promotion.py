@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from labkit.clusters import promotion, sql
 from labkit.clusters.capabilities import Killable, SupportsFileDamage
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.fault_injection import stop_wal_receiver
 from labkit.clusters.node import Node
 from labkit.course.exercises.live_cluster.exercise import (
     ExerciseRows,
@@ -17,7 +18,6 @@ from labkit.course.exercises.live_cluster.exercise import (
 )
 from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
 from labkit.errors import ClusterError
-from labkit.ha.failover.fault_injection import stop_wal_receiver
 
 _NO_PRIMARY_HINT = "No server accepts writes: every running server is still in recovery. What ends recovery?"
 _SPLIT_BRAIN_HINT = (

@@ -70,22 +70,11 @@ class FailoverWatcher:
                     next_check = time.monotonic() + _CHECK_INTERVAL_S
                 time.sleep(self._interval_s)
             self._log_event(primary.name, "detected", problem)
-            cluster, sessions = self.cluster, detector.take_replica_connections()
+            cluster, last_state = self.cluster, detector.take_last_state()
             for node in self._list_nodes_excluded_from_failover(detector.timeline):
                 cluster = cluster.without(node)
-                sessions.pop(node, None)
-            return self._run_failover(
-                FailoverSteps(
-                    cluster,
-                    primary,
-                    primary_lsn=detector.primary_lsn,
-                    replication=detector.replication,
-                    timeline=detector.timeline,
-                    logging=detector.logging,
-                    sessions=sessions,
-                    log=self._log_step,
-                )
-            )
+                last_state["sessions"].pop(node, None)
+            return self._run_failover(FailoverSteps(cluster, primary, log=self._log_step, **last_state))
 
     def _check_replicas(self, detector: FailureDetector, streaming: set[str]) -> None:
         """Write the status file. If no node is being recovered, start recovering one that does not stream.
