@@ -36,10 +36,19 @@ def _can_blackhole_sockets(_: Any) -> bool:
     return relay.can_blackhole_sockets()
 
 
+def _list_quick_cell_values(lesson: Any) -> dict[str, Any]:
+    preset = lesson.interactive_parameters()
+    return {"quick": True} | {name: preset[name] for name in lesson.main_parameters}
+
+
 MEMBERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "Cluster.astray": ("Cluster.find_non_replicating_nodes", _astray),
     "Cluster.when_stopped": ("Cluster.stopped_error", lambda cluster: _format_for_terminal(cluster.stopped_error)),
     "ConcurrencySweep.user_levels": ("ConcurrencySweep.levels", lambda parameters: list(parameters.levels)),
+    "Lesson.legacy_parameter_cell_values": (
+        "Lesson.interactive_parameters",
+        lambda lesson: lambda: _list_quick_cell_values(lesson),
+    ),
     "Relays.silent": ("labkit.clusters.relays.relay.can_blackhole_sockets()", _can_blackhole_sockets),
     "Run.abandoned": ("Run.state == 'cut off'", lambda run: run.state == "cut off"),
     "Run.event": ("Run.record_event(…)", _event),

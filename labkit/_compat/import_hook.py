@@ -75,6 +75,9 @@ class _Loader(SourceFileLoader):
             cls = getattr(module, path[0])
             if kind == "member":
                 _add_old_member(cls, path[1], new)
+            elif kind == "behaviour":
+                home, _, name = new.rpartition(".")
+                getattr(importlib.import_module(f"labkit._compat.{home}"), name)(cls)
             else:
                 setattr(cls, path[1], _accept_old_argument(getattr(cls, path[1]), path[2], new))
 
@@ -92,8 +95,8 @@ def _resolve_missing_name(module: ModuleType, name: str) -> Any:
 def _read_old_members() -> dict[str, list[tuple[str, list[str], str]]]:
     """Map each module to the kind, the path within the module and the new name of its old members and arguments."""
     by_module: dict[str, list[tuple[str, list[str], str]]] = {}
-    for kind, old, new in read_old_names("member", "argument"):
-        module, *path = old.rsplit(".", 2 if kind == "member" else 3)
+    for kind, old, new in read_old_names("member", "argument", "behaviour"):
+        module, *path = old.rsplit(".", {"behaviour": 1, "member": 2, "argument": 3}[kind])
         by_module.setdefault(module, []).append((kind, path, new))
     return by_module
 

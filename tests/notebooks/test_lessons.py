@@ -37,8 +37,9 @@ def cell(notebook: str = outline.LESSONS[1]) -> str:
 
 def earlier_cell(notebook: str = outline.LESSONS[1]) -> str:
     """The parameter cell of a copy that was saved from labkit 0.3."""
-    lines = [f"{name} = {value!r}\n" for name, value in load_lesson(notebook).legacy_parameter_cell_values().items()]
-    return "".join(["quick = True  # the short version, about 35 s; False: the full one\n", *lines[1:]])
+    lesson = load_lesson(notebook)
+    lines = [f"{name} = {lesson.interactive_parameters()[name]!r}\n" for name in lesson.main_parameters]
+    return "".join(["quick = True  # the short version, about 35 s; False: the full one\n", *lines])
 
 
 def start_lesson(jupyter: Jupyter, *cells: str, number: str = "01") -> Any:

@@ -44,7 +44,7 @@ def sides(namespace: Mapping[str, Any]) -> tuple[list[Run], list[Run]]:
     if not isinstance(quick := values.get("quick", is_interactive_notebook()), bool):
         problems.append(f"quick: {quick!r} is neither True nor False")
     run_names = {name: values.get(name, default) for name, default in _DEFAULT_RUNS.items()}
-    is_overridden = given.is_from_old_lesson and not is_interactive_notebook() and "quick" not in given.injected
+    is_overridden = given.lists_quick_preset and not is_interactive_notebook() and "quick" not in given.injected
     should_record = quick and run_names == _DEFAULT_RUNS and not is_overridden
     new_runs = []
     for name in _RECORDING_PARAMETERS[1:] if should_record else ():

@@ -313,12 +313,13 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     recorded = bool(values.get("run_id") or values.get("resume"))
     interactive = progress.is_interactive_notebook() and not given.injected and not recorded
     cell: Mapping[str, Any] = lesson.parameter_cell_values()
-    if given.is_from_old_lesson:
-        cell = {} if interactive else lesson.legacy_parameter_cell_values()
+    if given.lists_quick_preset:
+        preset = lesson.interactive_parameters()
+        cell = {} if interactive else {"quick": True} | {name: preset[name] for name in lesson.main_parameters}
     unchanged = {name for name, value in cell.items() if values.get(name) == value} - given.injected
     values = {name: value for name, value in values.items() if name not in unchanged}
     if values.get("quick") is None:
-        values["quick"] = interactive and not given.is_from_old_lesson
+        values["quick"] = interactive and not given.lists_quick_preset
     requested = quick_preset.apply_preset(parameter_class, values, lesson.short_run_parameters())
     defaults = {**lesson.defaults, **(lesson.interactive_defaults if interactive else {})}
     validated = parameter_class.model_validate(

@@ -99,11 +99,6 @@ class Lesson:
         values = {name: value if interactive[name] == value else None for name, value in full.items()}
         return {"quick": None} | {name: values[name] for name in self.main_parameters} | values
 
-    def legacy_parameter_cell_values(self) -> dict[str, Scalar]:
-        """Return the values of the parameter cell in notebooks that were saved from labkit 0.3."""
-        values = self.interactive_parameters()
-        return {"quick": True} | {name: values[name] for name in self.main_parameters}
-
 
 def find_lesson_notebook(number: str) -> str:
     """Return the notebook's file name for a lesson number. Raises BadInput."""

@@ -133,8 +133,7 @@ class Parameters(BaseModel, metaclass=ModelType):
         """
         if any(getattr(self, name, "") for name in _RUN_REFERENCES if name not in injected):
             defaults = {(row["name"], row["default"]) for row in self.table()}
-            released = notebook_parameters.OLD_NOTEBOOK_DEFAULTS.get(getattr(self, "experiment", ""), {})
-            edited = self.as_dict().items() - defaults - released.items()
+            edited = self.as_dict().items() - defaults
             for problem in _find_ignored_value_problems(self, {name for name, _ in edited} & names):
                 notebook_parameters.print_warning(problem)
 

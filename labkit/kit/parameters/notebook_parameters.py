@@ -16,18 +16,6 @@ from labkit.errors import BadInput
 
 _PAPERMILL_HEADER = "# Parameters"
 _V03_PARAMETER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
-OLD_NOTEBOOK_DEFAULTS: Mapping[str, Mapping[str, object]] = {
-    "failover": {"writers": 4, "before_s": 1.0, "after_s": 0.5},
-    "read-scaling": {
-        "workload": "select-only",
-        "arms": "primary-only,replicas-round-robin",
-        "vus": 50,
-        "connections": 16,
-        "duration_s": 6.0,
-        "interventions_s": 10.0,
-    },
-}
-"""Values that earlier releases shipped in each experiment's parameter cell. They do not count as edits by the user."""
 
 
 @dataclass(frozen=True)
@@ -45,11 +33,8 @@ class NotebookParameterValues:
     injected: frozenset[str]
     stale: frozenset[str]
     """Variables left over from an earlier execution of the parameter cell, whose lines have since been deleted."""
-    is_from_old_lesson: bool
-    """Whether the parameter cell is from a labkit 0.3 lesson.
-
-    Such a cell sets the values of the `quick` preset explicitly, even for a full run.
-    """
+    lists_quick_preset: bool
+    """Whether the parameter cell spells out the values of the `quick` preset, as those saved from labkit 0.3 do."""
 
 
 def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> NotebookParameterValues:

@@ -6,8 +6,6 @@ mode: Annotated[SyncReplicationSetting, TextConversion(parse)]    the result of 
 levels: OneOrMore[Level]                                          a tuple of any of these, separated by commas
 
 Wrap a single non-string type in `Parsed[…]`, so that type checkers allow callers to pass its text.
-
-In labkit 0.1 these parameters were plain strings, so each parsed value can still be used like its text.
 """
 
 from __future__ import annotations
@@ -79,29 +77,10 @@ def build_choice_conversion(*values: object) -> TextConversion:
 
 
 class CommaSeparatedTuple(tuple[T, ...]):
-    """A tuple that can also be used as its comma-separated text: ("a", "b") equals "a,b", and has `str` methods."""
+    """A tuple whose `str` is its comma-separated text, such as "a,b"."""
 
     def __str__(self) -> str:
         return ",".join(map(str, self))
-
-    def __eq__(self, other: object) -> bool:
-        return str(self) == other if isinstance(other, str) else super().__eq__(other)
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    __hash__ = tuple.__hash__
-
-    def __add__(self, other: Any) -> Any:
-        return str(self) + other if isinstance(other, str) else super().__add__(other)
-
-    def __radd__(self, other: str) -> str:
-        return other + str(self)
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") or not hasattr(str, name):
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}", name=name, obj=self)
-        return getattr(str(self), name)
 
 
 def split_list(text: str) -> list[str]:

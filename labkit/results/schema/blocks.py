@@ -192,11 +192,6 @@ class LoadStats(StoredModel):
         """The duration of the measured part, in seconds."""
         return (self.to_ns - self.warm_until_ns) / 1e9
 
-    @property
-    def cpu_percent(self) -> float:
-        """An alias of `generator_cpu_percent`, from earlier releases."""
-        return self.generator_cpu_percent
-
 
 class OfferedLoad(StoredModel):
     """The offered load, averaged over the measured part: either users or requests per second; the other is None."""

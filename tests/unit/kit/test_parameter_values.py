@@ -118,6 +118,22 @@ def test_text_parameters_are_parsed_into_typed_values() -> None:
     ]
 
 
+def test_list_parameter_is_a_tuple_as_a_key_and_warns_when_compared_with_text() -> None:
+    levels: Any = ConcurrencySweep(levels="1,2,4,8").levels
+    assert {(1, 2, 4, 8): "found"}[levels] == "found"
+    assert (levels != (1, 2, 4, 8), levels + (16,)) == (False, (1, 2, 4, 8, 16))  # noqa: RUF005
+    with pytest.warns(DeprecationWarning, match="tuple"):
+        assert levels == "1,2,4,8"
+
+
+def test_parameters_listed_together_keep_their_order_in_subclasses() -> None:
+    for kind in (ReadScaling, CpuBudget):
+        names = list(kind().as_dict())
+        after_read_load = names[names.index("sample_interval_s") + 1 :]
+        assert after_read_load[: len(kind.listed_together)] == list(kind.listed_together)
+
+
+@pytest.mark.filterwarnings("ignore:a list parameter is now a tuple")
 @pytest.mark.parametrize("name", KINDS)
 def test_parsed_values_still_behave_like_their_text(name: str) -> None:
     """In labkit 0.1 these parameters were plain text."""
