@@ -7,6 +7,7 @@ generated` writes every list of experiments from these declarations.
 from __future__ import annotations
 
 import importlib
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -20,8 +21,28 @@ if TYPE_CHECKING:  # imports pandas, which the parameter modules must not load
     from labkit.analysis.report.run_summary import FindingsModule, SummaryModule
 
 
+class _RunKind(ABC):
+    """A kind of run, whose `package` holds findings.py, summary.py and report.md."""
+
+    @property
+    @abstractmethod
+    def package(self) -> str: ...
+
+    @property
+    def findings(self) -> FindingsModule:
+        return cast("FindingsModule", importlib.import_module(f"{self.package}.findings"))
+
+    @property
+    def summary_module(self) -> SummaryModule:
+        return cast("SummaryModule", importlib.import_module(f"{self.package}.summary"))
+
+    @property
+    def report_template(self) -> Path:
+        return Path(__file__).with_name(self.package.rpartition(".")[2]) / "report.md"
+
+
 @dataclass(frozen=True)
-class Experiment:
+class Experiment(_RunKind):
     """An experiment's parameter class, research question and other metadata, with access to its modules."""
 
     parameters: type[ServerParameters]
@@ -45,24 +66,12 @@ class Experiment:
         return self.parameters.__module__.removesuffix(".parameters")
 
     @property
-    def findings(self) -> FindingsModule:
-        return cast("FindingsModule", importlib.import_module(f"{self.package}.findings"))
-
-    @property
-    def summary_module(self) -> SummaryModule:
-        return cast("SummaryModule", importlib.import_module(f"{self.package}.summary"))
-
-    @property
     def notebook_path(self) -> Path:
         return paths.notebooks_folder() / self.notebook
 
-    @property
-    def report_template(self) -> Path:
-        return Path(__file__).with_name(self.package.rpartition(".")[2]) / "report.md"
-
 
 @dataclass(frozen=True)
-class NonExperimentRunKind:
+class NonExperimentRunKind(_RunKind):
     """Metadata of runs that are not experiments: imported logs and load tests. Their report code is in `folder`."""
 
     folder: str
@@ -70,16 +79,8 @@ class NonExperimentRunKind:
     key_parameters: tuple[str, ...]
 
     @property
-    def report_template(self) -> Path:
-        return Path(__file__).with_name(self.folder) / "report.md"
-
-    @property
-    def findings(self) -> FindingsModule:
-        return cast("FindingsModule", importlib.import_module(f"labkit.experiments.{self.folder}.findings"))
-
-    @property
-    def summary_module(self) -> SummaryModule:
-        return cast("SummaryModule", importlib.import_module(f"labkit.experiments.{self.folder}.summary"))
+    def package(self) -> str:
+        return f"labkit.experiments.{self.folder}"
 
 
 RUN_KINDS = {

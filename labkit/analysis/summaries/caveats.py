@@ -90,6 +90,12 @@ def warn_about_too_few_rounds(rounds: int) -> Caveat:
     return Caveat(phrase=phrase, tag=format_quantity(rounds, "round"))
 
 
+def describe_skipped_cases(run: Run) -> list[str]:
+    """Return a note that lists the requested cases which the run left out, with the reasons; empty if it ran all."""
+    skipped = [f"{case.what} ({case.reason})" for case in run.record.left_out]
+    return [f"Not tried: {'; '.join(skipped)}."] if skipped else []
+
+
 def warn_about_confounded_arms(run: Run) -> list[Caveat]:
     """Warn if two compared arms differ in more than one setting, so that the cause of a difference is unknown."""
     return [

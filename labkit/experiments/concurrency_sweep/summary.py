@@ -23,6 +23,7 @@ from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.block_stats import blocks
 from labkit.analysis.statistics import intervals, scalability_law
 from labkit.analysis.summaries import caveats, read_load_summary
+from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.concurrency_sweep import findings
 from labkit.results.schema import LoadBlock
 from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE, Answer, FollowUp, KeyFigure
@@ -81,7 +82,7 @@ def summarize_run(run: Run) -> Answer:
         adds=_describe_trend(run, curves),
         short="at best " + ", ".join(peak_labels),
         setup=f"{workload}, {_format_users(first.levels.index.tolist())}",
-        rows=tuple([*map(_build_peak_row, curves), *map(_build_p99_at_max_users_row, curves)][:6]),
+        rows=tuple([*map(_build_peak_row, curves), *map(_build_p99_at_max_users_row, curves)][:MAX_SUMMARY_ROWS]),
         doubts=(
             *caveats.warn_about_confounded_arms(run),
             *caveats.warn_about_failed_requests(run),

@@ -25,6 +25,8 @@ from labkit.analysis.frames.failover_trials import is_synchronous
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, get_manager_presets, tabulate_managed_trials
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics.intervals import proportion_upper_bound
+from labkit.analysis.summaries import caveats
+from labkit.analysis.summaries.paired_changes import MAX_SUMMARY_ROWS
 from labkit.experiments.managed_failover import external_cluster_summary
 from labkit.experiments.managed_failover.findings import (
     INCONCLUSIVE,
@@ -48,7 +50,7 @@ Such a delay means that the writers were waiting for a timeout.
 """
 _MAX_PAUSE_MS = 1000.0
 """Writes count as uninterrupted if no pause was longer than this."""
-_MAX_NAMED_ARMS, _MAX_ROWS = 3, 6
+_MAX_NAMED_ARMS = 3
 
 
 def summarize_run(run: Run) -> Answer:
@@ -65,7 +67,7 @@ def summarize_run(run: Run) -> Answer:
         adds=_describe_split_brain_or_loss(results, managers),
         short=f"{fault}: {outage_phrase}",
         setup=f"{first['fault']}, {first['mode']}/{first['level']}" + (f", preset {preset}" if preset else ""),
-        rows=tuple(map(_build_outage_row, rows if len(rows) <= _MAX_ROWS else [*rows[:3], *rows[-3:]])),
+        rows=tuple(map(_build_outage_row, rows if len(rows) <= MAX_SUMMARY_ROWS else [*rows[:3], *rows[-3:]])),
         doubts=tuple(_build_summary_warnings(run, managers)),
         next=(
             _build_loss_follow_up(results),
@@ -324,9 +326,7 @@ def _build_summary_notes(run: Run, results: pd.DataFrame, shown: pd.DataFrame) -
             "The built-in failover is a lower bound, not a manager to choose: one watcher without a quorum, which can "
             "kill the old primary only because both are on one machine."
         )
-    if skipped := run.record.left_out:
-        notes.append(f"Not tried: {'; '.join(f'{case.what} ({case.reason})' for case in skipped)}.")
-    return notes
+    return notes + caveats.describe_skipped_cases(run)
 
 
 def build_summary_chart(run: Run) -> Chart | None:

@@ -31,7 +31,6 @@ from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import Run
 
-_MAX_ROWS = 6
 _STEADY_STATE_SECTION = "What does each route cost in normal operation?"
 _FAILURE_SECTION = "How does each route handle failures?"
 _CONDITION_PHRASES = {"alike": "Without faults", "slowed": "With one slow replica", "behind": "With one replica behind"}
@@ -59,7 +58,7 @@ def summarize_run(run: Run) -> Answer:
         adds=_describe_disruption(run, compared) if rows else f"List {ROUND_ROBIN} and another route in `routes`.",
         short=f"{subject} against {ROUND_ROBIN}: {throughput_text}" if rows else "nothing compared",
         setup=read_load_summary.describe_load(run),
-        rows=tuple(_add_disruption_remark(row, disrupted_s) for row in rows[:_MAX_ROWS]),
+        rows=tuple(_add_disruption_remark(row, disrupted_s) for row in rows[: paired_changes.MAX_SUMMARY_ROWS]),
         sides=(ROUND_ROBIN, "this route"),
         doubts=(*_warn_of_missing_ci(compared), *caveats.warn_about_busy_generator(run), *_warn_of_few_trials(run)),
         next=(
@@ -68,7 +67,7 @@ def summarize_run(run: Run) -> Answer:
             *_build_stale_reads_follow_up(run),
         )
         or (read_load_summary.build_margin_of_error_question(rows, _STEADY_STATE_SECTION),),
-        notes=(*mutex_cost.build_mutex_cost_notes(run), *_build_skipped_case_notes(run)),
+        notes=(*mutex_cost.build_mutex_cost_notes(run), *caveats.describe_skipped_cases(run)),
     )
 
 
@@ -213,8 +212,3 @@ def _describe_best_and_worst_routes(figures: dict[str, tuple[float, str]]) -> st
         f"{extreme} with {format_names_or_count([r for r, (_, text) in figures.items() if text == extreme], 'route')}"
         for extreme in extremes
     )
-
-
-def _build_skipped_case_notes(run: Run) -> list[str]:
-    left_out = [f"{part.what} ({part.reason})" for part in run.record.left_out]
-    return [f"Not tried: {'; '.join(left_out)}."] if left_out else []
