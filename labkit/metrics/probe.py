@@ -23,7 +23,7 @@ class Probe(ABC):
     node: str
     name: str
     not_measured: Mapping[str, str] = {}
-    """The metrics that this probe cannot read, each with the reason."""
+    """The metrics that this probe cannot read, each with the reason. A probe may replace it during the run."""
 
     @abstractmethod
     async def read(self) -> list[Reading]:

@@ -141,8 +141,8 @@ class Sampler:
         self.ticks = self.rows = 0
         self._schedule = SampleSchedule(interval_s, time.monotonic())
         self._block: tuple[float, float, bool] | None = None
-        self.not_measured: dict[str, dict[str, str]] = {}
-        """For each node, the metrics that are missing from this run's samples, each with the reason."""
+        self._unmeasurable: dict[str, dict[str, str]] = {}
+        self._sampled: set[tuple[str, str]] = set()  # (node, metric)
         self.setting_log = SettingChangeLog(run)
         self._host = host = HostProbe()
         groups = dict(pids or {})
@@ -169,11 +169,8 @@ class Sampler:
                 self._every_tick.append(ResourceUsageProbe(node.name, node.control, fresh=not cpu_only))
                 self._disk_probes += [] if cpu_only else [DiskUsageProbe(node.name, node.control)]
             else:
-                self.not_measured[node.name] = explain_unmeasurable_metrics(node)
+                self._unmeasurable[node.name] = explain_unmeasurable_metrics(node)
         self._every_tick += probes
-        for probe in self._every_tick:
-            if probe.not_measured:
-                self.not_measured.setdefault(probe.node, {}).update(probe.not_measured)
         self._in_flight: dict[Probe, tuple[float, asyncio.Task[_ProbeResult]]] = {}
         self._failing: set[Probe] = set()
         self._buffer: list[tuple[int, Reading]] = []
@@ -233,6 +230,19 @@ class Sampler:
             counters = {key: (list(times), list(values)) for key, (times, values) in self._counters.items()}
             late = set(self._delayed_nodes)
         return CpuCounters(counters, psutil.cpu_count() or 1, blind=self._has_unmeasured_servers, late=late)
+
+    @property
+    def not_measured(self) -> dict[str, dict[str, str]]:
+        """For each node, the metrics that are missing from this run's samples, each with the reason."""
+        reasons = dict(self._unmeasurable)
+        for probe in self._every_tick:
+            if probe.not_measured:
+                reasons[probe.node] = {**reasons.get(probe.node, {}), **probe.not_measured}
+        # A metric can become available during the run, for example when a CPU limit is set.
+        return {
+            node: {metric: reason for metric, reason in of_node.items() if (node, metric) not in self._sampled}
+            for node, of_node in reasons.items()
+        }
 
     @property
     def missed_sample_count(self) -> int:
@@ -356,9 +366,7 @@ class Sampler:
             self._record_event(ProbeRecovered(node=probe.node, probe=probe.name))
         if not self._cpu_only:
             self._buffer += [(t_ns, reading) for reading in result]
-            # A metric can become available during the run, for example when a CPU limit is set.
-            for node, metric, _ in result:
-                self.not_measured.get(node, {}).pop(metric, None)
+            self._sampled.update((node, metric) for node, metric, _ in result)
         with self._counters_lock:
             for node, metric, value in result:
                 if metric in COUNTERS:
