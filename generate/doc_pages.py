@@ -9,6 +9,7 @@ from generate import experiment_tables
 from generate.declarations import find_presets, list_lessons, load_experiments
 from generate.markdown import format_table, join_words
 from generate.regions import Renderers, fill_regions
+from labkit.analysis.metric_definitions import PLOT_METRICS
 from labkit.kit.parameters.load_parameters import WorkloadOrScriptParameters
 from labkit.loadgen.routing.balancers.supported import BALANCERS
 from labkit.results import schema
@@ -78,10 +79,25 @@ def _tabulate_balancers() -> str:
     return format_table(("balancer", "name", "package", "oldest version", "modes (default first)"), rows)
 
 
+def _tabulate_metrics() -> str:
+    rows = [
+        (
+            f"`{key}`",
+            ", ".join(filter(None, (metric.title, metric.unit))),
+            ", ".join(f"`{column}`" for column in metric.columns),
+            f"`{metric.wide}`" if metric.wide else "",
+            ", ".join(metric.providers),
+        )
+        for key, metric in PLOT_METRICS.items()
+    ]
+    return format_table(("name", "shows", "source", "column of `run.resources()`", "providers"), rows)
+
+
 RENDERERS: Renderers = {
     **experiment_tables.RENDERERS,
     "balancers": _tabulate_balancers,
     "any balancer": lambda: join_words([balancer.title for balancer in BALANCERS.values()], "or"),
+    "metrics": _tabulate_metrics,
     "blocks": _tabulate_block_types,
     "samples": _list_sample_commands,
     "experiments on own queries": _list_experiments_with_custom_queries,

@@ -120,8 +120,8 @@ class AnalysisMixin:
         workload, arm, node: str.
         second: float.
         role: str, `primary`, `replica`, or `down` if the node did not respond.
-        cpu_percent (of one core), memory_bytes, cached_bytes, read_bytes_per_s, written_bytes_per_s,
-        received_bytes_per_s, sent_bytes_per_s, connections, active_connections: float.
+        cpu_percent (of one core), memory_bytes, connections and the other metrics of a server: float. A name includes
+        its unit; docs/reports.md lists them all.
         lag_bytes, lag_s: float, the replay lag of a replica, also while it is partitioned or down.
         load1, runnable, host_cpu_percent (of all cores): float, measured on the host.
 
@@ -139,8 +139,8 @@ class AnalysisMixin:
 
             run.plot(["throughput", "errors"])
 
-        The arguments are those of `labkit.plots.side_by_side`, which lists the metrics. A run of several workloads or
-        arms has a column for each, unless `workload=` and `arm=` select one.
+        The arguments are those of `labkit.plots.side_by_side`. A run of several workloads or arms
+        has a column for each, unless `workload=` and `arm=` select one.
         """
         from labkit.experiments.run_analysis_methods import plot
 

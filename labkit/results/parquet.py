@@ -138,26 +138,7 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "versions": pa.list_(pa.int32()),  # versions of registers 0, 1, …; 0: the register did not exist
         }
     ),
-    # The values of the column `metric`, for each kind of source in the column `node`. Names that end in _total are
-    # cumulative.
-    #   a server
-    #     CPU          cpu_seconds_total, throttled_seconds_total, cpu_limit_cores
-    #     memory       memory_bytes, cached_bytes
-    #     disk         data_directory_bytes, pg_wal_bytes, {read,written}_bytes_total
-    #     network      {received,sent}_bytes_total
-    #     connections  connections_{active,idle,idle_in_transaction,other}
-    #     replication  in_recovery; for a replica also lag_bytes, lag_s
-    #   a server behind the HTTP service, in addition
-    #     pool         pool_{size,in_use,idle,waiting}, pool_{opened,acquires,acquire_seconds}_total
-    #     queries      queries_total, query_seconds_total
-    #   host
-    #     load         load1, load5, load15, runnable
-    #     CPU          cpu_percent, cpu_{busy,idle,stolen}_seconds_total (over all cores)
-    #     CPU speed    speed_pieces_total (runs of a fixed computation), speed_pieces_cpu_seconds_total (their CPU time)
-    #     memory       memory_{used,available}_bytes, cached_bytes
-    #     network      {received,sent}_bytes_total
-    #   generator, service, docker-proxy: cpu_seconds_total, memory_bytes
-    #   lab, kernel: cpu_seconds_total
+    # One row per reading of a probe in labkit/metrics/. Metrics whose names end in _total are cumulative.
     "samples": pa.schema({"t_ns": pa.int64(), "node": TEXT, "metric": TEXT, "value": pa.float64()}),
 }
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -14,20 +13,12 @@ import pandas as pd
 
 from labkit.analysis import frames
 from labkit.analysis.charts.markup import TONES, Chart, Tone, assign_arm_colours
-from labkit.analysis.charts.metric_definitions import METRICS, OVERVIEW_METRICS, MetricDefinition
 from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart
 from labkit.analysis.charts.scales import Axis
 from labkit.analysis.charts.xy_plot import Plot, Series, Shape
 from labkit.analysis.formatting import SEPARATE_TURNS_NOTE, arm_label
-from labkit.analysis.frames import (
-    disk_write_counter,
-    http_service,
-    interleaved_time_slices,
-    measured_blocks,
-    node_roles,
-    search_hit_ratio,
-)
-from labkit.analysis.frames.per_run_cache import cache_frame_per_run
+from labkit.analysis.frames import interleaved_time_slices, measured_blocks, metric_series, node_roles, search_hit_ratio
+from labkit.analysis.metric_definitions import METRICS, OVERVIEW_METRICS, MetricDefinition
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
 from labkit.results.schema import IMPORTED, LoadBlock
@@ -57,7 +48,6 @@ _NON_SERVER_STYLES: dict[str, tuple[Tone, Shape]] = {
     "kernel": ("grey", "dashed"),
     "docker-proxy": ("sky", "dotted"),
 }
-per_second = cache_frame_per_run(frames.per_second)
 
 
 def over_time(
@@ -74,28 +64,28 @@ def over_time(
     metric that was not measured, or is zero throughout, is reported in one line of text. Raises BadInput for an unknown
     metric.
     """
-    metric_names = [metric.name for metric in METRICS]
-    if unknown := [name for name in metrics if name not in metric_names]:
-        raise BadInput(f"unknown metric {unknown[0]!r}; there are: {', '.join(metric_names)}")
+    known = [name for metric in METRICS for name in (metric.name, metric.key)]
+    if unknown := [name for name in metrics if name not in known]:
+        raise BadInput(f"unknown metric {unknown[0]!r}; there are: {', '.join(metric.name for metric in METRICS)}")
     a, b = ([group] if isinstance(group, Run) else list(group) for group in (run, other))
     load = _LoadTimeSeries(a, b, arms)
     if not load.columns:
         return ChartTabs("Over time", {}, ["No load was measured over time."])
     views: dict[str, PlotRows] = {}
     not_drawn: dict[str, list[str]] = {}
-    for metric in (spec for spec in METRICS if not metrics or spec.name in metrics):
-        lines, missing_nodes = load.build_metric_lines(metric), load.find_unmeasured_nodes(metric)
+    for metric in (spec for spec in METRICS if not metrics or spec.name in metrics or spec.key in metrics):
+        lines = load.build_metric_lines(metric)
+        missing = load.find_missing_nodes(metric, lines)
         values = np.concatenate([[], *(y for plot in lines.values() for _, y in plot.values())])
         if np.nan_to_num(values).any():
-            views[metric.name] = _build_panels(load, metric, lines, _describe_missing_nodes(missing_nodes, lines))
+            views[metric.name] = _build_panels(load, metric, lines)
         elif np.isfinite(values).any():
-            note = "; ".join(filter(None, ("0 throughout", _describe_missing_nodes(missing_nodes, lines))))
+            note = "; ".join(filter(None, ("0 throughout", metric_series.describe_missing_nodes(missing))))
             not_drawn.setdefault(note, []).append(metric.title)
-        elif load.is_recorded_by_labkit and (missing_nodes or not metric.optional):
-            reasons = "; ".join(missing_nodes) or "the run has no values"
-            not_drawn.setdefault(f"not measured ({reasons})", []).append(metric.title)
+        elif load.is_recorded_by_labkit and (missing or not metric.optional):
+            not_drawn.setdefault(f"not measured ({'; '.join(missing) or metric.why_absent})", []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in not_drawn.items()]
-    return ChartTabs("Over time", views, [*_describe_turns([*a, *b]), *footnotes], as_tabs=not metrics)
+    return ChartTabs("Over time", views, [*_describe_turns(load.runs), *footnotes], as_tabs=not metrics)
 
 
 def build_overview_chart(run: Run) -> Chart:
@@ -103,25 +93,17 @@ def build_overview_chart(run: Run) -> Chart:
 
     Resource usage is drawn per server, even if it is always zero. A footnote lists each missing metric with the reason.
     """
-    load = _LoadTimeSeries([run], [], ())
-    roles = node_roles.label_nodes_of_run(run)
+    load = _LoadTimeSeries([run], [], (), servers_only=True)
     rows: dict[str, list[PlotRows]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
     for metric in OVERVIEW_METRICS:
-        lines, missing_nodes = load.build_metric_lines(metric), load.find_unmeasured_nodes(metric)
-        if metric.frame == "resources" and metric.nodes == "servers":
-            lines = {key: {node: line for node, line in plot.items() if node in roles} for key, plot in lines.items()}
-            missing_nodes = {
-                reason: [node for node in nodes if node in roles]
-                for reason, nodes in missing_nodes.items()
-                if roles.keys() & nodes
-            }
-        if any(lines.values()):
-            panels = _build_panels(load, metric, lines, _describe_missing_nodes(missing_nodes, lines), roles)
+        if lines := load.build_metric_lines(metric):
+            panels = _build_panels(load, metric, lines)
             for workload, plots in panels.rows.items():
                 rows[workload].append(replace(panels, rows={workload: plots}))
-        elif load.is_recorded_by_labkit and (run.record.provider == "docker" or not metric.optional):
-            missing.setdefault("; ".join(missing_nodes) or "the run has no values", []).append(metric.title)
+        elif load.is_recorded_by_labkit and (run.record.provider == "docker" or metric.providers != ("docker",)):
+            reason = "; ".join(load.find_missing_nodes(metric, lines)) or metric.why_absent
+            missing.setdefault(reason, []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: not measured ({reason})." for reason, titles in missing.items()]
     figures = {
         workload: WorkloadOverviewChart(search_hit_ratio.workload_label(run, workload), panels)
@@ -151,12 +133,12 @@ class _LoadTimeSeries:
     """The data for a grid of plots over time, read on demand from one run or from baseline and candidate runs.
 
     For one run, the grid has a row per workload and a column per arm. For a comparison, it has a row per workload and
-    arm, and the columns A and B.
+    arm, and the columns A and B. With `servers_only`, it has no lines for the load generator and labkit.
     """
 
-    def __init__(self, a: Sequence[Run], b: Sequence[Run], arms: Collection[str]) -> None:
-        self._a, self._b = a, b
-        self.is_recorded_by_labkit = any(run.experiment != IMPORTED for run in (*a, *b))
+    def __init__(self, a: Sequence[Run], b: Sequence[Run], arms: Collection[str], servers_only: bool = False) -> None:
+        self._a, self._b, self.runs, self._servers_only = a, b, [*a, *b], servers_only
+        self.is_recorded_by_labkit = any(run.experiment != IMPORTED for run in self.runs)
         if len(a) > 1 and not b:
             raise BadInput("over_time takes one run, or a baseline and a candidate to compare")
         groups = [("A", a), ("B", b)]
@@ -177,40 +159,28 @@ class _LoadTimeSeries:
                 ends = self.dividers[plot_key]
                 ends.append((ends[-1] if ends else 0.0) + block.measured_s)
 
-    def _read_combined_frame(self, frame_of: Callable[[Run], pd.DataFrame]) -> pd.DataFrame:
-        return compare.together(frame_of, self._a, self._b) if self._b else frame_of(self._a[0]).assign(run="A")
+    @cached_property
+    def node_labels(self) -> dict[str, str]:
+        return node_roles.label_nodes_of_runs(self.runs)
 
     @cached_property
-    def _per_second_frame(self) -> pd.DataFrame:
-        return self._read_combined_frame(per_second)
+    def _not_measured(self) -> pd.DataFrame:
+        return pd.concat([frames.not_measured(run) for run in self.runs])
 
-    @cached_property
-    def _resource_frame(self) -> pd.DataFrame:
-        return self._read_combined_frame(_read_resources_with_pool_waits)
+    def _drop_other_processes(self, rows: pd.DataFrame, column: str, metric: MetricDefinition) -> pd.DataFrame:
+        return rows[rows[column].isin(list(self.node_labels))] if self._servers_only and metric.is_per_node else rows
 
-    @cached_property
-    def _not_measured_frame(self) -> pd.DataFrame:
-        return pd.concat([frames.not_measured(run) for run in (*self._a, *self._b)])
-
-    def find_unmeasured_nodes(self, metric: MetricDefinition) -> dict[str, list[str]]:
-        """Return the nodes on which the metric was not measured, grouped by reason."""
-        if metric.frame != "resources":
-            return {}
-        rows = _select_metric_rows(self._not_measured_frame, metric)
-        return {str(why): list(dict.fromkeys(group["node"])) for why, group in rows.groupby("reason", sort=False)}
-
-    def warn_about_metric(self, metric: MetricDefinition) -> str:
-        """Return a warning about the metric's accuracy in these runs; empty if there is none."""
-        is_overcounted = disk_write_counter.WRITE_RATE in metric.columns and any(
-            map(disk_write_counter.may_overcount_disk_writes, (*self._a, *self._b))
-        )
-        return disk_write_counter.OVERCOUNT_WARNING if is_overcounted else ""
+    def find_missing_nodes(self, metric: MetricDefinition, lines: LinesByPlot) -> dict[str, list[str]]:
+        """Return the nodes that have no line because the metric was not measured, grouped by reason."""
+        rows = metric_series.select_sample_rows(self._not_measured, metric.columns, metric.nodes)
+        drawn = {name for plot in lines.values() for name in plot}
+        return metric_series.group_nodes_by_reason(self._drop_other_processes(rows, "node", metric), drawn)
 
     def build_metric_lines(self, metric: MetricDefinition) -> LinesByPlot:
         """Return the lines of one metric as {(grid row, grid column): {line name: (x values, y values)}}."""
         lines: LinesByPlot = {}
-        frame, x = self._to_long_format(metric), "latency_ms" if metric.frame == "ecdf" else "second"
-        xs, ys = frame[x].to_numpy(float), frame["value"].to_numpy(float) / metric.divisor
+        frame = self._drop_other_processes(self._read_series(metric), "line", metric)
+        xs, ys = frame["latency_ms" if metric.frame == "ecdf" else "second"].to_numpy(float), frame["value"].to_numpy()
         groups: Any = frame.groupby(["workload", "arm", "run", "line"], sort=False).indices
         for (workload, arm, group, line), rows in groups.items():
             if plot_key := self._plot_keys.get((workload, arm, group)):
@@ -218,56 +188,23 @@ class _LoadTimeSeries:
                 lines.setdefault(plot_key, {})[line] = xs[ordered], ys[ordered]
         return lines
 
-    def _to_long_format(self, metric: MetricDefinition) -> pd.DataFrame:
-        """Return the metric in long format: a row per point, with the columns `line` and `value`."""
-        line_by_column = dict(zip(metric.columns, metric.lines or itertools.repeat(""), strict=False))
+    def _read_series(self, metric: MetricDefinition) -> pd.DataFrame:
         if metric.frame == "ecdf":
-            frame = self._read_latency_distribution()
-            # Omit the fastest 0.2 % of requests, which would stretch the log axis and compress the rest of the curve.
-            return frame.assign(line="", value=100 * frame["share"])[frame["share"] >= 0.002]
-        if metric.frame == "per_second":
-            frame = self._per_second_frame
-            return pd.concat([frame.assign(line=line, value=frame[column]) for column, line in line_by_column.items()])
-        rows = _select_metric_rows(self._resource_frame, metric)
-        rows = rows.assign(line=rows["metric"].map(line_by_column) if metric.lines else rows["node"])
-        # Add up the metric's columns, such as all connection states. Values from one sample share their timestamp.
-        keys = ["workload", "arm", "run", "line", "second"]
-        return rows.groupby(keys, sort=False)["value"].sum().reset_index() if len(line_by_column) > 1 else rows
+            return metric_series.select_series(self._read_latency_distribution(), metric)
+        if self._b:
+            return compare.together(lambda run: metric_series.read_series(run, metric), self._a, self._b)
+        return metric_series.read_series(self._a[0], metric).assign(run="A")
 
     def _read_latency_distribution(self) -> pd.DataFrame:
-        blocks = (block for run in (*self._a, *self._b) for block in measured_blocks.read_measured_blocks(run))
-        has_responses = any(block.successful_requests for block in blocks)
-        if self._b and has_responses:
+        blocks = (block for run in self.runs for block in measured_blocks.read_measured_blocks(run))
+        if self._b and any(block.successful_requests for block in blocks):
             return compare.tabulate_latency_ecdfs(self._a, self._b)
         return frames.ecdf(self._a[0]).assign(run="A")
 
 
-def _read_resources_with_pool_waits(run: Run) -> pd.DataFrame:
-    usage = frames.resources(run)
-    has_pool_metrics = (usage["metric"] == "pool_acquires_per_s").any()
-    return pd.concat([usage, http_service.pool_wait_over_time(usage)], ignore_index=True) if has_pool_metrics else usage
-
-
-def _select_metric_rows(frame: pd.DataFrame, metric: MetricDefinition) -> pd.DataFrame:
-    return frame[frame["metric"].isin(metric.columns) & ((frame["node"] == "host") == (metric.nodes == "host"))]
-
-
-def _describe_missing_nodes(missing_nodes: dict[str, list[str]], lines: LinesByPlot) -> str:
-    """Describe which nodes have no line, and why."""
-    drawn = {name for plot in lines.values() for name in plot}
-    absent = {reason: [node for node in nodes if node not in drawn] for reason, nodes in missing_nodes.items()}
-    return "; ".join(f"{', '.join(nodes)} not measured ({reason})" for reason, nodes in absent.items() if nodes)
-
-
-def _build_panels(
-    load: _LoadTimeSeries,
-    metric: MetricDefinition,
-    lines: LinesByPlot,
-    note: str,
-    labels: Mapping[str, str] | None = None,
-) -> PlotRows:
-    line_names = {name for plot in lines.values() for name in plot}
-    order = list(metric.lines) or sorted(line_names, key=lambda name: (name in _NON_SERVER_STYLES, len(name), name))
+def _build_panels(load: _LoadTimeSeries, metric: MetricDefinition, lines: LinesByPlot) -> PlotRows:
+    order = list(metric.lines) or metric_series.sort_lines((name for plot in lines.values() for name in plot), metric)
+    labels = load.node_labels if metric.is_per_node else {}
     tones = assign_arm_colours(load.columns)
     has_time_axis = metric.frame != "ecdf"
 
@@ -276,9 +213,8 @@ def _build_panels(
         default_tone = TONES[index % len(TONES)] if name else tones[column]
         tone, shape = _NON_SERVER_STYLES.get(name) or (default_tone, _SHAPES[index % 3])
         x, y = downsample(*_break_at_gaps(x, y)) if has_time_axis else (x, y)
-        return Series(
-            (labels or {}).get(name, name), x.tolist(), y.tolist(), tone, "dots" if np.isfinite(y).sum() == 1 else shape
-        )
+        shape = "dots" if np.isfinite(y).sum() == 1 else shape
+        return Series(labels.get(name, name), x.tolist(), y.tolist(), tone, shape)
 
     def build_plot(row: str, column: str) -> Plot:
         plot_lines, ends = lines.get((row, column), {}), load.dividers[row, column][:-1]
@@ -295,8 +231,9 @@ def _build_panels(
     rows = {
         row: [build_plot(row, column) for column in load.columns if (row, column) in load.measured] for row in load.rows
     }
-    hint = f"{metric.hint} {metric.postgres_hint * load.is_recorded_by_labkit}".rstrip()
-    note = "; ".join(filter(None, (load.warn_about_metric(metric), note)))
+    hint = f"{metric.hint} {metric.postgres_hint}".rstrip() if load.is_recorded_by_labkit else metric.hint
+    missing = metric_series.describe_missing_nodes(load.find_missing_nodes(metric, lines))
+    note = "; ".join(filter(None, (metric_series.warn_about_metric(load.runs, metric), missing)))
     return PlotRows(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
 
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import pandas as pd
 
 from labkit.analysis.frames.node_time_series import by_node
-from labkit.analysis.frames.resource_samples import resources
-from labkit.results.schema.events import ProbeFailed
 from labkit.results.store import Run
 
 _MAX_ROLES = 4
@@ -28,14 +26,18 @@ def label_nodes(loads: Iterable[pd.DataFrame]) -> dict[str, str]:
     return {node: f"{node} ({'; '.join(dict.fromkeys(texts))})" for node, texts in sequences.items()}
 
 
-def label_nodes_of_run(run: Run) -> dict[str, str]:
-    """Map each node of a load run to its label from `label_nodes`, over all workloads and arms."""
-    labels = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in run.record.nodes}
-    samples = resources(run)
-    roles = samples[samples["metric"] == "in_recovery"]
-    sampled_primaries, sampled_replicas = (set(roles.loc[roles["value"] == value, "node"]) for value in (0, 1))
-    primaries = {node.name for node in run.record.nodes if node.role == "primary"}
-    has_changed = sampled_primaries - primaries or sampled_replicas & primaries
-    if not has_changed and not any(event.probe == "server" for event in run.events_of(ProbeFailed)):
-        return labels  # Skip `by_node`, which reads all requests again.
-    return labels | label_nodes(load for _, load in by_node(run).groupby(["workload", "arm"], sort=False))
+def label_nodes_of_runs(runs: Sequence[Run]) -> dict[str, str]:
+    """Map each node of load runs to its label from `label_nodes`, over all workloads and arms."""
+    nodes = [node for run in runs for node in run.record.nodes]
+    labels = {node.name: f"{node.name} ({node.role})" if node.role else node.name for node in nodes}
+    loads = (load for run in runs for _, load in by_node(run).groupby(["workload", "arm"], sort=False))
+    return labels | label_nodes(loads)
+
+
+def label_changed_nodes(samples: pd.DataFrame) -> dict[str, str]:
+    """Map each node whose role changed to its label from `label_nodes`, given rows of `resources`."""
+    rows = samples[samples["metric"] == "in_recovery"].sort_values("second", kind="stable")
+    rows = rows.assign(role=rows["value"].map({0: "primary", 1: "replica"}))
+    keys = [key for key in ("run", "workload", "arm") if key in rows]
+    labels = label_nodes(load for _, load in rows.groupby(keys, sort=False))
+    return {node: label for node, label in labels.items() if "→" in label}

@@ -2,35 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit.analysis.frames import block_timeline, request_table
-from labkit.analysis.frames.per_run_cache import cache_frame_per_run
+from labkit.analysis.frames import block_timeline, http_service, request_table
+from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.analysis.metric_definitions import METRICS
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock
 from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered
 from labkit.results.store import Run
 
 Float64Array = npt.NDArray[np.float64]
 
-_CONNECTION_METRICS = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
-_COPIED_METRICS = (
-    *("cpu_percent", "memory_bytes", "cached_bytes", "read_bytes_per_s", "written_bytes_per_s"),
-    *("received_bytes_per_s", "sent_bytes_per_s", "lag_bytes", "lag_s"),
-)
-NODE_METRICS = {name: (name,) for name in _COPIED_METRICS} | {
-    "connections": _CONNECTION_METRICS,
-    "active_connections": _CONNECTION_METRICS[:1],
-}
+_WIDE = sorted((metric for metric in METRICS if metric.wide), key=lambda metric: "connections" in metric.wide)
+NODE_METRICS = {metric.wide: metric.columns for metric in _WIDE if metric.nodes == "servers"}
 """Column name -> the metrics of `resources` that are summed for it."""
-HOST_METRICS = {"load1": ("load1",), "runnable": ("runnable",), "host_cpu_percent": ("cpu_percent",)}
+HOST_METRICS: dict[str, tuple[str, ...]] = {"load1": ("load1",), "runnable": ("runnable",)}
+HOST_METRICS |= {metric.wide: metric.columns for metric in _WIDE if metric.nodes == "host"}
 _COLUMNS = ["workload", "arm", "second", "node", "role", *NODE_METRICS, *HOST_METRICS]
+_SAMPLED_METRICS = list(dict.fromkeys(name for m in METRICS if m.frame == "resources" for name in m.columns))
+_LAG_METRICS = ("lag_bytes", "lag_s")
 _BIN_HALF_WIDTH = 0.6
 """A time bin includes the samples within this distance of its centre, measured in bin widths.
 
@@ -39,27 +35,61 @@ This is slightly more than 0.5, so that a sample exactly on the edge between two
 _MAX_SAMPLE_DISTANCE = 1.5
 """An empty time bin uses the nearest sample, if that sample is at most this many sampling intervals away."""
 
+per_second = cache_frame_per_run(request_table.tabulate_per_second)
+
 
 @cache_frame_per_run
 def by_node(run: Run) -> pd.DataFrame:
-    """Return one row per node and second, with the node's role and metrics. `Run.resources` lists the columns."""
-    blocks = block_timeline.tabulate_block_times(run)
-    is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
-    samples = (
-        resources(run)
-        if is_load
-        else tabulate_resources_in_blocks(run, [_to_load_block(block) for block in iter_rows(blocks)])
-    )
-    node_frames = []
-    for (workload, arm), rows in request_table.tabulate_per_second(run).groupby(["workload", "arm"], sort=False):
+    """Return one row per node and second, with the node's role and metrics. `Run.resources` describes the columns."""
+    if (binned := bin_samples(run)).empty:
+        return pd.DataFrame(columns=_COLUMNS)
+    servers, host = binned[binned["node"] != "host"], binned[binned["node"] == "host"]
+    sums = {
+        column: rows[list(metrics)].to_numpy().sum(axis=1)
+        for rows, columns in ((servers, NODE_METRICS), (host.loc[servers.index], HOST_METRICS))
+        for column, metrics in columns.items()
+    }
+    return servers.assign(**sums)[_COLUMNS].sort_index(kind="stable").reset_index(drop=True)
+
+
+@cache_per_run
+def read_samples(run: Run) -> pd.DataFrame:
+    """Return `resources` for a load or for failover trials, with the pools' mean waits and without invalid lag."""
+    if any(isinstance(block, LoadBlock) for block in run.blocks):
+        samples = resources(run)
+    else:
+        trials = iter_rows(block_timeline.tabulate_block_times(run))
+        samples = tabulate_resources_in_blocks(run, [_to_load_block(block) for block in trials])
+    if (samples["metric"] == "pool_acquires_per_s").any():
+        samples = pd.concat([samples, http_service.pool_wait_over_time(samples)], ignore_index=True)
+    return drop_invalid_lag(samples)
+
+
+def drop_invalid_lag(samples: pd.DataFrame) -> pd.DataFrame:
+    """Return rows of `resources` without the lag of a node that is a primary by then, and without stale lag_s."""
+    samples = samples.reset_index(drop=True)
+    rows = samples[samples["metric"].isin([*_LAG_METRICS, "in_recovery"])].sort_values("second", kind="stable")
+    keys = [rows[key] for key in ("run", "workload", "arm", "node") if key in rows]
+    # After a failover, the old primary may still report the lag of its successor's replication slot.
+    is_primary = rows["value"].where(rows["metric"] == "in_recovery").groupby([*keys, rows["round"]]).ffill().eq(0)
+    # Older releases stored the same `replay_lag` again while a replica sent no feedback.
+    is_repeated = rows["value"].groupby([*keys, rows["metric"]]).diff().eq(0) & rows["value"].ne(0)
+    is_invalid = (rows["metric"].isin(_LAG_METRICS) & is_primary) | (rows["metric"].eq("lag_s") & is_repeated)
+    return samples.drop(rows.index[is_invalid])
+
+
+@cache_per_run
+def bin_samples(run: Run) -> pd.DataFrame:
+    """Return a row for the host and each server per row of `per_second`, with a column for each sampled metric."""
+    blocks, samples = block_timeline.tabulate_block_times(run), read_samples(run)
+    frames = []
+    for (workload, arm), rows in per_second(run).groupby(["workload", "arm"], sort=False):
         arm_samples = filter_rows(samples, workload=str(workload), arm=str(arm))
         if not arm_samples.empty:
             arm_blocks = filter_rows(blocks, workload=str(workload), arm=str(arm))
             times_ns = _to_run_clock(rows["second"].to_numpy(), arm_blocks)
-            node_frames += _build_frame_per_node(run, rows[["workload", "arm", "second"]], arm_samples, times_ns)
-    if not node_frames:
-        return pd.DataFrame(columns=_COLUMNS)
-    return pd.concat(node_frames).sort_index(kind="stable").reset_index(drop=True)
+            frames += _build_frame_per_node(run, rows[["workload", "arm", "round", "second"]], arm_samples, times_ns)
+    return pd.concat(frames) if frames else pd.DataFrame()
 
 
 def _to_load_block(block: Any) -> LoadBlock:
@@ -79,22 +109,20 @@ def _to_run_clock(seconds: Float64Array, blocks: pd.DataFrame) -> Float64Array:
 def _build_frame_per_node(
     run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Float64Array
 ) -> list[pd.DataFrame]:
-    """Return one frame per node, with one row per time bin of a workload and arm."""
+    """Return one frame for the host and one per server, with one row per time bin of a workload and arm."""
     middles = bins["second"].to_numpy()
     width_s = 2 * middles[0]
     interval_s = max(float(run.parameters.get("sample_interval_s") or 1), 1.0 if run.record.provider == "docker" else 0)
     reach_s = np.full(len(middles), _MAX_SAMPLE_DISTANCE * max(interval_s, width_s))
     series = dict(list(samples.sort_values("second").groupby(["node", "metric"])))
-    for key in (key for key in series if key[1] == "lag_s"):
-        # Older releases stored the same `replay_lag` again while a replica sent no feedback. Drop such stale values.
-        series[key] = series[key][series[key]["value"].diff().ne(0) | series[key]["value"].eq(0)]
 
-    def sum_metrics_per_bin(node: str, metrics: Sequence[str], reach_s: Float64Array = reach_s) -> Float64Array:
-        return np.asarray(sum(_average_in_bins(middles, series.get((node, name)), reach_s) for name in metrics))
+    def average(node: str, metric: str, reach_s: Float64Array = reach_s) -> Float64Array:
+        return _average_in_bins(middles, series.get((node, metric)), reach_s)
 
-    host, frames = {column: sum_metrics_per_bin("host", metrics) for column, metrics in HOST_METRICS.items()}, []
+    host = {"node": "host", "role": "", **{name: average("host", name) for name in _SAMPLED_METRICS}}
+    frames = [bins.join(pd.DataFrame(host, bins.index))]
     for node in run.record.nodes:
-        in_recovery = pd.Series(sum_metrics_per_bin(node.name, ["in_recovery"])).ffill().bfill()
+        in_recovery = pd.Series(average(node.name, "in_recovery")).ffill().bfill()
         role = np.where(in_recovery.isna(), node.role or "down", np.where(in_recovery >= 0.5, "replica", "primary"))
         for trial in (
             block for block in run.blocks if isinstance(block, BuiltinFailoverBlock) and block.new == node.name
@@ -103,12 +131,11 @@ def _build_frame_per_node(
             role = np.where(times_ns >= trial.promoted_ns, "primary", role)
         # The sampler notices an outage only at its next sample, so use the node's state at the end of each bin.
         down = _is_down(run, node.name, times_ns + 1e9 * _BIN_HALF_WIDTH * width_s)
-        values = {
-            name: sum_metrics_per_bin(node.name, metrics, reach_s * ~down) for name, metrics in NODE_METRICS.items()
-        }
-        for name in ("lag_bytes", "lag_s"):  # sampled on the primary, so also known while the replica is down
-            values[name] = np.where(role == "primary", np.nan, sum_metrics_per_bin(node.name, [name]))
-        frames.append(bins.assign(node=node.name, role=np.where(down, "down", role), **values, **host))
+        values = {name: average(node.name, name, reach_s * ~down) for name in _SAMPLED_METRICS}
+        for name in _LAG_METRICS:  # sampled on the primary, so also known while the replica is down
+            values[name] = np.where(role == "primary", np.nan, average(node.name, name))
+        columns = {"node": node.name, "role": np.where(down, "down", role), **values}
+        frames.append(bins.join(pd.DataFrame(columns, bins.index)))
     return frames
 
 

@@ -15,26 +15,10 @@ from labkit.analysis.frames.measured_blocks import (
 )
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
+from labkit.analysis.metric_definitions import COUNTER_RATES
 from labkit.results.schema import TURN_LEAD_OUT_NS, LoadBlock
 from labkit.results.store import Run
 
-# Counter -> the name and scale factor of the rate derived from it.
-_RATES = {
-    "cpu_seconds_total": ("cpu_percent", 100.0),
-    "cpu_busy_seconds_total": ("cpu_busy_cores", 1.0),
-    "cpu_idle_seconds_total": ("cpu_idle_cores", 1.0),
-    "cpu_stolen_seconds_total": ("cpu_stolen_cores", 1.0),
-    "throttled_seconds_total": ("throttled_percent", 100.0),
-    "read_bytes_total": ("read_bytes_per_s", 1.0),
-    "written_bytes_total": ("written_bytes_per_s", 1.0),
-    "received_bytes_total": ("received_bytes_per_s", 1.0),
-    "sent_bytes_total": ("sent_bytes_per_s", 1.0),
-    "pool_opened_total": ("pool_opened_per_s", 1.0),
-    "pool_acquires_total": ("pool_acquires_per_s", 1.0),
-    "pool_acquire_seconds_total": ("pool_acquire_s_per_s", 1.0),
-    "queries_total": ("queries_per_s", 1.0),
-    "query_seconds_total": ("query_s_per_s", 1.0),
-}
 _CPU_LIMIT_METRICS = ("cpu_limit_cores", "throttled_percent")
 _SAMPLE_COLUMNS = ("t_ns", "node", "metric", "value")
 _MIN_SAMPLES_PER_BLOCK = 20  # Downsampling keeps at least this many samples of each block.
@@ -107,7 +91,7 @@ def _select_samples_after_block_end(samples: pd.DataFrame, measured: BoolArray, 
     keys = ["block_index", "node", "metric"]
     series = samples.groupby(keys, observed=True, sort=False).ngroup().to_numpy()
     has_one_sample = np.bincount(series, weights=measured)[series] == 1
-    candidates = np.flatnonzero(late & has_one_sample & samples["metric"].isin(list(_RATES)).to_numpy())
+    candidates = np.flatnonzero(late & has_one_sample & samples["metric"].isin(list(COUNTER_RATES)).to_numpy())
     selected = np.zeros(len(samples), np.bool_)
     selected[candidates[np.unique(series[candidates], return_index=True)[1]]] = True
     return selected
@@ -145,16 +129,16 @@ def _last_sample_per_bin(samples: Sequence[pd.DataFrame]) -> pd.DataFrame:
 def _counters_to_rates(samples: pd.DataFrame) -> pd.DataFrame:
     """Convert counters to rates within each block. The column `block_index` identifies the block."""
     samples = samples.astype({"node": str, "metric": str, "t_ns": float})
-    is_counter = samples["metric"].isin(list(_RATES))
+    is_counter = samples["metric"].isin(list(COUNTER_RATES))
     counters = samples[is_counter]
     previous = counters.groupby(["block_index", "node", "metric"], sort=False)[["t_ns", "value"]].shift()
     seconds = (counters["t_ns"] - previous["t_ns"]) / 1e9
     change = counters["value"] - previous["value"]
     # Without samples, `map` returns an empty text column, which cannot be multiplied. So cast it to float.
-    factor = counters["metric"].map({name: factor for name, (_, factor) in _RATES.items()}).astype(float)
+    factor = counters["metric"].map({name: factor for name, (_, factor) in COUNTER_RATES.items()}).astype(float)
     rates = counters.assign(
         t_ns=(counters["t_ns"] + previous["t_ns"]) / 2,
-        metric=counters["metric"].map({name: rate for name, (rate, _) in _RATES.items()}),
+        metric=counters["metric"].map({name: rate for name, (rate, _) in COUNTER_RATES.items()}),
         value=change / seconds * factor,
     )[(change >= 0) & (seconds > 0)]
     keys = ["block_index", "node"]
@@ -191,7 +175,7 @@ def disk_space(run: Run) -> pd.DataFrame:
 def not_measured(run: Run) -> pd.DataFrame:
     """List the metrics that could not be measured. Columns (str): node, metric (named as in `resources`), reason."""
     rows = [
-        {"node": node, "metric": _RATES.get(metric, (metric, 1.0))[0], "reason": reason}
+        {"node": node, "metric": COUNTER_RATES.get(metric, (metric, 1.0))[0], "reason": reason}
         for node, reasons in run.record.not_measured.items()
         for metric, reason in reasons.items()
     ]
@@ -231,7 +215,7 @@ def _list_rates_missing_from_slow_docker_stats(run: Run) -> list[dict[str, str]]
     if not (blocks := _select_sampled_blocks(run, usual_s, safe_s)):
         return []
     running = {node.name for node in run.record.nodes} - {outage.node for outage in find_outages(run)}
-    rates = {rate for rate, _ in _RATES.values()}
+    rates = {rate for rate, _ in COUNTER_RATES.values()}
     reason = f"the container engine was slow to update `docker stats`; use blocks of at least {safe_s:.2g} s"
     return [
         {"node": node, "metric": metric, "reason": reason}
@@ -250,7 +234,7 @@ def _select_sampled_blocks(run: Run, min_s: float, below_s: float) -> list[LoadB
 def _find_missing_metrics(run: Run, blocks: Sequence[LoadBlock]) -> list[tuple[str, str]]:
     """Return each sampled (node, metric) that `resources` lacks for at least one workload and arm of `blocks`."""
     sampled = dict.fromkeys(
-        (node, _RATES.get(metric, (metric, 1.0))[0])
+        (node, COUNTER_RATES.get(metric, (metric, 1.0))[0])
         for batch in run.iter_table_batches("samples", ["node", "metric"])
         for node, metric in batch.drop_duplicates().itertuples(index=False)
         if metric not in _DISK_SPACE_METRICS

@@ -14,44 +14,16 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from labkit._internal.number_formatting import MIB
 from labkit.analysis import frames
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
-from labkit.analysis.frames import disk_write_counter, node_roles, request_table
-from labkit.analysis.frames.node_time_series import HOST_METRICS, NODE_METRICS
+from labkit.analysis.frames import metric_series, node_roles, node_time_series, request_table
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
 from labkit.analysis.plots.style import BLACK, GREY, FigureWithAltText, node_style, style_context, wrap_text
 from labkit.errors import BadInput
 from labkit.results.run_selection import RunReference, open_run
 from labkit.results.store import Run
 
-
-@dataclass(frozen=True)
-class _PlottedMetric:
-    """A metric that `side_by_side` can plot, and the DataFrame columns that it comes from.
-
-    A per-node metric has one line per node, the sum of its columns. Any other metric has one line per column.
-    """
-
-    label: str
-    columns: tuple[str, ...]
-    divisor: float = 1.0
-    lines: tuple[str, ...] = ()
-
-
-_METRICS = {
-    "throughput": _PlottedMetric("throughput\nrequests/s", ("requests_per_s",)),
-    "errors": _PlottedMetric("errors\nrequests/s", ("errors_per_minute",), 60),
-    "latency": _PlottedMetric("latency\nms", ("p50_ms", "p90_ms", "p99_ms"), lines=("p50", "p90", "p99")),
-    "cpu": _PlottedMetric("CPU\n% of one core", ("cpu_percent",)),
-    "memory": _PlottedMetric("memory\nMiB", ("memory_bytes",), MIB),
-    "disk": _PlottedMetric("disk read + write\nMiB/s", ("read_bytes_per_s", "written_bytes_per_s"), MIB),
-    "network": _PlottedMetric("network in + out\nMiB/s", ("received_bytes_per_s", "sent_bytes_per_s"), MIB),
-    "load_average": _PlottedMetric("host load\ntasks", ("load1", "runnable"), lines=("1 min average", "runnable now")),
-    "lag": _PlottedMetric("replay lag\nKiB of WAL", ("lag_bytes",), 1024),
-    "lag_time": _PlottedMetric("replay lag\nms", ("lag_s",), 1e-3),
-    "connections": _PlottedMetric("open\nconnections", ("connections",)),
-}
 _DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
 _DASHES = ("-", "--", ":")
 _MARKERS, _MARKERS_PER_ROW = "osD^v", 15
@@ -75,7 +47,7 @@ def side_by_side(
     Args:
         runs: a dict of titles and runs, a list of runs, or one run. Run names also work. A run of several workloads
             or arms gets a column for each.
-        metrics: throughput, errors, latency, cpu, memory, disk, network, load_average, lag, lag_time, connections. By
+        metrics: names such as errors, network, lag, lag_time and connections; docs/reports.md lists them all. By
             default throughput, latency, cpu, memory, disk and load_average.
         ax: the Axes to draw into, for one metric of one run.
         axes: the Axes to draw into, one per metric and column, row by row, as `plt.subplots` returns them.
@@ -92,7 +64,7 @@ def side_by_side(
     grid = _create_axes_grid(len(names), len(columns)) if given_axes is None else given_axes.reshape(len(names), -1)
     with style_context():
         for number, (name, row) in enumerate(zip(names, grid, strict=True)):
-            _draw_row(_METRICS[name], columns, row, is_first=number == 0)
+            _draw_row(PLOT_METRICS[name], columns, row, is_first=number == 0)
         for cell, column in zip(grid[0], columns, strict=True):
             cell.set_title(wrap_text(column.title, 32), fontweight="bold", parse_math=False)
         for cell in grid[-1]:
@@ -129,7 +101,7 @@ def _select_columns(
     titles = [str(title) for title in runs] if isinstance(runs, Mapping) else [run.label for run in opened]
     columns = []
     for title, run in zip(titles, opened, strict=True):
-        loads = dict(list(request_table.tabulate_per_second(run).groupby(["workload", "arm"], sort=False)))
+        loads = dict(list(node_time_series.per_second(run).groupby(["workload", "arm"], sort=False)))
         if not loads:
             raise BadInput(f"runs: {run.id} has no requests over time: {request_table.explain_missing_requests(run)}")
         selected_loads = [
@@ -148,12 +120,12 @@ def _select_columns(
 
 
 def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axes: Any) -> None:
-    problems = (["metrics: the list is empty"] if not names else []) + (
-        ["runs: no run was given"] if not columns else []
-    )
-    for name in (name for name in names if name not in _METRICS):
-        suggestions = difflib.get_close_matches(str(name).lower(), _METRICS, n=1)
-        hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"there are: {', '.join(_METRICS)}"
+    problems = [] if names else ["metrics: the list is empty"]
+    if not columns:
+        problems.append("runs: no run was given")
+    for name in (name for name in names if name not in PLOT_METRICS):
+        suggestions = difflib.get_close_matches(str(name).lower(), PLOT_METRICS, n=1)
+        hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"there are: {', '.join(PLOT_METRICS)}"
         problems.append(f"metrics: {name!r} is not a metric; {hint}")
     needed = len(names), len(columns)
     if axes is not None and (axes.size != needed[0] * needed[1] or (axes.ndim == 2 and axes.shape != needed)):
@@ -184,62 +156,55 @@ def _create_axes_grid(rows: int, columns: int) -> Any:
         return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
 
 
-def _draw_row(metric: _PlottedMetric, columns: Sequence[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
+def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
     legend: dict[str, Any] = {}
-    top = 0.0
+    top, line_chars = 0.0, 40 if len(columns) > 1 else 64
     for ax, column in zip(row, columns, strict=True):
-        lines = _collect_metric_lines(metric, column)
+        lines = _style_lines(metric, column)
         for name, (x, y, style) in lines.items():
             sparse_style = {"marker": style.get("marker", "o"), "markevery": 1} if np.isfinite(y).sum() < 3 else {}
-            (legend[name],) = ax.plot(x, y / metric.divisor, label=name, **style | sparse_style)
-            top = max(top, np.nanmax(y) / metric.divisor)
+            (legend[name],) = ax.plot(x, y, label=name, **style | sparse_style)
+            top = max(top, np.nanmax(y))
         if not lines:
-            reason = wrap_text(_explain_missing_metric(metric, column), 40 if len(columns) > 1 else 64)
+            reason = wrap_text(_explain_missing_metric(metric, column), line_chars)
             ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
-        elif disk_write_counter.WRITE_RATE in metric.columns and disk_write_counter.may_overcount_disk_writes(
-            column.run
-        ):
-            warning = wrap_text(disk_write_counter.OVERCOUNT_WARNING, 40 if len(columns) > 1 else 64)
+        elif warning := wrap_text(metric_series.warn_about_metric([column.run], metric), line_chars):
             ax.text(0.02, 0.97, warning, va="top", color=_FAULT_COLOUR, size=SMALL_FONT_PT, transform=ax.transAxes)
         ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
         _mark_faults(ax, column.faults, with_labels=is_first)
     for ax in row:
         ax.set_ylim(0, 1.1 * top or 1.0)
-    row[0].set_ylabel(metric.label)
+    row[0].set_ylabel(f"{metric.label or metric.name}\n{metric.unit}".strip())
     if any(legend):
-        is_per_node = metric.columns[0] in NODE_METRICS
-        node_labels = node_roles.label_nodes(column.resources for column in columns) if is_per_node else {}
+        node_labels = node_roles.label_nodes(column.resources for column in columns) if metric.is_per_node else {}
         labels = [node_labels.get(name, name) for name in legend]
         row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
-def _collect_metric_lines(metric: _PlottedMetric, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
+def _style_lines(metric: MetricDefinition, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
     """Return line name -> (x values, y values, matplotlib style), omitting lines without data."""
     lines = {}
-    if metric.columns[0] in NODE_METRICS:
-        nodes = column.resources.groupby("node", sort=False)
-        for index, (node, rows) in enumerate(nodes):
+    series = filter_rows(metric_series.read_series(column.run, metric, binned=True), **column.selection)
+    groups = series.groupby("line", sort=False)
+    for index, (name, rows) in enumerate(groups):
+        style: dict[str, Any] = {"color": BLACK, "linestyle": _DASHES[index % len(_DASHES)]}
+        if metric.is_per_node:
             # Put each node's markers at different x values, so that nodes with equal values all stay visible.
             step = max(1, len(rows) // _MARKERS_PER_ROW)
-            marks = {"marker": _MARKERS[index % len(_MARKERS)], "markevery": (index * step, nodes.ngroups * step)}
-            style = node_style(str(node)) | marks | {"markersize": 5, "clip_on": False}
-            lines[str(node)] = rows["second"], rows[list(metric.columns)].sum(axis=1, min_count=1), style
-    else:
-        rows = column.resources.drop_duplicates("second") if metric.columns[0] in HOST_METRICS else column.requests
-        for name, line, dashes in zip(metric.columns, metric.lines or [""], _DASHES, strict=False):
-            lines[line] = rows["second"], rows[name], {"color": BLACK, "linestyle": dashes}
-    return {name: (x.to_numpy(), y.to_numpy(float), style) for name, (x, y, style) in lines.items() if y.notna().any()}
+            marks = {"marker": _MARKERS[index % len(_MARKERS)], "markevery": (index * step, groups.ngroups * step)}
+            style = node_style(str(name)) | marks | {"markersize": 5, "clip_on": False}
+        if rows["value"].notna().any():
+            lines[str(name)] = rows["second"].to_numpy(), rows["value"].to_numpy(), style
+    return lines
 
 
-def _explain_missing_metric(metric: _PlottedMetric, column: _FigureColumn) -> str:
-    if metric.columns[0] in column.requests:
-        return "no request succeeded" if metric.lines else "not recorded"
+def _explain_missing_metric(metric: MetricDefinition, column: _FigureColumn) -> str:
+    if metric.frame == "per_second":
+        return metric.why_absent if metric.columns[0] in column.requests else "not recorded"
     if column.resources.empty:
         return f"not measured: this run of {column.run.experiment} has no samples of its nodes"
-    missing = frames.not_measured(column.run)
-    reasons = missing.loc[missing["metric"].isin(metric.columns), "reason"]
-    fallback = "no replica was streaming" if metric.columns[0].startswith("lag") else "the metric was not sampled"
-    return f"not measured: {next(iter(reasons), fallback)}"
+    missing = metric_series.select_sample_rows(frames.not_measured(column.run), metric.columns, metric.nodes)
+    return f"not measured: {next(iter(missing['reason']), metric.why_absent)}"
 
 
 def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:

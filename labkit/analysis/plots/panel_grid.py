@@ -14,6 +14,7 @@ from matplotlib.lines import Line2D
 from matplotlib.transforms import Bbox, BboxBase
 
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label, wrap_arm_label
+from labkit.analysis.frames import metric_series, node_roles, node_time_series
 from labkit.analysis.plots.style import (
     GREY,
     FigureWithAltText,
@@ -49,28 +50,21 @@ class Panel:
 
     def select_rows(self, frame: pd.DataFrame) -> pd.DataFrame:
         """Return the rows of `frame` that match this panel's `metrics` and `nodes`; all rows if it names no metrics."""
-        if not self.metrics:
-            return frame
-        selected = frame["metric"].isin(self.metrics)
-        if self.nodes:
-            selected &= (frame["node"] == "host") == (self.nodes == "host")
-        return frame[selected]
+        return metric_series.select_sample_rows(frame, self.metrics, self.nodes) if self.metrics else frame
 
     def explain_no_data(self, missing: pd.DataFrame | None) -> str:
         """Explain why the panel has no data."""
-        reasons = (
-            [] if missing is None or not self.metrics else list(dict.fromkeys(self.select_rows(missing)["reason"]))
-        )
+        reasons = list(self.select_rows(missing)["reason"].unique()) if missing is not None and self.metrics else []
         return "not measured: " + ("; ".join(reasons) or "the metric was not sampled")
 
     def explain_missing_nodes(self, frame: pd.DataFrame, missing: pd.DataFrame | None) -> str:
         """Explain which nodes are missing from the panel, and why; empty if none is."""
         if missing is None or not self.metrics:
             return ""
-        absent = self.select_rows(missing)
-        absent = absent[~absent["node"].isin(self.select_rows(frame)["node"])]
-        by_reason = absent.groupby("reason", sort=False)["node"].unique()
-        return "; ".join(f"{', '.join(nodes)} not measured: {reason}" for reason, nodes in by_reason.items())
+        drawn = set(self.select_rows(frame)["node"])
+        return metric_series.describe_missing_nodes(
+            metric_series.group_nodes_by_reason(self.select_rows(missing), drawn)
+        )
 
 
 def beside(
@@ -79,8 +73,12 @@ def beside(
     """Draw each of `panels` for each workload, with the arms side by side on a shared y axis.
 
     `frame` needs the columns workload and arm. With `columns="run"`, runs are placed side by side instead of arms, and
-    `frame` also needs the column run. `missing` is the result of `frames.not_measured`.
+    `frame` also needs the column run. `missing` is the result of `frames.not_measured`. If a node's role changed, the
+    legend lists its roles.
     """
+    node_labels = {}
+    if {"round", "second", "node", "metric", "value"} <= set(frame):  # rows of `resources`
+        frame, node_labels = node_time_series.drop_invalid_lag(frame), node_roles.label_changed_nodes(frame)
     panels = [panels] if isinstance(panels, Panel) else list(panels)
     names = sort_arms(frame[columns]) or ["nothing was measured"]
     keys = [key for key in ("workload", "arm") if key != columns]
@@ -108,7 +106,7 @@ def beside(
         notes = list(dict.fromkeys(filter(None, gaps)))
         if notes:
             sheet.supxlabel(wrap_text("; ".join(notes), 76), fontsize=SMALL_FONT_PT, color=GREY)
-        _add_legend(sheet)
+        _add_legend(sheet, node_labels)
     sheet.alt = (
         f"{'; '.join(panel.title for panel in panels)}: {' beside '.join(map(arm_label, names))}, "
         f"for {', '.join(' '.join(map(arm_label, group)) for group in groups)}"
@@ -154,7 +152,7 @@ def _bbox_without_ticks(ax: Axes, renderer: Any = None, **_: Any) -> BboxBase:
     return Bbox.union([left_and_right, ax.title.get_window_extent(renderer)])
 
 
-def _add_legend(sheet: FigureWithAltText) -> None:
+def _add_legend(sheet: FigureWithAltText, node_labels: Mapping[str, str]) -> None:
     """Add one legend for all panels, outside them, unless there is only one kind of line."""
     handles: dict[str, Any] = {}
     for ax in (ax for band in sheet.subfigs for ax in band.axes):
@@ -165,4 +163,6 @@ def _add_legend(sheet: FigureWithAltText) -> None:
                 # so that only the line style identifies them.
                 handles[label] = Line2D([], [], color="black", linestyle=handle.get_linestyle())
     if len(handles) > 1:
-        sheet.legend(list(handles.values()), list(handles), loc="outside upper right", ncols=min(len(handles), 6))
+        labels = [node_labels.get(name, name) for name in handles]
+        max_columns = 2 if node_labels else 6
+        sheet.legend(list(handles.values()), labels, loc="outside upper right", ncols=min(len(handles), max_columns))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -10,8 +12,10 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
-from labkit._internal.number_formatting import MIB, format_measurement
-from labkit.analysis.plots.panel_grid import DrawFunction, Panel
+from labkit._internal.number_formatting import format_measurement
+from labkit.analysis.frames import metric_series
+from labkit.analysis.metric_definitions import METRICS_BY_KEY, MetricDefinition
+from labkit.analysis.plots.panel_grid import Panel
 from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,
     arm_colour,
@@ -22,22 +26,20 @@ from labkit.analysis.plots.style import (
 )
 
 _TIME_LABEL = "measured time, s"
-_QUANTILES = {"p50_ms": ("p50", "-"), "p90_ms": ("p90", "--"), "p99_ms": ("p99", ":")}
-
-
+_DASHES = ("-", "--", ":")
 _MAX_MARKED_POINTS = 400
 """A line with more points is drawn without markers, which would overlap and make the SVG much larger."""
 
 
-def _draw_line(frame: Any, ax: Axes, column: str, label: str | None = None, **style: Any) -> None:
+def _draw_line(frame: Any, ax: Axes, **style: Any) -> None:
     """Draw one line with a gap between rounds, because the other arms were measured in between."""
     rounds, names = pd.factorize(frame["round"])
     order = np.argsort(rounds, kind="stable")
     ends = np.flatnonzero(np.diff(rounds[order])) + 1
-    x, y = (np.insert(frame[name].to_numpy(float)[order], ends, np.nan) for name in ("second", column))
+    x, y = (np.insert(frame[name].to_numpy(float)[order], ends, np.nan) for name in ("second", "value"))
     is_sparse = len(frame) == len(names)
     marker = "." if len(frame) <= _MAX_MARKED_POINTS else ""
-    ax.plot(x, y, marker=marker, markersize=8 if is_sparse else 3, label=label, **style)
+    ax.plot(x, y, marker=marker, markersize=8 if is_sparse else 3, **style)
 
 
 def _finish_axes(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
@@ -58,39 +60,26 @@ def _largest_finite(limits: Iterable[float]) -> float:
     return max((limit for limit in limits if np.isfinite(limit)), default=0.0) or 1.0
 
 
-def draw_throughput(frame: pd.DataFrame, ax: Axes) -> Axes:
-    """Draw the successful responses per second. `frame`: the `per_second` rows of one workload and arm."""
-    _draw_line(frame, ax, "requests_per_s", color=arm_colour(frame["arm"].iloc[0]))
-    ax.yaxis.set_major_formatter(make_count_tick_formatter())
-    return _finish_axes(frame, ax, "requests/s")
-
-
-def _make_percentile_drawer(prefix: str, label: str) -> DrawFunction:
-    def draw_panel(frame: pd.DataFrame, ax: Axes) -> Axes:
-        for column, (name, dashes) in _QUANTILES.items():
-            colour = arm_colour(frame["arm"].iloc[0])
-            _draw_line(frame, ax, prefix + column, name, color=colour, linestyle=dashes)
-        return _finish_axes(frame, ax, label)
-
-    return draw_panel
-
-
-def _make_column_drawer(column: str, label: str) -> DrawFunction:
-    """Return a function that draws one column of the `per_second` rows of one workload and arm."""
-
-    def draw_panel(frame: pd.DataFrame, ax: Axes) -> Axes:
-        _draw_line(frame, ax, column, color=arm_colour(frame["arm"].iloc[0]))
-        return _finish_axes(frame, ax, label)
-
-    return draw_panel
-
-
-draw_errors = _make_column_drawer("errors_per_minute", "errors/min")
+def _draw_metric(metric: MetricDefinition, frame: pd.DataFrame, ax: Axes) -> Axes:
+    """Draw the lines of a metric. `frame`: the `per_second` or `resources` rows of one workload and arm."""
+    series = metric_series.select_series(frame, metric)
+    for index, name in enumerate(metric_series.sort_lines(series["line"], metric)):
+        if metric.frame == "resources":
+            style = node_style(name if metric.is_per_node else f"pg{index + 1}")
+        else:
+            style = {"color": arm_colour(frame["arm"].iloc[0]), "linestyle": _DASHES[index]}
+        _draw_line(series[series["line"] == name], ax, label=name or None, **style)
+    if metric.unit == "requests/s":
+        ax.yaxis.set_major_formatter(make_count_tick_formatter())
+    label = metric.unit or "connections"
+    if metric.frame == "per_second" and metric.name != "throughput":
+        label = f"{metric.label or metric.name}, {metric.unit}"
+    return _finish_axes(frame, ax, label)
 
 
 def draw_pool_connections(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw a service's connections in use, and its open connections as a dotted line. `frame`: `resources` rows."""
-    _make_grouped_line_drawer("node", "connections")(frame[frame["metric"] == "pool_in_use"], ax)
+    _draw_metric(METRICS_BY_KEY["pool_in_use"], frame, ax)
     for node, samples in frame[frame["metric"] == "pool_size"].groupby("node"):
         ax.plot(samples["second"], samples["value"], color=node_style(str(node))["color"], linewidth=1, linestyle=":")
     return _finish_axes(frame, ax, "connections")
@@ -99,8 +88,7 @@ def draw_pool_connections(frame: pd.DataFrame, ax: Axes) -> Axes:
 def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the cumulative distribution of latency. `frame`: the `ecdf` rows of one workload and arm."""
     colour = arm_colour(frame["arm"].iloc[0])
-    # Omit the fastest 0.2 % of requests, which would stretch the log axis and compress the rest of the curve.
-    frame = frame[frame["share"] >= 0.002]
+    frame = frame[frame["share"] >= metric_series.MIN_ECDF_SHARE]
     ax.plot(frame["latency_ms"], frame["share"], color=colour)
     marks = [float(frame.loc[np.isclose(frame["share"], q), "latency_ms"].iloc[0]) for q in (0.5, 0.99)]
     ax.plot(marks, [0.5, 0.99], "o", color=colour, markersize=5)
@@ -121,81 +109,56 @@ def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def _make_grouped_line_drawer(
-    key: str, unit: str, *, scale: float = 1.0, format_label: Callable[[str], str] = str
-) -> DrawFunction:
-    """Return a function that draws a line per node or per metric. A node's line is the sum of its metrics."""
-
-    def draw_panel(frame: pd.DataFrame, ax: Axes) -> Axes:
-        # Add up each line's metrics, such as all connection states. Values from one sample share their timestamp.
-        values = frame.groupby(["round", key, "second"], sort=False, as_index=False)["value"].sum()
-        values["value"] /= scale
-        for i, (name, line) in enumerate(sorted(values.groupby(key), key=lambda item: _legend_sort_key(str(item[0])))):
-            style = node_style(str(name)) if key == "node" else node_style(f"pg{i + 1}")
-            _draw_line(line, ax, "value", format_label(str(name)), **style)
-        return _finish_axes(frame, ax, unit)
-
-    return draw_panel
+def _define_panel(key: str, title: str = "", **changes: Any) -> Panel:
+    """Return the panel of a declared metric. `changes` replaces fields of its definition."""
+    metric = replace(METRICS_BY_KEY[key], **changes)
+    title = title or (metric.title if metric.title.startswith("CPU") else metric.title[0].lower() + metric.title[1:])
+    if metric.frame == "resources":
+        return Panel(title, partial(_draw_metric, metric), metric.columns, metric.nodes)
+    return Panel(title, partial(_draw_metric, metric))
 
 
-def _legend_sort_key(name: str) -> tuple[int, int, str]:
-    return (name in ("host", "service", "generator", "lab", "kernel", "docker-proxy"), len(name), name)
-
-
-_CONNECTION_STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
-
-
-def _define_resource_panel(
-    title: str, metric: str | tuple[str, ...], unit: str, nodes: str = "", scale: float = 1.0
-) -> Panel:
-    metrics = (metric,) if isinstance(metric, str) else metric
-    return Panel(title, _make_grouped_line_drawer("node", unit, scale=scale), metrics, nodes)
-
-
-THROUGHPUT = Panel("throughput", draw_throughput)
-ERRORS = Panel("errors per minute", draw_errors)
-LATENCY = Panel("latency", _make_percentile_drawer("", "latency, ms"))
-ACQUIRE = Panel("waiting for a connection", _make_percentile_drawer("wait_", "wait, ms"))
-SERVICE = Panel("latency without the wait for a connection", _make_percentile_drawer("service_", "service time, ms"))
+THROUGHPUT = _define_panel("throughput")
+ERRORS = _define_panel("errors", "errors per minute")
+LATENCY = _define_panel("latency")
+ACQUIRE = _define_panel("acquire_time")
+SERVICE = _define_panel("service_time")
 ECDF = Panel("distribution of latency", draw_ecdf)
-CONNECTIONS = _define_resource_panel("open connections", _CONNECTION_STATES, "connections", "servers")
-ACTIVE = _define_resource_panel("connections running a query", "connections_active", "connections", "servers")
-CPU = _define_resource_panel("CPU of servers, load generator and labkit", "cpu_percent", "% of one core", "servers")
-CPU_OF_LIMIT = _define_resource_panel(
-    "CPU of the servers, relative to their limit", "cpu_percent_of_limit", "% of limit", "servers"
-)
-HOST_CPU = _define_resource_panel("CPU of the host", "cpu_percent", "% of all cores", "host")
-THROTTLED = _define_resource_panel("time throttled by a CPU limit", "throttled_percent", "% of time", "servers")
-MEMORY = _define_resource_panel("memory", "memory_bytes", "MiB", "servers", MIB)
-HOST_MEMORY = _define_resource_panel("memory in use on the host", "memory_used_bytes", "MiB", "host", MIB)
-CACHED = _define_resource_panel("cached memory of the servers", "cached_bytes", "MiB", "servers", MIB)
-HOST_CACHED = _define_resource_panel("cached memory of the host", "cached_bytes", "MiB", "host", MIB)
-READ = _define_resource_panel("data read from storage", "read_bytes_per_s", "MiB/s", "servers", MIB)
-WRITTEN = _define_resource_panel("data written to storage", "written_bytes_per_s", "MiB/s", "servers", MIB)
-RECEIVED = _define_resource_panel("network received by the servers", "received_bytes_per_s", "MiB/s", "servers", MIB)
-SENT = _define_resource_panel("network sent by the servers", "sent_bytes_per_s", "MiB/s", "servers", MIB)
-HOST_RECEIVED = _define_resource_panel("network received by the host", "received_bytes_per_s", "MiB/s", "host", MIB)
-HOST_SENT = _define_resource_panel("network sent by the host", "sent_bytes_per_s", "MiB/s", "host", MIB)
-LAG_BYTES = _define_resource_panel("replication lag", "lag_bytes", "KiB of WAL", "servers", 1024)
-LAG_S = _define_resource_panel("replication lag in time", "lag_s", "s", "servers")
+CONNECTIONS = _define_panel("connections")
+ACTIVE = _define_panel("active")
+CPU = _define_panel("cpu")
+CPU_OF_LIMIT = _define_panel("cpu_of_limit", "CPU of the servers, relative to their limit")
+HOST_CPU = _define_panel("host_cpu")
+THROTTLED = _define_panel("throttled")
+LOAD = _define_panel("load_average", columns=("load1", "load5", "load15"), lines=("1 min", "5 min", "15 min"))
+MEMORY = _define_panel("memory")
+HOST_MEMORY = _define_panel("host_memory")
+CACHED = _define_panel("cached")
+HOST_CACHED = _define_panel("host_cached")
+READ = _define_panel("data_read")
+WRITTEN = _define_panel("data_written")
+RECEIVED = _define_panel("received")
+SENT = _define_panel("sent")
+HOST_RECEIVED = _define_panel("host_received")
+HOST_SENT = _define_panel("host_sent")
+LAG_BYTES = _define_panel("lag")
+LAG_S = _define_panel("lag_time")
+draw_throughput, draw_errors = THROUGHPUT.draw, ERRORS.draw
 ORIGINAL = {
     panel.title: panel
     for panel in (
-        Panel("Throughput", draw_throughput),
-        Panel("Errors per minute", draw_errors),
-        *(
-            Panel(f"Latency, {name}", _make_column_drawer(column, "latency, ms"))
-            for column, (name, _) in _QUANTILES.items()
-        ),
+        _define_panel("throughput", "Throughput"),
+        _define_panel("errors", "Errors per minute"),
+        *(_define_panel("latency", f"Latency, {p}", columns=(f"{p}_ms",), lines=()) for p in ("p50", "p90", "p99")),
         Panel("Number of database connections", draw_pool_connections, ("pool_in_use", "pool_size"), "servers"),
-        _define_resource_panel("Connection acquire time", "acquire_ms", "ms", "servers"),
-        _define_resource_panel("CPU usage", "cpu_percent", "% of one core", "servers"),
-        _define_resource_panel("Memory usage", "memory_bytes", "MiB", "servers", MIB),
-        _define_resource_panel("Cached memory", "cached_bytes", "MiB", scale=MIB),
-        _define_resource_panel("Data written", "written_bytes_per_s", "MiB/s", "servers", MIB),
-        _define_resource_panel("Data read", "read_bytes_per_s", "MiB/s", "servers", MIB),
-        _define_resource_panel("Received traffic", "received_bytes_per_s", "MiB/s", scale=MIB),
-        _define_resource_panel("Sent traffic", "sent_bytes_per_s", "MiB/s", scale=MIB),
+        _define_panel("pool_acquire_time", "Connection acquire time"),
+        _define_panel("cpu", "CPU usage"),
+        _define_panel("memory", "Memory usage"),
+        _define_panel("cached", "Cached memory", nodes=""),
+        _define_panel("data_written", "Data written"),
+        _define_panel("data_read", "Data read"),
+        _define_panel("received", "Received traffic", nodes=""),
+        _define_panel("sent", "Sent traffic", nodes=""),
     )
 }
 """The fourteen charts of the homework report that labkit reproduces, with its titles and in its order.
@@ -203,11 +166,3 @@ ORIGINAL = {
 Pass the `per_second` frame for the first five panels, and the `resources` frame for the others. The panel "Connection
 acquire time" also needs the rows of `pool_wait_over_time`.
 """
-LOAD = Panel(
-    "load average of the host",
-    _make_grouped_line_drawer(
-        "metric", "runnable tasks", format_label={"load1": "1 min", "load5": "5 min", "load15": "15 min"}.__getitem__
-    ),
-    ("load1", "load5", "load15"),
-    "host",
-)

@@ -1,0 +1,80 @@
+"""The series of a metric: its lines over time, in the metric's unit. HTML charts and matplotlib only draw them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+import pandas as pd
+
+from labkit.analysis.frames import disk_write_counter, node_time_series
+from labkit.analysis.metric_definitions import MetricDefinition
+from labkit.results.store import Run
+
+MIN_ECDF_SHARE = 0.002
+"""Plots omit the fastest 0.2 % of requests, which would stretch the log axis and compress the rest of the curve."""
+_NON_SERVERS = ("host", "service", "generator", "lab", "kernel", "docker-proxy")
+_POINT_KEYS = ("workload", "arm", "run", "round", "second", "latency_ms")
+
+
+def read_series(run: Run, metric: MetricDefinition, *, binned: bool = False) -> pd.DataFrame:
+    """Return a metric of a run over time, with the columns workload, arm, round, second, line and value.
+
+    A resource metric has a point per sample. With `binned`, it has one per row of `run.resources()` instead.
+    """
+    if metric.frame == "per_second":
+        return select_series(node_time_series.per_second(run), metric)
+    if not binned:
+        return select_series(node_time_series.read_samples(run), metric)
+    keys = ["workload", "arm", "round", "second", "node"]
+    wide = node_time_series.bin_samples(run).reindex(columns=[*keys, *metric.columns])
+    return select_series(wide.melt(keys, var_name="metric"), metric)
+
+
+def select_series(frame: pd.DataFrame, metric: MetricDefinition) -> pd.DataFrame:
+    """Return a metric as `read_series` does, given rows of the frame that `metric.frame` names."""
+    keys = [key for key in _POINT_KEYS if key in frame]
+    line_by_column = dict(zip(metric.columns, metric.lines or [""] * len(metric.columns), strict=True))
+    if metric.frame == "resources":
+        rows = select_sample_rows(frame, metric.columns, metric.nodes)
+        rows = rows.assign(line=rows["node"] if metric.is_per_node else rows["metric"].map(line_by_column))
+        if metric.is_per_node and len(metric.columns) > 1:
+            # Add up the metric's columns, such as all connection states. Values from one sample share their timestamp.
+            rows = rows.groupby([*keys, "line"], sort=False, as_index=False)[["value"]].sum(min_count=1)
+    else:
+        rows = frame[frame["share"] >= MIN_ECDF_SHARE] if metric.frame == "ecdf" else frame
+        rows = rows.reindex(columns=[*keys, *metric.columns]).melt(keys, var_name="line")
+        rows["line"] = rows["line"].map(line_by_column)
+    return rows[[*keys, "line"]].assign(value=rows["value"].astype(float) / metric.divisor)
+
+
+def select_sample_rows(frame: pd.DataFrame, metrics: Sequence[str], nodes: str) -> pd.DataFrame:
+    """Return the rows of `resources` or `not_measured` for `metrics`. `nodes` is "servers", "host", or "" for both."""
+    selected = frame["metric"].isin(metrics)
+    if nodes:
+        selected &= (frame["node"] == "host") == (nodes == "host")
+    return frame[selected]
+
+
+def sort_lines(names: Iterable[str], metric: MetricDefinition) -> list[str]:
+    """Return the distinct line names in the order of every legend: as declared, or servers before other processes."""
+    if metric.lines:
+        return sorted(set(names), key=metric.lines.index)
+    return sorted(set(names), key=lambda name: (name in _NON_SERVERS, len(name), name))
+
+
+def group_nodes_by_reason(missing: pd.DataFrame, drawn: Collection[str] = ()) -> dict[str, list[str]]:
+    """Group the nodes in rows of `not_measured` by the reason. Leave out the nodes that are `drawn`."""
+    absent = missing[~missing["node"].isin(list(drawn))]
+    return {str(reason): list(rows["node"].unique()) for reason, rows in absent.groupby("reason", sort=False)}
+
+
+def describe_missing_nodes(nodes_by_reason: Mapping[str, Sequence[str]]) -> str:
+    """Describe which nodes have no line, and why; empty if all have one."""
+    return "; ".join(f"{', '.join(nodes)} not measured ({reason})" for reason, nodes in nodes_by_reason.items())
+
+
+def warn_about_metric(runs: Iterable[Run], metric: MetricDefinition) -> str:
+    """Return a warning about the metric's accuracy in these runs; empty if there is none."""
+    if disk_write_counter.WRITE_RATE in metric.columns and any(map(disk_write_counter.may_overcount_disk_writes, runs)):
+        return disk_write_counter.OVERCOUNT_WARNING
+    return ""

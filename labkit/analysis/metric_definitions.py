@@ -1,0 +1,221 @@
+"""The table of metrics. `run.resources()`, `run.plot`, `labkit.over_time`, `beside` and the report all read it.
+
+To add a metric, make a probe in `labkit/metrics/` return its readings, and add an entry to `METRICS`. A cumulative
+counter also needs an entry in `COUNTER_RATES`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from labkit._internal.number_formatting import MIB
+
+_DIVISORS = {"MiB": MIB, "MiB/s": MIB, "KiB of WAL": 1024, "% of requests": 0.01}
+_OWN, _DOCKER = ("embedded", "docker"), ("docker",)  # the providers of labkit's own servers, and of containers
+
+
+@dataclass(frozen=True)
+class MetricDefinition:
+    """The definition of one metric.
+
+    `name` labels the metric's tab in `over_time`. `columns` names columns of the `per_second` frame, or metrics of the
+    `resources` frame. By default, resource metrics are summed into one line per node. If `lines` holds a name for each
+    column, every column is drawn as its own line. An `optional` metric is omitted if the run has no data on it.
+    """
+
+    name: str
+    title: str
+    unit: str
+    columns: tuple[str, ...]
+    hint: str
+    frame: Literal["per_second", "resources", "ecdf"] = "resources"
+    nodes: Literal["servers", "host", ""] = "servers"  # whose samples to draw; "" for both
+    lines: tuple[str, ...] = ()
+    providers: tuple[str, ...] = (*_OWN, "attach")  # the providers that can measure the metric
+    optional: bool = False
+    label: str = ""  # the name on a y axis, if it differs from `name`
+    # The metric's column in `run.resources()`, if it has one.
+    wide: str = ""
+    why_absent: str = "the run has no values"  # the reason to show if there is no data and the run records none
+    # PostgreSQL-specific text to append to `hint`. Omitted for imported runs, which may have tested another system.
+    postgres_hint: str = ""
+
+    @property
+    def key(self) -> str:
+        """The metric's name in `run.plot`, such as `host_cpu` for "host CPU"."""
+        return self.name.lower().replace(" in time", " time").replace(" ", "_")
+
+    @property
+    def divisor(self) -> float:
+        """The number by which the values of `columns` are divided to get `unit`."""
+        return _DIVISORS.get(self.unit, 1.0)
+
+    @property
+    def is_per_node(self) -> bool:
+        return self.frame == "resources" and not self.lines
+
+
+COUNTER_RATES = {
+    "cpu_seconds_total": ("cpu_percent", 100.0),
+    "cpu_busy_seconds_total": ("cpu_busy_cores", 1.0),
+    "cpu_idle_seconds_total": ("cpu_idle_cores", 1.0),
+    "cpu_stolen_seconds_total": ("cpu_stolen_cores", 1.0),
+    "throttled_seconds_total": ("throttled_percent", 100.0),
+    "read_bytes_total": ("read_bytes_per_s", 1.0),
+    "written_bytes_total": ("written_bytes_per_s", 1.0),
+    "received_bytes_total": ("received_bytes_per_s", 1.0),
+    "sent_bytes_total": ("sent_bytes_per_s", 1.0),
+    "pool_opened_total": ("pool_opened_per_s", 1.0),
+    "pool_acquires_total": ("pool_acquires_per_s", 1.0),
+    "pool_acquire_seconds_total": ("pool_acquire_s_per_s", 1.0),
+    "queries_total": ("queries_per_s", 1.0),
+    "query_seconds_total": ("query_s_per_s", 1.0),
+}
+"""A sampled counter -> the name and scale factor of the rate that the `resources` frame derives from it."""
+
+
+def _latency(name: str, title: str, prefix: str, hint: str, label: str = "") -> MetricDefinition:
+    lines = ("p50", "p90", "p99")
+    columns = tuple(f"{prefix}{line}_ms" for line in lines)
+    reason = "no request succeeded"
+    return MetricDefinition(name, title, "ms", columns, hint, "per_second", lines=lines, label=label, why_absent=reason)
+
+
+def _server(name: str, title: str, unit: str, column: str, hint: str, **fields: Any) -> MetricDefinition:
+    """Define a metric with one line per server. Its column in `run.resources()` has the name of its samples."""
+    return MetricDefinition(name, title, unit, (column,), hint, **{"wide": column} | fields)
+
+
+def _optional(name: str, title: str, unit: str, column: str, hint: str, **fields: Any) -> MetricDefinition:
+    """Define a metric of the servers that exists only with a CPU limit or with the HTTP service."""
+    return MetricDefinition(name, title, unit, (column,), hint, optional=True, **fields)
+
+
+def _host(name: str, title: str, unit: str, column: str, hint: str, wide: str = "") -> MetricDefinition:
+    return MetricDefinition(name, title, unit, (column,), hint, nodes="host", wide=wide)
+
+
+_STEP_HINT = "A sudden jump between rounds means that the load or the machine changed."
+_DIP_HINT = "A dip may be a checkpoint, vacuum or another program."
+_ECDF_HINT = "The share of requests up to each latency. A steep curve means little variation; its flat end is the tail."
+_ACQUIRE_HINT = "If the wait is most of the latency, users queue for connections."
+_SERVICE_HINT = "Time spent using a connection."
+_QUEUE_HINT = "Users wait if they outnumber connections."
+_IDLE_HINT = "Idle ones wait for their client."
+_POOL_HINT = "If requests wait while connections are free, the service is too busy to assign them."
+_POOL_WAIT_HINT = "The mean wait, as the service measured it."
+_CPU_HINT = "See which servers are busy. On one machine, replicas use the same cores as the primary."
+_LIMIT_HINT = "Near 100 % a server has no CPU left."
+_THROTTLE_HINT = "Above zero, the limit slows the server."
+_GROWTH_HINT = "Memory usage should not grow under a constant load."
+_MEMORY_HINT = f"{_GROWTH_HINT} Each server keeps its own copy of a page."
+_CACHE_HINT = "The kernel's page cache. If it stays level, the data fits in memory."
+_READ_HINT = "Near zero while the data is cached."
+_WRITE_HINT = "Under a read load, writes come from hint bits, statistics and replication."
+_TRAFFIC_HINT = "The servers receive requests and send responses."
+_LOOPBACK_HINT = "Traffic includes the loopback interface, if the system counts it."
+_LAG_HINT = "A read on a replica can be this stale. Without writes it should stay near zero."
+_CONNECTION_STATES = tuple(f"connections_{state}" for state in ("active", "idle", "idle_in_transaction", "other"))
+_LAG: dict[str, Any] = {"label": "replay lag", "why_absent": "no replica was streaming"}
+
+METRICS = (
+    MetricDefinition(
+        "throughput", "Throughput", "requests/s", ("requests_per_s",), _STEP_HINT, "per_second", postgres_hint=_DIP_HINT
+    ),
+    MetricDefinition(
+        "errors", "Errors", "per minute", ("errors_per_minute",), "Requests without a correct response.", "per_second"
+    ),
+    _latency("latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
+    MetricDefinition("distribution", "Distribution of latency", "% of requests", ("share",), _ECDF_HINT, "ecdf"),
+    _latency("acquire time", "Waiting for a connection", "wait_", _ACQUIRE_HINT, label="wait"),
+    _latency("service time", "Latency without the wait for a connection", "service_", _SERVICE_HINT),
+    MetricDefinition(
+        "connections",
+        "Open connections",
+        "",
+        _CONNECTION_STATES,
+        _QUEUE_HINT,
+        label="open connections",
+        wide="connections",
+    ),
+    _server("active", "Connections running a query", "", "connections_active", _IDLE_HINT, wide="active_connections"),
+    _optional("pool in use", "Connections in use in the service's pools", "", "pool_in_use", _POOL_HINT),
+    _optional("pool size", "Open connections of the service's pools", "", "pool_size", "One pool per node."),
+    _optional(
+        "pool acquire time", "Waiting for a connection of the service's pools", "ms", "acquire_ms", _POOL_WAIT_HINT
+    ),
+    _server(
+        "CPU", "CPU of servers, load generator and labkit", "% of one core", "cpu_percent", _CPU_HINT, providers=_OWN
+    ),
+    _optional(
+        "CPU of limit", "CPU of the servers", "% of their limit", "cpu_percent_of_limit", _LIMIT_HINT, providers=_OWN
+    ),
+    _optional("throttled", "Time throttled by a CPU limit", "%", "throttled_percent", _THROTTLE_HINT, providers=_OWN),
+    _host(
+        "host CPU", "CPU of the host", "% of all cores", "cpu_percent", "At 100 % no CPU is left.", "host_cpu_percent"
+    ),
+    MetricDefinition(
+        "load average",
+        "Load average of the host",
+        "tasks",
+        ("load1", "load5", "load15", "runnable"),
+        "Load average lags by a minute, so it includes the previous arm. The count of runnable tasks does not lag.",
+        nodes="host",
+        lines=("1 min", "5 min", "15 min", "runnable now"),
+        label="host load",
+    ),
+    _server("memory", "Memory", "MiB", "memory_bytes", _MEMORY_HINT, providers=_OWN),
+    _host("host memory", "Memory in use on the host", "MiB", "memory_used_bytes", _GROWTH_HINT),
+    _server("cached", "Cached memory of the servers", "MiB", "cached_bytes", _CACHE_HINT, providers=_DOCKER),
+    _host("host cached", "Cached memory of the host", "MiB", "cached_bytes", _CACHE_HINT),
+    _server("data read", "Data read from storage", "MiB/s", "read_bytes_per_s", _READ_HINT, providers=_OWN),
+    _server("data written", "Data written to storage", "MiB/s", "written_bytes_per_s", _WRITE_HINT, providers=_OWN),
+    _server(
+        "received", "Network received by the servers", "MiB/s", "received_bytes_per_s", _TRAFFIC_HINT, providers=_DOCKER
+    ),
+    _server("sent", "Network sent by the servers", "MiB/s", "sent_bytes_per_s", _TRAFFIC_HINT, providers=_DOCKER),
+    _host("host received", "Network received by the host", "MiB/s", "received_bytes_per_s", _LOOPBACK_HINT),
+    _host("host sent", "Network sent by the host", "MiB/s", "sent_bytes_per_s", _LOOPBACK_HINT),
+    _server("lag", "Replication lag", "KiB of WAL", "lag_bytes", _LAG_HINT, **_LAG),
+    _server("lag in time", "Replication lag in time", "s", "lag_s", _LAG_HINT, **_LAG),
+)
+METRICS_BY_KEY = {metric.key: metric for metric in METRICS}
+
+
+def _add_up(name: str, label: str, first_key: str, second_key: str) -> MetricDefinition:
+    first, second = METRICS_BY_KEY[first_key], METRICS_BY_KEY[second_key]
+    columns = first.columns + second.columns
+    return replace(first, name=name, title=label.capitalize(), label=label, columns=columns, wide="")
+
+
+_SHORT_LOAD = replace(METRICS_BY_KEY["load_average"], columns=("load1", "runnable"), lines=("1 min", "runnable now"))
+PLOT_METRICS = {metric.key: metric for metric in METRICS if metric.frame != "ecdf"} | {
+    "load_average": _SHORT_LOAD,
+    "disk": _add_up("disk", "disk read + write", "data_read", "data_written"),
+    "network": _add_up("network", "network in + out", "received", "sent"),
+}
+"""The metrics of `run.plot`: all that have a time axis, and two sums."""
+
+
+def _overview(key: str, title: str, hint: str = "") -> MetricDefinition:
+    return replace(PLOT_METRICS[key], title=title, hint=hint, postgres_hint="")
+
+
+OVERVIEW_METRICS = (
+    _overview("throughput", "Throughput"),
+    _overview("latency", "Latency", "Includes the wait for a connection."),
+    _overview("cpu", "CPU"),
+    _overview("memory", "Memory", "Private and shared, without the page cache."),
+    _overview("cached", "Page cache"),
+    _overview("data_read", "Disk reads", "Zero while the data is cached."),
+    _overview("data_written", "Disk writes"),
+    _overview("received", "Network received"),
+    _overview("sent", "Network sent"),
+    _overview(
+        "load_average",
+        "Load average",
+        "The host's load average lags by a minute, so it includes the previous arm. Runnable tasks do not lag.",
+    ),
+)
+"""The metrics that a report shows by default. The others are in its section "Details"."""
