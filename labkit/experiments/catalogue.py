@@ -9,12 +9,12 @@ import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args
-from weakref import WeakKeyDictionary
 
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.markup import tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output, display_outputs
 from labkit.analysis.formatting import SentenceList
+from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.report import run_summary as summaries
 from labkit.analysis.summaries import html, plain_text
 from labkit.errors import BadInput, LabkitError, RunDamaged, RunError
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from labkit.analysis.thresholds.results import ThresholdReport
 
 T = TypeVar("T")
-_CACHE: WeakKeyDictionary[Run, dict[object, object]] = WeakKeyDictionary()
 
 # The folder of each experiment. Update this list with `make generated`, not by hand.
 _FOLDERS = (
@@ -90,12 +89,12 @@ def build_answer_chart(run: Run) -> Chart | None:
 
 def _build_with_cache(run: Run, build: Callable[[Run], T]) -> T:
     """Return `build(run)`. For a finished run, cache the result until the run's record changes."""
-    if run.status == "started":
-        return build(run)
-    cache, key = _CACHE.setdefault(run, {}), (build, run.record.model_dump_json())
-    if key not in cache:
-        cache[key] = build(run)
-    return cast(T, cache[key])
+    return cast(T, _build_for_record(run, build, run.record.model_dump_json()))
+
+
+@cache_per_run
+def _build_for_record(run: Run, build: Callable[[Run], object], _record_json: str) -> object:
+    return build(run)
 
 
 def verdicts(run: Run, fail_if: FailIf = "never") -> SentenceList:

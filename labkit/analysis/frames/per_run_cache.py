@@ -4,32 +4,34 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Concatenate, ParamSpec, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import pandas as pd
 
 from labkit.results.store import Run
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def cache_per_run(read: Callable[[Run], T]) -> Callable[[Run], T]:
+def cache_per_run(read: Callable[Concatenate[Run, P], T]) -> Callable[Concatenate[Run, P], T]:
     """Cache a function's result for as long as the Run object lives, unless the run is unfinished.
 
-    All callers get the same object.
+    Any further arguments must be hashable. All callers with equal arguments get the same object.
     """
-    cache: WeakKeyDictionary[Run, T] = WeakKeyDictionary()
+    caches: WeakKeyDictionary[Run, dict[object, T]] = WeakKeyDictionary()
 
     @functools.wraps(read)
-    def read_with_cache(run: Run) -> T:
+    def read_with_cache(run: Run, *args: P.args, **kwargs: P.kwargs) -> T:
         if run.status == "started":
-            return read(run)
-        if run not in cache:
-            cache[run] = read(run)
-        return cache[run]
+            return read(run, *args, **kwargs)
+        cache, key = caches.setdefault(run, {}), (args, *kwargs.items())
+        if key not in cache:
+            cache[key] = read(run, *args, **kwargs)
+        return cache[key]
 
-    return read_with_cache
+    return cast("Callable[Concatenate[Run, P], T]", read_with_cache)  # `run` may also be passed by keyword
 
 
 def cache_frame_per_run(frame_of: Callable[[Run], pd.DataFrame]) -> Callable[[Run], pd.DataFrame]:

@@ -69,24 +69,20 @@ class BlockService:
 
 def read_block_service(run: Run, block: LoadBlock) -> BlockService:
     """Condense the response times of a block into periods. Each block of a finished run is read only once."""
-    cache = _get_service_cache(run)
-    if block.block not in cache:
-        batches = {ok: defaultdict[str, list[Periods]](list) for ok in (True, False)}
-        for rows in run.iter_table_batches("ops", ["node", "start_ns", "latency_ns", "outcome"], block.block):
-            done_ns = rows["start_ns"] + rows["latency_ns"]
-            for (node, ok), times in done_ns.groupby([rows["node"], rows["outcome"] == "ok"], observed=True):
-                batches[bool(ok)][str(node)].append(_merge_periods(np.column_stack([times, times])))
-        successes, failures = (
-            {node: _merge_periods(np.concatenate(parts)) for node, parts in batches[ok].items()} for ok in (True, False)
-        )
-        cache[block.block] = BlockService(successes, failures)
-    return cache[block.block]
+    return _read_block_service(run, block.block)
 
 
 @cache_per_run
-def _get_service_cache(run: Run) -> dict[int, BlockService]:
-    del run
-    return {}
+def _read_block_service(run: Run, block: int) -> BlockService:
+    batches = {ok: defaultdict[str, list[Periods]](list) for ok in (True, False)}
+    for rows in run.iter_table_batches("ops", ["node", "start_ns", "latency_ns", "outcome"], block):
+        done_ns = rows["start_ns"] + rows["latency_ns"]
+        for (node, ok), times in done_ns.groupby([rows["node"], rows["outcome"] == "ok"], observed=True):
+            batches[bool(ok)][str(node)].append(_merge_periods(np.column_stack([times, times])))
+    successes, failures = (
+        {node: _merge_periods(np.concatenate(parts)) for node, parts in batches[ok].items()} for ok in (True, False)
+    )
+    return BlockService(successes, failures)
 
 
 def _merge_periods(periods: Periods) -> Periods:

@@ -208,26 +208,19 @@ def pair_by_round(before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock
     return list(a.values()), [b[number] for number in a]
 
 
+@cache_per_run
 def compare_arm_pair(run: Run, workload: str, arm: str, against: str) -> Mapping[str, MetricChange]:
     """Compare an arm with the baseline arm `against` on one workload, by metric; empty if they share no round.
 
     Every summary, table and chart of a change between arms takes its figures from here.
     """
-    cache, key = _get_arm_pair_cache(run), (workload, arm, against)
-    if key not in cache:
-        blocks = {name: blocks for load, name, blocks in group_blocks_by_workload_and_arm(run) if load == workload}
-        before, after = pair_by_round(blocks.get(against, []), blocks.get(arm, []))
-        cache[key] = _compare_paired_rounds(before, after, METRICS) if before else {}
-        if turns := interleaved_time_slices.find_separate_turns(run, workload, arm, against):
-            change = _compare_paired_values(turns[0].rates, turns[1].rates, [totals.rate for totals in turns])
-            cache[key]["requests_per_s"] = change._replace(source="separate turns")
-    return cache[key]
-
-
-@cache_per_run
-def _get_arm_pair_cache(run: Run) -> dict[tuple[str, str, str], dict[str, MetricChange]]:
-    del run
-    return {}
+    blocks = {name: blocks for load, name, blocks in group_blocks_by_workload_and_arm(run) if load == workload}
+    before, after = pair_by_round(blocks.get(against, []), blocks.get(arm, []))
+    changes = _compare_paired_rounds(before, after, METRICS) if before else {}
+    if turns := interleaved_time_slices.find_separate_turns(run, workload, arm, against):
+        change = _compare_paired_values(turns[0].rates, turns[1].rates, [totals.rate for totals in turns])
+        changes["requests_per_s"] = change._replace(source="separate turns")
+    return changes
 
 
 def comparisons(run: Run) -> list[ArmComparison]:
