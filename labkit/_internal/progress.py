@@ -27,12 +27,12 @@ _active_displays: list[_TerminalBar | _ProgressLogLines | _NotebookBar] = []
 """The active progress display. If tasks are nested, only the outermost one is shown."""
 
 
-def print_notice(text: str) -> None:
-    """Print a message to stdout immediately, clearing any progress bar first."""
+def print_notice(text: str, *, stderr: bool = False) -> None:
+    """Print a message to stdout or stderr immediately, clearing any progress bar first."""
     for bar in _active_displays:
         bar.clear()
     _write_to_job_log(text)
-    print(text, flush=True)
+    print(text, file=sys.stderr if stderr else sys.stdout, flush=True)
 
 
 def print_to_stderr(text: str) -> None:

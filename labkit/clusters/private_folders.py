@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-import sys
 import tempfile
 from pathlib import Path
 
@@ -31,8 +30,9 @@ def create_private_folder(folder: Path) -> None:
         is_new = not data.exists()
         folder.mkdir(parents=True, exist_ok=True)
         if is_new and data == paths.user_data_folder():
-            with contextlib.redirect_stdout(sys.stderr):
-                print_notice(f"labkit keeps your runs and clusters in {data}; set LABKIT_DATA to use another folder")
+            print_notice(
+                f"labkit keeps your runs and clusters in {data}; set LABKIT_DATA to use another folder", stderr=True
+            )
         if not hasattr(os, "geteuid"):  # Windows has no POSIX permissions; labkit only reads runs there
             return
         entries = list(data.iterdir())

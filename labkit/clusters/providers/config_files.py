@@ -6,9 +6,7 @@ configs/postgresql/node.sh renders the files for a container by the same rules a
 from __future__ import annotations
 
 import codecs
-import contextlib
 import re
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -99,8 +97,7 @@ def check_files(settings: Mapping[str, str], replicas: int) -> None:
         _read_lines(get_file(role, "pg_hba.conf"))
         file, configured = get_file(role, "postgresql.conf"), read_settings(role)
         if ignored := [name for name, value in configured.items() if _is_ignored(name, value)]:
-            with contextlib.redirect_stdout(sys.stderr):
-                print_notice(f"{file}: ignoring {', '.join(ignored)}, which labkit sets for each node")
+            print_notice(f"{file}: ignoring {', '.join(ignored)}, which labkit sets for each node", stderr=True)
         for name, problem in _find_problems(role, configured | overrides, replicas).items():
             if name not in overrides:
                 problems.append(f"{file}: {problem}")

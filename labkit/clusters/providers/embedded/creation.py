@@ -10,7 +10,6 @@ import contextlib
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -89,11 +88,11 @@ def run_initdb(
             if binaries.major >= 17:  # the builtin provider sorts by code point, which in UTF-8 is the order of C
                 return run_with("--locale-provider=builtin", "--builtin-locale=C.UTF-8")
             run_with()
-            with contextlib.redirect_stdout(sys.stderr):
-                print_notice(
-                    f"this machine has no locale {CTYPE_LOCALES[0]}, so ILIKE, lower() and upper() will fold only "
-                    "ASCII letters; install the locale, and create the cluster again"
-                )
+            print_notice(
+                f"this machine has no locale {CTYPE_LOCALES[0]}, so ILIKE, lower() and upper() will fold only "
+                "ASCII letters; install the locale, and create the cluster again",
+                stderr=True,
+            )
     finally:
         password_file.unlink(missing_ok=True)
 

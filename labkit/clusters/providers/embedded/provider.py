@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import shutil
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -287,11 +286,11 @@ class EmbeddedProvider:
                 node.name for node in recorded.nodes if processes.was_started_without_require_auth(node.data_directory)
             ]
         ):
-            with contextlib.redirect_stdout(sys.stderr):
-                print_notice(
-                    f"{', '.join(outdated)}: started by an earlier labkit. As replicas they give their password to "
-                    "any process that binds the port of a dead primary; take the cluster down and bring it up again"
-                )
+            print_notice(
+                f"{', '.join(outdated)}: started by an earlier labkit. As replicas they give their password to "
+                "any process that binds the port of a dead primary; take the cluster down and bring it up again",
+                stderr=True,
+            )
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
         if missing:
             with cluster.primary().session() as connection:
@@ -342,8 +341,7 @@ class EmbeddedProvider:
                         server.change_upstream_port(node.port, port)
                     node.port, recorded.base_port = port, 0
                     state.write_cluster_state(paths.clusters_folder(), recorded)
-                with contextlib.redirect_stdout(sys.stderr):
-                    print_notice(f"{node.name}: {error.reason}; it listens on {port} from now on")
+                print_notice(f"{node.name}: {error.reason}; it listens on {port} from now on", stderr=True)
 
     def _apply_settings(self, recorded: ClusterState, settings: dict[str, str]) -> None:
         """Start every node with `settings`, and record them. Raises ClusterError; the old ones then stay in effect."""
