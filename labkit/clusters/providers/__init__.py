@@ -5,46 +5,27 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
-
-import lazy_loader
 
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
     from labkit.clusters.providers.interface import Provider
-else:  # Import lazily: code that only reads runs also imports this package, and may not have psycopg.
-    _LAZY_EXPORTS = {
-        "attach.provider": ["AttachProvider"],
-        "embedded.provider": ["EmbeddedProvider"],
-        "interface": ["Provider"],
-    }
-    __getattr__, _, _ = lazy_loader.attach(__name__, submod_attrs=_LAZY_EXPORTS)
 
 
-def _create_embedded_provider() -> Provider:
-    from labkit.clusters.providers.embedded.provider import EmbeddedProvider
-
-    return EmbeddedProvider()
-
-
-def _create_docker_provider() -> Provider:
-    from labkit.clusters.providers.docker.provider import ComposeProvider
-
-    return ComposeProvider()
-
-
-def _create_attach_provider() -> Provider:
-    from labkit.clusters.providers.attach.provider import AttachProvider
-
-    return AttachProvider()
+def _create_provider(module: str, class_name: str) -> Provider:
+    # Import late: code that only reads runs also imports this package, and may not have psycopg.
+    provider: Provider = getattr(importlib.import_module(f"{__name__}.{module}"), class_name)()
+    return provider
 
 
 PROVIDERS: dict[str, Callable[[], Provider]] = {
-    "embedded": _create_embedded_provider,
-    "docker": _create_docker_provider,
-    "attach": _create_attach_provider,
+    "embedded": partial(_create_provider, "embedded.provider", "EmbeddedProvider"),
+    "docker": partial(_create_provider, "docker.provider", "ComposeProvider"),
+    "attach": partial(_create_provider, "attach.provider", "AttachProvider"),
 }
 
 
