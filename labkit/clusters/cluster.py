@@ -34,7 +34,7 @@ from labkit.clusters.node import (
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.sql import Connection, Role
-from labkit.clusters.waiting import wait_until
+from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 
@@ -261,8 +261,7 @@ class Cluster(UserFacing):
 
                 awaited = f"streaming from {primary.name}"
                 grace_s = min(deadline_s, 2.0)  # time for a just reloaded primary_conninfo to take effect
-                with contextlib.suppress(WaitTimeout):
-                    wait_until(is_streaming, grace_s, awaited, node)
+                if becomes_true_within(is_streaming, grace_s):
                     continue
                 if detached := self.find_non_replicating_nodes().get(node.name):
                     raise detached

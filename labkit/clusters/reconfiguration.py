@@ -22,8 +22,8 @@ from labkit.clusters import replay_blockers, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation
 from labkit.clusters.system import conf_files
-from labkit.clusters.waiting import wait_until
-from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.clusters.waiting import becomes_true_within
+from labkit.errors import BadInput, ClusterError
 
 if TYPE_CHECKING:
     from labkit.clusters.node import Node
@@ -255,8 +255,7 @@ def _wait_for_lower_pg_control(replica: Node, values: Mapping[str, int]) -> dict
     def find_higher() -> dict[str, int]:
         return _select_higher(replay_blockers.read_required_settings(replica.control), values)
 
-    with contextlib.suppress(WaitTimeout):
-        wait_until(lambda: not find_higher(), _PARAMETER_CHANGE_REPLAY_S, "replay")
+    becomes_true_within(lambda: not find_higher(), _PARAMETER_CHANGE_REPLAY_S)
     return find_higher()
 
 
@@ -336,8 +335,7 @@ def _wait_for_reconnection(node: Node, replicas: Collection[str]) -> list[str]:
         def list_missing() -> list[str]:
             return sorted(set(replicas) - sql.list_streaming_replicas(connection, 0))
 
-        with contextlib.suppress(WaitTimeout):
-            wait_until(lambda: not list_missing(), _RECONNECT_S, "replicas to reconnect")
+        becomes_true_within(lambda: not list_missing(), _RECONNECT_S)
         return list_missing()
     return []
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
-
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import ASYNC
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.node import Node
-from labkit.clusters.waiting import wait_until
-from labkit.errors import Declined, WaitTimeout
+from labkit.clusters.waiting import becomes_true_within
+from labkit.errors import Declined
 
 GRACE_PERIOD_S = 2.0
 """How long to wait for a replica to connect or catch up before looking for a cause. A healthy one needs less time."""
@@ -31,8 +29,7 @@ def check_enough_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S
         def count_standbys() -> int:  # assume that a replica is synchronous if this user cannot see its sync_state
             return sum(row["sync_state"] != ASYNC for row in sql.read_pg_stat_replication(connection))
 
-        with contextlib.suppress(WaitTimeout):
-            wait_until(lambda: not needed or count_standbys() >= needed, deadline_s, "synchronous replicas")
+        if becomes_true_within(lambda: not needed or count_standbys() >= needed, deadline_s):
             return
         (names,) = sql.read_settings(connection, ["synchronous_standby_names"]).values()
         raise Declined(
@@ -59,9 +56,7 @@ def describe_apply_delay(delay_s: float) -> str:
 
 def _wait_for_replay(connection: sql.Connection, target: int, deadline_s: float) -> bool:
     """Wait up to `deadline_s` for a replica to replay up to LSN `target`. Return whether it did."""
-    with contextlib.suppress(WaitTimeout):
-        return wait_until(lambda: _read_replay_lsn(connection) >= target, deadline_s, "replay")
-    return False
+    return becomes_true_within(lambda: _read_replay_lsn(connection) >= target, deadline_s)
 
 
 def explain_replica_lag(

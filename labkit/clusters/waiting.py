@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
 from typing import Protocol, TypeVar
@@ -24,7 +25,7 @@ class NodeWithLog(Protocol):
 
 
 def wait_until(
-    condition: Callable[[], T],
+    condition: Callable[[], T | None],
     deadline_s: float,
     what: str,
     node: NodeWithLog | None = None,
@@ -52,3 +53,10 @@ def wait_until(
             )
         pause_s = interval_s if interval_s < POLL_INTERVAL_S else max(interval_s, waited_s / 10)
         time.sleep(min(pause_s, max(0.0, deadline_s - waited_s)))
+
+
+def becomes_true_within(condition: Callable[[], object], within_s: float, interval_s: float = POLL_INTERVAL_S) -> bool:
+    """Poll like `wait_until`, but return False instead of raising WaitTimeout."""
+    with contextlib.suppress(WaitTimeout):
+        return bool(wait_until(condition, within_s, "a condition", interval_s=interval_s))
+    return False

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.node import Node, query_role_or_none
-from labkit.clusters.waiting import wait_until
-from labkit.errors import ClusterError, WaitTimeout
+from labkit.clusters.waiting import becomes_true_within
+from labkit.errors import ClusterError
 from labkit.ha.failover import offline_state, rules
 
 _SHUTDOWN_S = 10.0
@@ -43,8 +41,8 @@ def keep_crashed_candidate_as_replica(node: Node) -> bool:
 
     Returns False, and changes nothing, if the server may already have become a primary.
     """
-    with contextlib.suppress(WaitTimeout):  # when the startup process crashes, the postmaster exits shortly after
-        wait_until(lambda: not node.control.running(), _SHUTDOWN_S, "the server to exit")
+    # When the startup process crashes, the postmaster exits shortly after.
+    becomes_true_within(lambda: not node.control.running(), _SHUTDOWN_S)
     if node.control.running() or not (
         offline_state.has_standby_signal(node) or offline_state.has_crashed_during_promotion(node)
     ):

@@ -15,8 +15,8 @@ from labkit.clusters import replay_blockers, sql, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.streaming_check import describe_divergence, describe_missing_wal
-from labkit.clusters.waiting import wait_until
-from labkit.errors import ClusterError, WaitTimeout
+from labkit.clusters.waiting import becomes_true_within
+from labkit.errors import ClusterError
 from labkit.ha.failover import divergence
 from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
 from labkit.ha.failover.rules import SurveyedReplica
@@ -150,11 +150,6 @@ def _find_persistent_recovery_conflict(node: Node, session: sql.Connection) -> C
 
     The replica cannot stream meanwhile, because its WAL receiver starts only after the WAL on disk is replayed.
     """
-    with contextlib.suppress(WaitTimeout):
-        wait_until(
-            lambda: replay_blockers.find_recovery_conflict(session, node.name) is None,
-            _SHORT_QUERY_S,
-            "replay to continue",
-        )
+    if becomes_true_within(lambda: replay_blockers.find_recovery_conflict(session, node.name) is None, _SHORT_QUERY_S):
         return None
     return replay_blockers.find_recovery_conflict(session, node.name)

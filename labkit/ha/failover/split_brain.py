@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from dataclasses import dataclass
 
 from labkit._internal.lsn import parse_lsn
@@ -11,8 +10,8 @@ from labkit.clusters import sql, timeline_history, wal
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.timeline_history import TimelineHistory
-from labkit.clusters.waiting import wait_until
-from labkit.errors import ClusterError, WaitTimeout
+from labkit.clusters.waiting import becomes_true_within
+from labkit.errors import ClusterError
 from labkit.ha.failover import offline_state
 from labkit.ha.failover.rules import SurveyedReplica, format_commit_count
 
@@ -76,8 +75,5 @@ def _read_timeline_history_and_wal_end(node: Node) -> tuple[TimelineHistory, int
         ((inserted,),) = connection.execute("SELECT pg_current_wal_insert_lsn()::text")
         target = wal.find_last_record_end(parse_lsn(inserted))
         # Ignore a timeout: all commits are on disk by then, and only later WAL records can still be in the buffers.
-        with contextlib.suppress(WaitTimeout):
-            wait_until(
-                lambda: sql.read_wal_position(connection).highest_lsn >= target, _ASYNC_FLUSH_S, "WAL to be written"
-            )
+        becomes_true_within(lambda: sql.read_wal_position(connection).highest_lsn >= target, _ASYNC_FLUSH_S)
         return timeline_history.read_server_history(connection), sql.read_wal_position(connection).highest_lsn

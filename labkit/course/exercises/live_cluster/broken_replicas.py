@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import becomes_true_within
 from labkit.course.exercises.live_cluster.exercise import (
     RELOAD_DELAY_S,
     ExerciseRows,
     LiveClusterExercise,
-    becomes_true_within,
     count_rows,
     is_streaming_from,
     parse_node_and_rows,

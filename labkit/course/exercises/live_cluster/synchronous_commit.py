@@ -9,11 +9,10 @@ from collections.abc import Iterator, Sequence
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.waiting import wait_until
+from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.course.exercises.live_cluster.exercise import (
     RELOAD_DELAY_S,
     LiveClusterExercise,
-    becomes_true_within,
     freeze_temporarily,
     is_streaming_from,
     kill_primary_and_promote,

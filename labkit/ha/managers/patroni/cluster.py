@@ -176,11 +176,7 @@ class PatroniCluster(ManagedCluster):
             new = self.leader()
             return new if new and new != old and query_role_or_none(self.node(new)) == "primary" else None
 
-        promoted = wait_until(
-            find_new_primary, max(0.0, deadline - time.monotonic()), "the new primary", interval_s=0.05
-        )
-        assert promoted is not None
-        return promoted
+        return wait_until(find_new_primary, max(0.0, deadline - time.monotonic()), "the new primary", interval_s=0.05)
 
     def set_timings(self, timings: Mapping[str, int]) -> None:
         """Change the timings of every Patroni agent, with immediate effect. Raises ClusterError."""

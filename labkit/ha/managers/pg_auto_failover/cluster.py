@@ -120,7 +120,7 @@ class PgAutoFailoverCluster(ManagedCluster):
             return leader if leader != old else None
 
         left_s = max(0.0, deadline - time.monotonic())
-        return wait_until(find_new_primary, left_s, "the monitor to make another node primary", interval_s=0.05) or ""
+        return wait_until(find_new_primary, left_s, "the monitor to make another node primary", interval_s=0.05)
 
     def set_candidate_priorities(self, priorities: Mapping[str, int], deadline_s: float = 60.0) -> None:
         """Set the nodes' candidate priority, from 0 (never promoted) to 100 (promoted first). The default is 50.
@@ -253,7 +253,7 @@ class PgAutoFailoverCluster(ManagedCluster):
             return next((row["name"] for row in rows if row["reported"] == row["goal"] in _STABLE_PRIMARY_STATES), None)
 
         left_s = max(0.0, deadline - time.monotonic())
-        return wait_until(find_stable_primary, left_s, "the primary to reach its goal state", interval_s=0.05) or ""
+        return wait_until(find_stable_primary, left_s, "the primary to reach its goal state", interval_s=0.05)
 
     def _is_healthy(self, rows: Sequence[Mapping[str, Any]]) -> bool:
         """Return whether both the monitor and the servers report a healthy cluster.

@@ -10,7 +10,6 @@ The adoption is complete once the monitor reports a healthy cluster.
 
 from __future__ import annotations
 
-import contextlib
 import shutil
 import time
 
@@ -32,8 +31,8 @@ from labkit.clusters.system import (
     server_account_files,
 )
 from labkit.clusters.system.local_ports import HOST
-from labkit.clusters.waiting import wait_until
-from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.clusters.waiting import becomes_true_within, wait_until
+from labkit.errors import BadInput, ClusterError
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.adoption_rollback import restore_cluster, save_node_state
 from labkit.ha.managers.embedded_manager import EmbeddedManager
@@ -221,13 +220,8 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
             }
             return reported.issuperset(group)
 
-        with contextlib.suppress(WaitTimeout):  # continue anyway: the monitor deals with nodes that stay down
-            wait_until(
-                have_nodes_reported_running,
-                _REPORT_TIMEOUT_S,
-                f"{', '.join(group)} to report that their servers are running",
-                interval_s=0.05,
-            )
+        # Continue anyway: the monitor deals with nodes that stay down.
+        becomes_true_within(have_nodes_reported_running, _REPORT_TIMEOUT_S, interval_s=0.05)
 
 
 def _check_socket_path(spec: ManagedClusterSpec) -> None:
