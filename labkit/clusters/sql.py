@@ -21,7 +21,7 @@ from typing import Any, Literal, LiteralString
 import psycopg
 from psycopg import pq
 from psycopg.rows import class_row, dict_row
-from psycopg.sql import SQL, Identifier
+from psycopg.sql import SQL, Composed, Identifier
 from psycopg.sql import Literal as Quoted
 
 from labkit._internal.lsn import format_lsn, parse_lsn
@@ -93,7 +93,8 @@ class WalPosition:
         return " ".join(known) or "nothing replayed yet"
 
 
-def _fetch_row(connection: Connection, query: str, parameters: object = None) -> tuple[Any, ...]:
+def fetch_row(connection: Connection, query: str | Composed, parameters: object = None) -> tuple[Any, ...]:
+    """Return the first row of a query that always has one."""
     # `parameters` defaults to None, not (), so that psycopg does not take a % in the query for a placeholder.
     row = connection.execute(query, parameters).fetchone()  # type: ignore[call-overload]
     assert row is not None
@@ -102,17 +103,15 @@ def _fetch_row(connection: Connection, query: str, parameters: object = None) ->
 
 def read_role(connection: Connection) -> Role:
     """Return the server's current role, from pg_is_in_recovery()."""
-    return "replica" if _fetch_row(connection, "SELECT pg_is_in_recovery()")[0] else "primary"
+    return "replica" if fetch_row(connection, "SELECT pg_is_in_recovery()")[0] else "primary"
 
 
 def read_wal_position(connection: Connection) -> WalPosition:
     """Return the server's WAL position; which LSNs are set depends on its role."""
     if read_role(connection) == "primary":
-        written, flushed = _fetch_row(connection, "SELECT pg_current_wal_lsn()::text, pg_current_wal_flush_lsn()::text")
+        written, flushed = fetch_row(connection, "SELECT pg_current_wal_lsn()::text, pg_current_wal_flush_lsn()::text")
         return WalPosition("primary", written=parse_lsn(written), flushed=parse_lsn(flushed))
-    received, replayed = _fetch_row(
-        connection, "SELECT pg_last_wal_receive_lsn()::text, pg_last_wal_replay_lsn()::text"
-    )
+    received, replayed = fetch_row(connection, "SELECT pg_last_wal_receive_lsn()::text, pg_last_wal_replay_lsn()::text")
     return WalPosition(
         "replica",
         received=parse_lsn(received) if received else None,
@@ -130,7 +129,7 @@ def flush_wal(connection: Connection) -> int:
     with connection.transaction():
         connection.execute("SET LOCAL synchronous_commit = local")
         connection.execute("SELECT pg_logical_emit_message(true, 'labkit', 'flush')")
-    return parse_lsn(_fetch_row(connection, "SELECT pg_current_wal_flush_lsn()::text")[0])
+    return parse_lsn(fetch_row(connection, "SELECT pg_current_wal_flush_lsn()::text")[0])
 
 
 def read_settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
@@ -149,7 +148,7 @@ def read_settings_fast(connection: Connection, names: Iterable[str]) -> dict[str
     Every name must exist on all server versions and be visible to all users.
     """
     wanted = list(names)
-    values = _fetch_row(connection, "SELECT " + ", ".join(["current_setting(%s)"] * len(wanted)), wanted)
+    values = fetch_row(connection, "SELECT " + ", ".join(["current_setting(%s)"] * len(wanted)), wanted)
     return dict(zip(wanted, values, strict=True))
 
 
@@ -329,7 +328,7 @@ def read_upstream_address(connection: Connection) -> tuple[str, int] | None:
 
 def read_system_identifier(connection: Connection) -> str:
     """Return the system identifier from pg_control_system(), which a primary shares with all of its replicas."""
-    return str(_fetch_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
+    return str(fetch_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
 
 
 def has_wal_receiver(connection: Connection) -> bool:
@@ -343,7 +342,7 @@ def read_newest_timeline(connection: Connection) -> int:
     This reads the file names in pg_wal. pg_control has only the timeline of the last restartpoint, which may be older.
     """
     query = "SELECT max(left(name, 8)) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'"
-    return int(_fetch_row(connection, query)[0], 16)
+    return int(fetch_row(connection, query)[0], 16)
 
 
 def read_oldest_wal_lsn(connection: Connection) -> int:
@@ -352,7 +351,7 @@ def read_oldest_wal_lsn(connection: Connection) -> int:
         SELECT min(right(name, 16)), pg_size_bytes(current_setting('wal_segment_size'))
         FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'
     """
-    segment, segment_bytes = _fetch_row(connection, query)
+    segment, segment_bytes = fetch_row(connection, query)
     return (int(segment[:8], 16) << 32) + int(segment[8:], 16) * int(segment_bytes)
 
 
@@ -362,7 +361,7 @@ def is_replay_paused(connection: Connection) -> bool:
     Checking the role first would not be enough, because a promotion can finish between the two queries.
     """
     try:
-        return bool(_fetch_row(connection, "SELECT pg_is_wal_replay_paused()")[0])
+        return bool(fetch_row(connection, "SELECT pg_is_wal_replay_paused()")[0])
     except psycopg.errors.ObjectNotInPrerequisiteState:
         return False
 

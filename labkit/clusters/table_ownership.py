@@ -20,7 +20,7 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.node import Node
-from labkit.clusters.sql import Connection
+from labkit.clusters.sql import Connection, fetch_row
 from labkit.errors import ClusterError, Declined
 
 _OWNERSHIP_COMMENT = "made by labkit"
@@ -66,9 +66,7 @@ def build_created_by_labkit_sql(table: str) -> Composable:
 
 def is_created_by_labkit(connection: Connection, table: str) -> bool | None:
     """Return whether labkit created `table`; None if the table does not exist."""
-    row = connection.execute(SQL("SELECT {}").format(build_created_by_labkit_sql(table))).fetchone()
-    assert row is not None
-    marked: bool | None = row[0]
+    marked: bool | None = fetch_row(connection, SQL("SELECT {}").format(build_created_by_labkit_sql(table)))[0]
     return marked
 
 

@@ -106,8 +106,7 @@ def find_newest_primary(cluster: Cluster) -> Node | None:
     timelines: dict[str, Node] = {}
     for node in [node for node in cluster.nodes if query_role_or_none(node) == "primary"]:
         with contextlib.suppress(ClusterError), node.session() as connection:
-            row = connection.execute(_TIMELINE_SQL).fetchone()
-            assert row is not None
+            row = sql.fetch_row(connection, _TIMELINE_SQL)
             if row[0] in timelines:
                 return None
             timelines[row[0]] = node
@@ -204,9 +203,8 @@ def check_can_create_scratch_table(primary: Node) -> None:
     """Raise BadInput if labkit's table cannot be created on the primary, or if another table has its name."""
     query = "SELECT current_schema(), has_schema_privilege(current_schema(), 'CREATE')"
     with primary.session() as connection:
-        row = connection.execute(query).fetchone()
+        row = sql.fetch_row(connection, query)
         is_labkit_table = table_ownership.is_created_by_labkit(connection, SCRATCH_TABLE)
-    assert row is not None
     if is_labkit_table is False:
         remedy = make_text_remedy("rename it, or attach another database")
         raise BadInput(f"there is a table {SCRATCH_TABLE} that labkit did not make: it is left alone", remedy=remedy)

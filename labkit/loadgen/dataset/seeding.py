@@ -249,8 +249,7 @@ def _have_replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[An
 
 
 def _read_relation_sizes(connection: psycopg.Connection[Any]) -> dict[str, int]:
-    row = connection.execute("SELECT pg_table_size('users'), pg_indexes_size('users')").fetchone()
-    assert row is not None
+    row = sql.fetch_row(connection, "SELECT pg_table_size('users'), pg_indexes_size('users')")
     return {"table_bytes": row[0], "index_bytes": row[1]}
 
 

@@ -127,8 +127,7 @@ def _check_commits_return(cluster: Cluster, _: Sequence[str]) -> list[CriterionR
 def _is_commit_blocked_after_reload(primary: Node, min_wait_s: float) -> bool:
     """Return whether a commit blocks. After a recent reload, retry until the new settings have had time to apply."""
     with primary.session() as connection:
-        row = connection.execute("SELECT extract(epoch FROM clock_timestamp() - pg_conf_load_time())").fetchone()
-    assert row is not None
+        row = sql.fetch_row(connection, "SELECT extract(epoch FROM clock_timestamp() - pg_conf_load_time())")
     remaining_delay_s = max(0.0, RELOAD_DELAY_S - float(row[0]))
     return becomes_true_within(lambda: _is_commit_blocked(primary, min_wait_s), remaining_delay_s)
 
