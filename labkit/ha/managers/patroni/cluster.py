@@ -23,6 +23,7 @@ from labkit.clusters.node import query_role_or_none
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.relays import port_owner
 from labkit.clusters.relays.control import Relays
+from labkit.clusters.server_log import parse_log_entries
 from labkit.clusters.system import server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.system.local_ports import HOST
@@ -48,7 +49,7 @@ _LEADER_RACE = ("INFO: Got response from ", "WARNING: Request failed to ")
 _ELECTION_WON = ("INFO: promoted self to leader ", "INFO: acquired session lock as a leader")
 _DCS_LOST = "INFO: demoting self because DCS is not accessible"
 _NOT_RUNNING = "WARNING: Postgresql is not running."
-_ACCEPTS_WRITES = re.compile(r"LOG:  (?:00000: )?database system is ready to accept connections$")
+_ACCEPTS_WRITES = "database system is ready to accept connections"
 
 
 def parse_patroni_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEntry]:
@@ -81,7 +82,7 @@ def parse_patroni_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEn
 def parse_postgres_log(node: str, lines: Iterable[str]) -> Iterator[FailoverLogEntry]:
     """Yield a `promoted` entry whenever the server starts to accept writes, after a promotion or a restart in place."""
     for at_s, text in parse_timestamped_lines(lines):
-        if _ACCEPTS_WRITES.search(text):
+        if any(message == _ACCEPTS_WRITES for _, message in parse_log_entries(text)):
             yield _make_failover_log_entry(at_s, text, node, "promoted")
 
 
