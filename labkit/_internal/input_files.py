@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Hashable
 from pathlib import Path
@@ -11,13 +10,9 @@ from typing import Any
 import yaml
 
 from labkit._internal.number_formatting import MIB
+from labkit._internal.text_decoding import read_byte_order_mark
 from labkit.errors import BadInput
 
-# UTF-32 comes first: its byte-order mark begins with that of UTF-16.
-_BYTE_ORDER_MARKS = {
-    "UTF-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
-    "UTF-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
-}
 _YAML_TAG = "tag:yaml.org,2002:"
 
 
@@ -33,7 +28,7 @@ def read_text(file: Path, max_mib: int = 1) -> str:
         raise BadInput(f"{file} cannot be read: {error.strerror}") from error
     if len(content) > max_mib * MIB:
         raise BadInput(f"{file} cannot be read: it is larger than {max_mib} MiB, the limit for such a file")
-    encoding = next((name for name, marks in _BYTE_ORDER_MARKS.items() if content.startswith(marks)), "UTF-8")
+    encoding = read_byte_order_mark(content).upper() or "UTF-8"
     try:
         text = content.decode(encoding).removeprefix("\ufeff")
     except UnicodeDecodeError as error:

@@ -75,14 +75,17 @@ def check_encoding(encoding: str) -> None:
         raise BadInput(f"--encoding: {encoding!r} is unknown; examples are utf-8, cp1251 and cp1252") from None
 
 
-def _detect_utf16_or_utf32(head: bytes) -> str:
-    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+def read_byte_order_mark(head: bytes) -> str:
+    """Return `utf-16` or `utf-32` if `head` begins with the byte order mark of that encoding, else ""."""
+    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):  # first, because it may begin with that of UTF-16
         return "utf-32"
-    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    if head[:4].count(0) == 2:
+    return "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else ""
+
+
+def _detect_utf16_or_utf32(head: bytes) -> str:
+    if not (encoding := read_byte_order_mark(head)) and head[:4].count(0) == 2:
         return "utf-16-le" if head[0] else "utf-16-be"
-    return ""
+    return encoding
 
 
 def _read_xml_encoding(head: bytes) -> str:

@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
+from labkit._internal.sql_tokens import find_end_of_block_comment
+
 PLACEHOLDER: Final = "\0"
 """Stands for a constant or parameter in a normalized statement. SQL text cannot contain this character."""
 SQUASHED_LIST_SUFFIX: Final = "..."
@@ -37,7 +39,6 @@ _TOKEN: Final = re.compile(
       | (?P<open>['"]))""",
     re.VERBOSE | re.DOTALL,
 )
-_COMMENT_DELIMITER: Final = re.compile(r"/\*|\*/")
 _STRING_CONTINUATION: Final = re.compile(r"(?:\s|--[^\n\r]*+)++'")
 _CREATE_WITH_BODY: Final = re.compile(r"(?is)\s*create\s+(?:(?:or\s+replace\s+)?rule\b|.*\bbegin\s+atomic\b)")
 _ESCAPED_QUOTE: Final = re.compile(r"(?<!\\)(?:\\\\)*+\\'")
@@ -229,7 +230,8 @@ def normalize_sql(sql: str) -> list[tuple[str, tuple[str, ...]]]:
             statements.append(("".join(pieces), tuple(constants)))
             pieces, constants = [], []
         elif kind == "block":
-            offset = _find_end_of_comment(sql, token.start())
+            if not (offset := find_end_of_block_comment(sql, token.start()) or 0):
+                raise UnusableStatement("truncated within a comment")
             pieces.append(_VARIABLE.sub(": ", sql[token.start() : offset]) if sql.startswith("+", token.end()) else " ")
         elif kind == "name":
             is_safe = not _VARIABLE.search(piece)
@@ -242,15 +244,6 @@ def normalize_sql(sql: str) -> list[tuple[str, tuple[str, ...]]]:
             constants.append(piece)
     statements.append(("".join([*pieces, sql[offset:]]), tuple(constants)))
     return [(shape.strip(), constants) for shape, constants in statements if shape.strip()]
-
-
-def _find_end_of_comment(sql: str, begin: int) -> int:
-    depth = 0
-    for match in _COMMENT_DELIMITER.finditer(sql, begin):
-        depth += 1 if match[0] == "/*" else -1
-        if not depth:
-            return match.end()
-    raise UnusableStatement("truncated within a comment")
 
 
 def _collapse_in_lists(shape: str, constants: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
