@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import json
 import re
@@ -53,3 +54,11 @@ def delete_run(run: Path) -> None:
     shutil.rmtree(run)
     if (latest := run.parent / layout.LATEST).is_symlink() and not latest.exists():
         latest.unlink(missing_ok=True)
+
+
+def discard_new_run(run: Path) -> None:
+    """Delete a run that was just created, and point `latest` back to the previous run."""
+    delete_run(run)
+    with contextlib.suppress(OSError):  # the link exists and points to a concurrent run, or symlinks are unsupported
+        for earlier in [path for path in layout.list_runs(run.parents[1]) if path.parent == run.parent][-1:]:
+            run.with_name(layout.LATEST).symlink_to(earlier.name)

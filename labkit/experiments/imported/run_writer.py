@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
-import shutil
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -34,7 +33,7 @@ from labkit.experiments.imported.parsed_log import (
     check_request_limit,
     find_overlong_names,
 )
-from labkit.results import layout
+from labkit.results.cleanup import discard_new_run
 from labkit.results.schema import IMPORTED, SQLSTATE_DROPPED, ArmComparison, ImportedBlock, SettingDifference
 from labkit.results.store import Run, RunStore
 
@@ -191,11 +190,8 @@ def _describe_row_counts(counted: int, left_out: Counter[str]) -> str:
 
 def discard_run(run: Run) -> None:
     """Delete a run that was just created, and point `latest` back to the previous run."""
-    shutil.rmtree(run.path, ignore_errors=True)
     with contextlib.suppress(OSError):
-        (link := run.path.with_name(layout.LATEST)).unlink()
-        if others := [path for path in RunStore(paths.runs_folder()).paths() if path.parent == link.parent]:
-            link.symlink_to(others[-1].name)
+        discard_new_run(run.path)
 
 
 def check_import_limits(sides: int, workloads: int, rounds: int) -> None:

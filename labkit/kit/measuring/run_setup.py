@@ -10,9 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import shutil
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from typing import TypeVar
 
 from labkit._internal import interrupts, paths, running_demos
@@ -31,8 +29,8 @@ from labkit.kit.measuring.capacity_checks import check_resource_limits
 from labkit.kit.measuring.metrics_sampling import read_network_delay_setting
 from labkit.kit.measuring.run_lookup import open_recorded_run as open_recorded_run
 from labkit.kit.parameters.server_parameters import ClusterParameters, ServerParameters
-from labkit.results import layout
 from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
+from labkit.results.cleanup import discard_new_run
 from labkit.results.schema import PostgresqlInstallation, ServerRoleAndSettings
 from labkit.results.store import Run, RunStore, open_run
 
@@ -73,7 +71,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
         except BaseException as error:
             refused = isinstance(error, LabkitError if run.record.postgresql is None else BadInput | Declined)
             if refused and not resumed and not run.blocks:
-                _discard_run(run)
+                discard_new_run(run.path)
                 raise
             interrupted = isinstance(error, KeyboardInterrupt)
             run.set_status(
@@ -89,16 +87,6 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
                 error.add_note(kept_note)
             raise
         run.set_status("complete")
-
-
-def _discard_run(run: Run) -> None:
-    shutil.rmtree(run.path)
-    link = run.path.with_name(layout.LATEST)
-    with contextlib.suppress(OSError):  # a concurrent run replaced the `latest` link, or symlinks are unsupported
-        if not link.exists():
-            link.unlink()
-            for earlier in RunStore(paths.runs_folder()).ids(run.experiment)[-1:]:
-                link.symlink_to(Path(earlier).name)
 
 
 @contextlib.contextmanager
