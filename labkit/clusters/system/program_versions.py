@@ -60,3 +60,7 @@ def check_version(
         problem = f"{reported} is too old" if reported else f"{program} reports no version"
         raise ProviderUnavailable(f"{problem}, {wanted} or later is needed", remedy=install)
     return match[0]
+
+
+def parse_major_minor_version(version: str) -> tuple[int, ...]:
+    return tuple(int(number) for number in re.findall(r"\d+", version)[:2])

@@ -12,11 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from labkit._internal import files
+from labkit._internal.lsn import parse_lsn
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.system import processes
+from labkit.clusters.wal import is_segment_file_name
 from labkit.ha.managers import manager_record
 
 _AUTO_CONF, _SLOT_FOLDER = "postgresql.auto.conf", "pg_replslot"
@@ -75,9 +77,7 @@ def restore_cluster(name: str, manager: str) -> None:
 
 def read_newest_timeline(server: EmbeddedServer) -> int:
     """Return the highest timeline in a server's pg_wal; 0 if it has no WAL."""
-    return max(
-        (int(file[:8], 16) for file in server.list_files("pg_wal") if re.fullmatch("[0-9A-F]{24}", file)), default=0
-    )
+    return max((int(file[:8], 16) for file in server.list_files("pg_wal") if is_segment_file_name(file)), default=0)
 
 
 def _rank_by_latest_write(server: EmbeddedServer) -> tuple[int, bool, int]:
@@ -90,9 +90,9 @@ def _rank_by_latest_write(server: EmbeddedServer) -> tuple[int, bool, int]:
     if not server.state.has_data:
         return 0, False, 0
     control_data = server.run_program("pg_controldata", "-D", server.data_directory_path)
-    lsn = re.search(r"Latest checkpoint location:\s+(\w+)/(\w+)", control_data)
+    lsn = re.search(r"Latest checkpoint location:\s+(\w+/\w+)", control_data)
     assert lsn is not None
-    return read_newest_timeline(server), server.starts_as_primary, int(lsn[1], 16) << 32 | int(lsn[2], 16)
+    return read_newest_timeline(server), server.starts_as_primary, parse_lsn(lsn[1])
 
 
 def _drop_slots(stopped: Node, names: set[str]) -> None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
+from labkit._internal import files
 from labkit.errors import ClusterError, LabkitError
 from labkit.loadgen.service.spec import ServiceSpec
 
@@ -88,7 +89,5 @@ def _stop_service_process(process: subprocess.Popen[bytes]) -> None:
                 pipe.close()
 
 
-def _read_log_tail(log: Path | None, lines: int = 20) -> str:
-    if log is None:
-        return ""
-    return "\n".join(log.read_text(encoding="utf-8", errors="replace").splitlines()[-lines:])
+def _read_log_tail(log: Path | None) -> str:
+    return files.read_tail(log, 20) if log else ""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -11,6 +10,7 @@ from labkit._internal import paths
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters.providers.docker.engine import USE_EMBEDDED_REMEDY
 from labkit.clusters.system import external_commands
+from labkit.clusters.system.program_versions import parse_major_minor_version
 from labkit.errors import ClusterError, ProviderUnavailable
 
 DEADLINE_S = 600.0
@@ -20,7 +20,10 @@ MIN_VERSION = (2, 19)  # the first version that accepts --progress before the su
 def find_compose_command() -> list[str]:
     """Return the Compose command line for labkit's docker-compose.yaml. Raises ProviderUnavailable."""
     for program in (["docker", "compose"], ["docker-compose"]):
-        if shutil.which(program[0]) is not None and _parse_version(read_compose_version(program)) >= MIN_VERSION:
+        if (
+            shutil.which(program[0]) is not None
+            and parse_major_minor_version(read_compose_version(program)) >= MIN_VERSION
+        ):
             return [*program, "--file", str(paths.project_folder() / "docker-compose.yaml"), "--progress", "quiet"]
     raise ProviderUnavailable(
         f"Docker Compose {MIN_VERSION[0]}.{MIN_VERSION[1]} or later is not installed",
@@ -42,10 +45,6 @@ def read_compose_version(command: Sequence[str]) -> str:
         check=False,
     )
     return "" if result.returncode else result.stdout.strip().removeprefix("v")
-
-
-def _parse_version(text: str) -> tuple[int, ...]:
-    return tuple(int(number) for number in re.findall(r"\d+", text)[:2])
 
 
 def run_compose(command: Sequence[str], environment: Mapping[str, str]) -> None:

@@ -12,6 +12,7 @@ from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.operation_events import mark_effect
+from labkit.clusters.providers.config_files import EXPERIMENT_FILE
 from labkit.clusters.providers.docker import engine, stats
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.errors import ClusterError, WaitTimeout
@@ -20,7 +21,6 @@ VOLUME_MOUNT_POINT = "/var/lib/postgresql"
 DATA_DIRECTORY = f"{VOLUME_MOUNT_POINT}/labkit"
 PASSFILE = "/run/labkit/pgpass"
 """The file to which configs/postgresql/node.sh writes the passwords from the node's Docker secret."""
-EXPERIMENT_FILE = "experiment.conf"
 REBUILD_FILE = "rebuild"
 """If this file exists, configs/postgresql/node.sh replaces the data by a new base backup of the primary."""
 STOP_DEADLINE_S = 60.0

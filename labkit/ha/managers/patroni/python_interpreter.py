@@ -26,6 +26,7 @@ from pathlib import Path
 
 from labkit._internal.remedies import Remedy, make_env_variable_remedy
 from labkit.clusters.system import processes, server_account
+from labkit.clusters.system.program_versions import parse_major_minor_version
 from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ProviderUnavailable
 
@@ -78,7 +79,7 @@ def read_installed_patroni_version() -> str:
         version = metadata.version("patroni")
     except metadata.PackageNotFoundError:
         raise ProviderUnavailable("Patroni is not installed", remedy=install) from None
-    if _parse_major_minor_version(version) < MIN_VERSION:
+    if parse_major_minor_version(version) < MIN_VERSION:
         minimum = ".".join(map(str, MIN_VERSION))
         raise ProviderUnavailable(f"Patroni {version} is too old, {minimum} or later is needed", remedy=install)
     return version
@@ -142,7 +143,7 @@ def _probe_interpreter(program: str, user: ServerAccount, packages: Path | None 
     output_lines = str(completed.stdout).splitlines()
     python, version = [*output_lines, "", ""][:2]
     problem = (completed.stderr.strip().splitlines() or [f"exit {completed.returncode}"])[-1]
-    if version and _parse_major_minor_version(version) < MIN_VERSION:
+    if version and parse_major_minor_version(version) < MIN_VERSION:
         version, problem = "", f"its Patroni {version} is too old"
     return _ProbeResult(tuple(int(number) for number in python.split()), version, problem)
 
@@ -208,7 +209,3 @@ def _list_required_distributions() -> list[metadata.Distribution]:
             required_extras = tuple(parsed[2].split(",")) if parsed[2] else ()
             todo.append((re.sub(r"[-_.]+", "-", parsed[1]).lower(), required_extras))
     return list(distributions.values())
-
-
-def _parse_major_minor_version(version: str) -> tuple[int, ...]:
-    return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
