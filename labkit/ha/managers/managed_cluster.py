@@ -18,6 +18,7 @@ from labkit.clusters.capabilities import Killable, SignalTiming, SupportsNetwork
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import time_effect
+from labkit.clusters.server_log import parse_log_entries
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
@@ -69,7 +70,7 @@ class FailoverLogEntry:
 
 
 _TIMESTAMPED_LINE = re.compile(r"\[?(\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(?:[.,]\d+)?)[]Z]? (.*)")
-_SERVER_LOG_LINE = re.compile(r"UTC \[\d+\] .*?LOG:  (?:00000: )?(.*)")  # the SQLSTATE of a verbose log
+_SERVER_LOG_PREFIX = re.compile(r"UTC \[\d+\] ")
 _HEALTH_CHECK_INTERVAL_S = 0.5
 """The time between health checks, each of which opens new connections to every node.
 
@@ -324,7 +325,6 @@ def parse_timestamped_lines(lines: Iterable[str]) -> Iterator[tuple[float, str]]
 
 
 def parse_server_messages(lines: Iterable[str]) -> Iterator[tuple[float, str]]:
-    """Return (Unix time, message) for each LOG-level line of a PostgreSQL log, without its log_line_prefix."""
-    return (
-        (at_s, match[1]) for at_s, text in parse_timestamped_lines(lines) if (match := _SERVER_LOG_LINE.match(text))
-    )
+    """Yield (Unix time, message) for each LOG-level line of a PostgreSQL log, without its log_line_prefix."""
+    for at_s, text in parse_timestamped_lines(lines):
+        yield from ((at_s, message) for prefix, message in parse_log_entries(text) if _SERVER_LOG_PREFIX.match(prefix))
