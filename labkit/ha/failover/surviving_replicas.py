@@ -10,7 +10,7 @@ import psycopg
 from labkit.clusters import fault_injection, replay_blockers, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.waiting import wait_until
+from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import divergence, offline_state, rules
 from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
@@ -85,8 +85,7 @@ def stop_wal_receivers(
         return not any(sql.has_wal_receiver(sessions[node.name]) for node in connected)
 
     if not old.control.running():
-        with contextlib.suppress(WaitTimeout):
-            wait_until(have_all_receivers_stopped, _RECEIVER_EXIT_WAIT_S, "the WAL receivers to stop", interval_s=0.002)
+        if becomes_true_within(have_all_receivers_stopped, _RECEIVER_EXIT_WAIT_S, interval_s=0.002):
             return
     else:
         connected = [node for node in connected if not _is_replay_stalled(sessions[node.name])]
@@ -162,8 +161,7 @@ def read_node_states(
         highest_lsn = max((s.highest_lsn for s in eligible), default=0)
         return len({s.replayed for s in eligible if s.highest_lsn == highest_lsn}) < 2
 
-    with contextlib.suppress(WaitTimeout):
-        wait_until(have_candidates_replayed_equally, _REPLAY_WAIT_S, "replay", interval_s=0.002)
+    becomes_true_within(have_candidates_replayed_equally, _REPLAY_WAIT_S, interval_s=0.002)
     return surveyed
 
 

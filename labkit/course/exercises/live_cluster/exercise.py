@@ -23,9 +23,9 @@ from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.sql import Connection
-from labkit.clusters.waiting import wait_until
+from labkit.clusters.waiting import becomes_true_within
 from labkit.course.exercises.rubric import CriterionResult, TeachingNotes
-from labkit.errors import BadInput, WaitTimeout
+from labkit.errors import BadInput
 
 STREAMING_TIMEOUT_S = 3.0
 """How long to wait for a repointed replica to start streaming."""
@@ -209,9 +209,7 @@ def parse_node_and_rows(cluster: Cluster, answer: Sequence[str]) -> tuple[str, i
 def count_rows(node: Node) -> int:
     """Return the number of rows in the table `exercise`."""
     with node.session() as connection:
-        row = connection.execute("SELECT count(*) FROM exercise").fetchone()
-        assert row is not None
-        return int(row[0])
+        return int(sql.fetch_row(connection, "SELECT count(*) FROM exercise")[0])
 
 
 def is_streaming_from(node: Node, primary: Node) -> bool:
@@ -235,10 +233,3 @@ def is_streaming_from(node: Node, primary: Node) -> bool:
 def freeze_temporarily(node: Node) -> contextlib.AbstractContextManager[object]:
     """Freeze a server for the duration of the block: its connections stay open, but it does not respond."""
     return hold_fault(node, "pause")
-
-
-def becomes_true_within(condition: Callable[[], bool], within_s: float) -> bool:
-    """Return whether `condition` becomes true within `within_s`. A student's change may take a moment to apply."""
-    with contextlib.suppress(WaitTimeout):
-        return wait_until(condition, within_s, "the change to take effect")
-    return False

@@ -220,7 +220,7 @@ def _start_cluster(cluster: PgAutoFailoverCluster) -> None:
             }
             return reported.issuperset(group)
 
-        # Continue anyway: the monitor deals with nodes that stay down.
+        # Continue after a timeout: the monitor deals with nodes that stay down.
         becomes_true_within(have_nodes_reported_running, _REPORT_TIMEOUT_S, interval_s=0.05)
 
 
