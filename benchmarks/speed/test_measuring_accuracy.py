@@ -149,7 +149,7 @@ def test_max_throughput_search_finds_a_known_capacity(lab_data: Path, monkeypatc
     short a queue to detect.
     """
     del lab_data
-    monkeypatch.setattr("labkit.kit.measuring.read_load.create_workload", lambda _, data, **__: Slow(data))
+    monkeypatch.setattr("labkit.kit.measuring.prepared_load.create_workload", lambda _, data, **__: Slow(data))
     p = MaxThroughput.build(
         {"cluster": "own-search", "replicas": 0, "users": 2000, "connections": 4, "rate_low": 180, "rate_high": 3000}
         | {"p99_limit_ms": 60, "trial_s": 1.5, "arrival": "constant", "precision": 0.2, "confirm": 1}

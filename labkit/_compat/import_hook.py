@@ -72,14 +72,16 @@ class _Loader(SourceFileLoader):
         super().exec_module(module)
         vars(module).setdefault("__getattr__", functools.partial(_resolve_missing_name, module))
         for kind, path, new in _read_old_members().get(module.__name__.removeprefix("labkit."), ()):
-            cls = getattr(module, path[0])
+            owner = getattr(module, path[0])
             if kind == "member":
-                _add_old_member(cls, path[1], new)
+                _add_old_member(owner, path[1], new)
             elif kind == "behaviour":
                 home, _, name = new.rpartition(".")
-                getattr(importlib.import_module(f"labkit._compat.{home}"), name)(cls)
+                getattr(importlib.import_module(f"labkit._compat.{home}"), name)(owner)
+            elif kind == "parameter":
+                setattr(module, path[0], _accept_old_argument(owner, path[1], new))
             else:
-                setattr(cls, path[1], _accept_old_argument(getattr(cls, path[1]), path[2], new))
+                setattr(owner, path[1], _accept_old_argument(getattr(owner, path[1]), path[2], new))
 
 
 def _resolve_missing_name(module: ModuleType, name: str) -> Any:
@@ -95,8 +97,8 @@ def _resolve_missing_name(module: ModuleType, name: str) -> Any:
 def _read_old_members() -> dict[str, list[tuple[str, list[str], str]]]:
     """Map each module to the kind, the path within the module and the new name of its old members and arguments."""
     by_module: dict[str, list[tuple[str, list[str], str]]] = {}
-    for kind, old, new in read_old_names("member", "argument", "behaviour"):
-        module, *path = old.rsplit(".", {"behaviour": 1, "member": 2, "argument": 3}[kind])
+    for kind, old, new in read_old_names("member", "argument", "parameter", "behaviour"):
+        module, *path = old.rsplit(".", {"behaviour": 1, "member": 2, "parameter": 2, "argument": 3}[kind])
         by_module.setdefault(module, []).append((kind, path, new))
     return by_module
 

@@ -1,4 +1,7 @@
-"""`labkit.load_test` and `labkit.background_load`: one workload on a running cluster, recorded as a run."""
+"""`labkit.load_test` and `labkit.background_load`: one workload on a running cluster, recorded as a run.
+
+`load_test` comes first, followed by its steps in the order in which they run. `background_load` uses them too.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,11 @@ from labkit.clusters import connection_reuse, operation_events, stall_diagnosis
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
-from labkit.kit.arguments import Targets, ValidatedLoadTest, validate_load_test
+from labkit.kit.arguments import LoadTestOptions, Targets, ValidatedLoadTest, validate_load_test
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
 from labkit.kit.measuring.measured_rounds import plan_rounds
-from labkit.kit.measuring.read_load import PreparedReadLoad, start_measurement
+from labkit.kit.measuring.prepared_load import PreparedLoad, start_measurement
 from labkit.kit.measuring.run_setup import run_on_existing_cluster, save_logs
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.kit.seeding import precompute_user_keys
@@ -86,9 +89,73 @@ def load_test(
     load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
     target_names = on if isinstance(on, str) else p.on
     bar = Progress(f"{p.workload_names[0]} on {target_names}", load_s, "s")
-    with _open_load_session(request, bar) as load, bar:
-        _run_load_rounds(load, request)
+    with _open_run_and_load(request, bar) as load, bar:
+        _measure_load(load, p)
     return load.run
+
+
+@contextlib.contextmanager
+def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[PreparedLoad]:
+    """Create the run, and start the load generators and the metrics sampler.
+
+    Until the with-block ends, operations on the cluster, such as a kill, are recorded as events of the run.
+    """
+    cluster, p = request.cluster, request.options
+    # On labkit's own servers, a load may be meant to demonstrate hanging commits.
+    if p.workload == names.INSERT and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        stall_diagnosis.check_enough_sync_replicas(cluster.primary())
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(interrupts.raise_on_sigterm())
+        generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
+        # The run is stored in runs/load-test/ID/ of the data folder. This creates that directory and its run.json;
+        # leaving the with-block marks the run complete, or failed.
+        with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
+            run = stack.enter_context(run_on_existing_cluster(p, cluster))
+        stack.callback(_save_logs_after_operation_or_error, run, cluster)
+        scripts, serving = user_scripts.prepare_workload(p, run, cluster, request.serving)
+        data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
+        loads: Mapping[str, Workload] = {p.workload_names[0]: scripts or _prepare_built_in_workload(request, run, data)}
+        if request.seeded:
+            stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
+
+        def record_cluster_operation(operation: str, started_ns: int) -> None:
+            run.record_event(UserOperation(what=operation, at_ns=started_ns - run.epoch_ns))
+
+        with connection_reuse.reuse_connections():  # from here on, the sampler writes the run's table `samples`
+            load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, loads))
+        stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
+        yield dataclasses.replace(load, live=None)
+
+
+def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: DatasetSpec) -> Workload:
+    """Prepare and return a built-in workload: a read workload on the users table, or insert."""
+    p = request.options
+    if p.workload != names.INSERT:
+        assert request.seeded is not None
+        run.update(dataset=request.seeded)
+        if request.executor is None:
+            precompute_user_keys(data, "ids" if p.workload == names.GET_USER else "names")
+        return create_workload(p.workload, data, hit_ratio=p.hit_ratio)
+    inserts = InsertWorkload(p.rows_per_tx, p.payload_bytes, load=run.path.name)
+    (primary, *_), *_ = (target.nodes for target in request.serving.values())
+    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+        print_notice(f"writing on {primary.name} to the table {inserts.table}, which is not dropped afterwards")
+    system_identifier = write_load.ensure_insert_table(primary, inserts)
+    run.record_event(InsertWorkloadTarget(table=inserts.table, load=inserts.load, system_identifier=system_identifier))
+    return inserts
+
+
+def _measure_load(load: PreparedLoad, p: LoadTestOptions) -> Run:
+    """Send the load. `BlockRunner.run_block` stores each block's requests in the run as soon as the block ends."""
+    measure_arms(load, plan_rounds(load, p.rounds, build_arrival_process(p), p.block_s), p)
+    return load.run
+
+
+def _save_logs_after_operation_or_error(run: Run, cluster: Cluster) -> None:
+    """Save the server logs if the run saw a cluster operation or an SQL error."""
+    with interrupts.defer_sigterm(), contextlib.suppress(LabkitError):
+        if run.events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
+            save_logs(run, cluster, lines=_LOG_LINES)
 
 
 def background_load(
@@ -149,8 +216,8 @@ class BackgroundLoad:
             raise LoadError("this background load has already run: call labkit.background_load again")
         with contextlib.ExitStack() as stack:
             hidden_bar = Progress("", 0, "s")
-            load = stack.enter_context(_open_load_session(self._request, hidden_bar))
-            stack.enter_context(_run_load_in_thread(load, self._request))
+            load = stack.enter_context(_open_run_and_load(self._request, hidden_bar))
+            stack.enter_context(_run_load_in_thread(load, self._request.options))
             self._run, self._exit_stack = load.run, stack.pop_all()
         # Stop the load when Python exits. An `atexit` handler would be too late, because Python first waits for the
         # load generator processes to finish.
@@ -175,78 +242,16 @@ class BackgroundLoad:
         self._exit_stack.__exit__(kind, error, trace)
 
 
-def _run_load_rounds(load: PreparedReadLoad, request: ValidatedLoadTest) -> Run:
-    p = request.options
-    measure_arms(load, plan_rounds(load, p.rounds, build_arrival_process(p), p.block_s), p)
-    return load.run
-
-
 @contextlib.contextmanager
-def _run_load_in_thread(load: PreparedReadLoad, request: ValidatedLoadTest) -> Iterator[None]:
+def _run_load_in_thread(load: PreparedLoad, p: LoadTestOptions) -> Iterator[None]:
     """Direct the load from a background thread. Yield once its warm-up has ended, and stop the load on exit."""
     measured_from_ns = Future[int]()
     stop_file = layout.make_stop_file_path(load.run.path)
     load = dataclasses.replace(load, stop_file=stop_file, on_start=measured_from_ns.set_result)
-    job = BackgroundJob(None, functools.partial(_run_load_rounds, request=request), load, drain_timeout_s=None)
+    job = BackgroundJob(None, functools.partial(_measure_load, p=p), load, drain_timeout_s=None)
     with contextlib.ExitStack() as stack:
         stack.push(interrupts.defer_sigterm()(job.__exit__))  # SIGTERM must not interrupt the storing of the results
         job.wait_until(measured_from_ns.done, math.inf, "the load to begin")
         time.sleep(max(0, measured_from_ns.result() - time.monotonic_ns()) / 1e9)
         yield
         load.sampler.sample_now()  # Take a last sample while the connections are still open.
-
-
-@contextlib.contextmanager
-def _open_load_session(request: ValidatedLoadTest, bar: Progress) -> Iterator[PreparedReadLoad]:
-    """Create the run, and start the load generators and the metrics sampler.
-
-    Until the with-block ends, operations on the cluster, such as a kill, are recorded as events of the run.
-    """
-    cluster, p = request.cluster, request.options
-    # On labkit's own servers, a load may be meant to demonstrate hanging commits.
-    if p.workload == names.INSERT and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
-        stall_diagnosis.check_enough_sync_replicas(cluster.primary())
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(interrupts.raise_on_sigterm())
-        generators = stack.enter_context(generator_pool.borrow_generators(p.processes, request.executor))
-        with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
-            run = stack.enter_context(run_on_existing_cluster(p, cluster))
-        stack.callback(_save_logs_after_operation_or_error, run, cluster)
-        scripts, serving = user_scripts.prepare_workload(p, run, cluster, request.serving)
-        data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
-        loads: Mapping[str, Workload] = {p.workload_names[0]: scripts or _prepare_built_in_workload(request, run, data)}
-        if request.seeded:
-            stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
-
-        def record_cluster_operation(operation: str, started_ns: int) -> None:
-            run.record_event(UserOperation(what=operation, at_ns=started_ns - run.epoch_ns))
-
-        with connection_reuse.reuse_connections():
-            load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, data, loads))
-        stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
-        yield dataclasses.replace(load, live=None)
-
-
-def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: DatasetSpec) -> Workload:
-    """Prepare and return a built-in workload: a read workload on the users table, or insert."""
-    p = request.options
-    if p.workload != names.INSERT:
-        assert request.seeded is not None
-        run.update(dataset=request.seeded)
-        if request.executor is None:
-            precompute_user_keys(data, "ids" if p.workload == names.GET_USER else "names")
-        return create_workload(p.workload, data, hit_ratio=p.hit_ratio)
-    inserts = InsertWorkload(p.rows_per_tx, p.payload_bytes, load=run.path.name)
-    (primary, *_), *_ = (target.nodes for target in request.serving.values())
-    if not PROVIDER_DECLARATIONS[p.provider].owns_servers:
-        print_notice(f"writing on {primary.name} to the table {inserts.table}, which is not dropped afterwards")
-    system_identifier = write_load.ensure_insert_table(primary, inserts)
-    run.record_event(InsertWorkloadTarget(table=inserts.table, load=inserts.load, system_identifier=system_identifier))
-    return inserts
-
-
-def _save_logs_after_operation_or_error(run: Run, cluster: Cluster) -> None:
-    """Save the server logs if the run saw a cluster operation or an SQL error."""
-    with interrupts.defer_sigterm(), contextlib.suppress(LabkitError):
-        if run.events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
-            save_logs(run, cluster, lines=_LOG_LINES)

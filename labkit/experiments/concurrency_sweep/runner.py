@@ -10,7 +10,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.experiments.concurrency_sweep.parameters import ConcurrencySweep
 from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.kit.measuring.measured_rounds import measure_rounds, plan_rounds
-from labkit.kit.measuring.read_load import prepare_read_load
+from labkit.kit.measuring.prepared_load import prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.results.store import Run
@@ -28,7 +28,7 @@ def concurrency_sweep(parameters: ConcurrencySweep, executor: Executor | None = 
     doing = f"measuring {format_quantity(len(p.levels), 'concurrency level')} in {format_quantity(p.rounds, 'round')}"
     with (
         open_run_and_cluster(p) as (run, cluster),
-        prepare_read_load(p, run, cluster, seconds, executor, doing=doing) as reads,
+        prepare_read_load(p, run, cluster, seconds, executor, activity=doing) as reads,
     ):
         levels = [functools.partial(dataclasses.replace, arrivals=ClosedLoop(users)) for users in p.levels]
         plan = plan_rounds(reads, p.rounds, ClosedLoop(1), p.step_s, levels)

@@ -13,7 +13,7 @@ from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_
 from labkit.kit.measuring.cpu_quota import format_workload_label as format_workload_label
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
 from labkit.kit.measuring.measured_rounds import plan_rounds
-from labkit.kit.measuring.read_load import PreparedReadLoad, prepare_read_load
+from labkit.kit.measuring.prepared_load import PreparedLoad, prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.loadgen.generator.block_runner import ScheduledBlock
@@ -36,7 +36,7 @@ def cpu_budget(parameters: CpuBudget) -> Run:
     with open_run_and_cluster(p) as (run, cluster), cpu_quota.adjustable_cpu_limits(cluster) as set_cpu_limit:
         set_cpu_limit(None)
         activity = "measuring" if p.interleaves_arms else f"measuring {format_quantity(p.rounds, 'round')}"
-        with prepare_read_load(p, run, cluster, p.total_load_s, doing=activity) as reads:
+        with prepare_read_load(p, run, cluster, p.total_load_s, activity=activity) as reads:
             quotas = [p.node_cpus if budget == "limited" else None for budget in p.budgets]
             budgets = [functools.partial(_add_cpu_budget_to_block, reads, cpus, set_cpu_limit) for cpus in quotas]
             plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s, budgets)
@@ -46,7 +46,7 @@ def cpu_budget(parameters: CpuBudget) -> Run:
 
 
 def _add_cpu_budget_to_block(
-    reads: PreparedReadLoad,
+    reads: PreparedLoad,
     cpus: float | None,
     set_cpu_limit: Callable[[float | None], None],
     planned: ScheduledBlock[ServingNodes],

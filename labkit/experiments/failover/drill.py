@@ -103,7 +103,9 @@ class FailoverDrill(UserFacing):
         with contextlib.ExitStack() as stack:
             start_generators = functools.cache(lambda: stack.enter_context(GeneratorPool(wait=False)))
             self.run, self.cluster = stack.enter_context(
-                run_on_cluster_without_sigterm_handler(parameters, by_hand=parameters.by_hand, beside=start_generators)
+                run_on_cluster_without_sigterm_handler(
+                    parameters, by_hand=parameters.by_hand, before_start=start_generators
+                )
             )
             # The load generators must stop before the servers do. They were started first, so the exit stack would stop
             # them last. Put their pool on the stack a second time to reverse that order.

@@ -128,7 +128,7 @@ def _run_trial(
                 cluster,
                 worker.generators.pids,
                 interval_s=_CPU_SAMPLE_INTERVAL_S,
-                beside=OtherWorkersPostmasterPids(worker),
+                other_run_pids=OtherWorkersPostmasterPids(worker),
                 block=number,
             ) as sampler:
                 trial = ManagedFailoverTrial(p, run, number, combination, cluster)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from labkit._internal.number_formatting import format_measurement
 from labkit._internal.percentiles import percentile
 from labkit.experiments.max_throughput.parameters import MaxThroughput
-from labkit.kit.measuring.read_load import prepare_read_load
+from labkit.kit.measuring.prepared_load import prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, read_latencies_ms
@@ -38,7 +38,7 @@ def max_throughput(parameters: MaxThroughput, executor: Executor | None = None) 
     activity = "raising the rate until trials fail"
     with (
         open_run_and_cluster(p) as (run, cluster),
-        prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
+        prepare_read_load(p, run, cluster, seconds, executor, activity=activity) as reads,
     ):
         ((name, load),) = reads.workloads.items()
         blocks = replace(reads, warmup_s=warmup_s)

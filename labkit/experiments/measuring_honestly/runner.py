@@ -12,7 +12,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.clusters import fault_injection
 from labkit.clusters.node import Node
 from labkit.experiments.measuring_honestly.parameters import MeasuringHonestly
-from labkit.kit.measuring.read_load import prepare_read_load
+from labkit.kit.measuring.prepared_load import prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
@@ -39,7 +39,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
     activity = "stalling the server in two load tests, then comparing it with itself"
     with (
         open_run_and_cluster(p) as (run, cluster),
-        prepare_read_load(p, run, cluster, seconds, doing=activity) as reads,
+        prepare_read_load(p, run, cluster, seconds, activity=activity) as reads,
     ):
         ((name, load),) = reads.workloads.items()
 

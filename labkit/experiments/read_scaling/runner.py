@@ -24,12 +24,11 @@ from labkit.kit.measuring.interleaved_time_slices import (
     measure_separate_turns,
 )
 from labkit.kit.measuring.measured_rounds import measure_rounds_incrementally, plan_rounds
-from labkit.kit.measuring.read_load import PreparedReadLoad, prepare_read_load
+from labkit.kit.measuring.prepared_load import PreparedLoad, prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider, count_responses
 from labkit.loadgen.routing.arms import PRIMARY_ONLY, REPLICAS
-from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.checkers import offered_load
 from labkit.results.checkers.arm_comparisons import NODES, list_comparisons
 from labkit.results.schema import ArmComparison, BlockSchedulePosition, InterleavedResult, LoadBlock
@@ -58,10 +57,10 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
         activity += f" {'at most ' if may_end_early else ''}{format_quantity(p.rounds, 'round')}"
     with (
         open_run_and_cluster(p) as (run, cluster),
-        prepare_read_load(p, run, cluster, seconds, executor, doing=activity) as reads,
+        prepare_read_load(p, run, cluster, seconds, executor, activity=activity) as reads,
     ):
         plan = plan_rounds(reads, p.rounds, build_arrival_process(p), p.block_s)
-        watched = cluster.nodes if isinstance(reads.script_workload, ScriptWorkload) else []
+        watched = cluster.nodes if reads.script_workload else []
         before = explain_statements.read_buffer_counts(watched)
         if may_end_early:
             widened = dataclasses.replace(reads, widened_by=_get_ci_widening_factor(p))
@@ -77,7 +76,7 @@ def read_scaling(parameters: ReadScaling, executor: Executor | None = None) -> R
     return run
 
 
-def _compare_under_quota(reads: PreparedReadLoad, cluster: Cluster, p: ReadScaling) -> None:
+def _compare_under_quota(reads: PreparedLoad, cluster: Cluster, p: ReadScaling) -> None:
     """Compare primary and replicas in interleaved blocks with a CPU quota per node, or record why that was skipped."""
     (name, load), *_ = reads.workloads.items()
     workload, cpus = cpu_quota.format_workload_label(name, p.quota_cpus), p.quota_cpus
@@ -115,7 +114,7 @@ def _record_skipped_quota_comparison(run: Run, workload: str, cpus: float, reaso
 
 
 def _run_explain(
-    reads: PreparedReadLoad,
+    reads: PreparedLoad,
     cluster: Cluster,
     p: ReadScaling,
     pages: tuple[explain_statements.BufferCounts, explain_statements.BufferCounts],
@@ -130,7 +129,7 @@ def _run_explain(
     replicas = {
         node.name: node for serving in reads.serving.values() for node in serving.nodes if node.name != primary.name
     }
-    if not isinstance(reads.script_workload, ScriptWorkload) or not replicas:
+    if reads.script_workload is None or not replicas:
         return
     replica = explain_statements.find_slowest_replica(run, list(replicas.values()))
     is_disabled = not (owns_servers or p.interventions_s)
@@ -152,7 +151,7 @@ def _run_explain(
 
 
 def _yield_rounds_until_early_stop(
-    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: ReadScaling
+    reads: PreparedLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: ReadScaling
 ) -> Iterator[Sequence[ScheduledBlock[TargetProvider]]]:
     """Yield the blocks of one round at a time, until the change in throughput is precise enough or time runs out.
 

@@ -26,7 +26,7 @@ from labkit.ha.failover import FailoverSteps
 from labkit.ha.failover.rejoining import rejoin
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
-from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator import block_runner, write_load
 from labkit.loadgen.generator.arrivals import OpenLoop
 from labkit.loadgen.generator.block_runner import RoutingStrategy, TargetProvider
@@ -66,7 +66,7 @@ class InjectedFault:
 
 
 def run_trial(
-    reads: PreparedReadLoad,
+    reads: PreparedLoad,
     routes: Sequence[ReadRoutingMethod],
     active: RouteTargets,
     failure: RouteFault,
@@ -96,7 +96,7 @@ class _LoadStartFailed(Exception):
 
 
 def _attempt_trial(
-    reads: PreparedReadLoad,
+    reads: PreparedLoad,
     routes: Sequence[ReadRoutingMethod],
     active: RouteTargets,
     failure: RouteFault,

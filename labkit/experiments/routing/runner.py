@@ -25,13 +25,12 @@ from labkit.ha import managers, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_host_cpu
-from labkit.kit.measuring.read_load import CATCHUP_TIMEOUT_S, PreparedReadLoad, prepare_read_load
+from labkit.kit.measuring.prepared_load import CATCHUP_TIMEOUT_S, PreparedLoad, prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster, save_logs
 from labkit.kit.measuring.user_scripts import create_tables
 from labkit.loadgen import dataset
 from labkit.loadgen.routing.policy_benchmark import measure_node_selection_costs
 from labkit.loadgen.routing.routes import ReadRoutingMethod
-from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.checkers.host_cpu import SERVICE
 from labkit.results.schema import SkippedCase
 from labkit.results.store import Run
@@ -64,8 +63,8 @@ def _get_patroni_cluster_name(p: Routing) -> str:
 
 @contextlib.contextmanager
 def start_patroni_cluster(
-    p: Routing, reads: PreparedReadLoad, pids: Sequence[int]
-) -> Iterator[tuple[ManagedCluster, PreparedReadLoad]]:
+    p: Routing, reads: PreparedLoad, pids: Sequence[int]
+) -> Iterator[tuple[ManagedCluster, PreparedLoad]]:
     """Start a second cluster under Patroni, with its shortest timeouts and the same data as the first cluster.
 
     Yield the new cluster, and a copy of the read load `reads` that samples the new cluster's CPU use. The cluster is
@@ -78,12 +77,12 @@ def start_patroni_cluster(
         try:
             cluster = managers.get_manager(PATRONI.name).up(ManagedClusterSpec(name, p.replicas, preset=FASTEST_PRESET))
             try:
-                if isinstance(reads.script_workload, ScriptWorkload):
+                if reads.script_workload:
                     create_tables(p.table_source or str(dict(reads.script_workload.variables)["scale"]), cluster)
                 else:
-                    dataset.seed(cluster, reads.dataset_spec)
+                    dataset.seed(cluster, dataset.DatasetSpec(p.users, p.locale, p.seed))
                     cluster.wait_for_catchup(CATCHUP_TIMEOUT_S)
-                with sample_host_cpu(run, cluster, reads.generators.pids, beside=pids) as sampler:
+                with sample_host_cpu(run, cluster, reads.generators.pids, other_run_pids=pids) as sampler:
                     yield cluster, dataclasses.replace(reads, sampler=sampler)
             finally:
                 with interrupts.defer_sigterm():
@@ -114,7 +113,7 @@ def routing(parameters: Routing) -> Run:
         extra_sampling = ExtraMetricSources(pids={SERVICE: pids})
         activity = f"measuring {format_quantity(len(routes), 'route')}"
         with prepare_read_load(
-            p, run, cluster, _estimate_run_duration_s(p, len(routes)), beside=extra_sampling, doing=activity
+            p, run, cluster, _estimate_run_duration_s(p, len(routes)), extra_sources=extra_sampling, activity=activity
         ) as reads:
             _check_reads_only(reads)
             with run_route_balancers(run, cluster, routes, p, max(p.connections, p.pool), pids) as active:
@@ -132,7 +131,7 @@ def routing(parameters: Routing) -> Run:
 
 
 def _run_failover_trials(
-    reads: PreparedReadLoad,
+    reads: PreparedLoad,
     cluster: Cluster,
     routes: Sequence[ReadRoutingMethod],
     failure: RouteFault,
@@ -148,9 +147,9 @@ def _run_failover_trials(
             run_trial(reads, routes, active, failure, number, p)
 
 
-def _check_reads_only(reads: PreparedReadLoad) -> None:
+def _check_reads_only(reads: PreparedLoad) -> None:
     """Raise BadInput if any script writes, because every route leads to replicas."""
-    if isinstance(reads.script_workload, ScriptWorkload):
+    if reads.script_workload:
         named = zip(reads.script_workload.scripts, reads.script_workload.script_write_flags, strict=True)
         if writing := [script.name for script, writes in named if writes]:
             raise BadInput(f"workload: {', '.join(writing)} writes, but all routes lead to read-only replicas; omit it")

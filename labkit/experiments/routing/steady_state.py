@@ -14,7 +14,7 @@ from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.replica_conditions import apply_replica_condition
 from labkit.experiments.routing.route_setup import RouteTargets
 from labkit.kit.measuring.measured_rounds import measure_rounds
-from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
@@ -39,9 +39,7 @@ def format_workload_label(load: str, state: ReplicaCondition) -> str:
     return f"{load}, {_CONDITION_LABELS[state]}"
 
 
-def measure_routes(
-    reads: PreparedReadLoad, routes: Sequence[ReadRoutingMethod], active: RouteTargets, p: Routing
-) -> None:
+def measure_routes(reads: PreparedLoad, routes: Sequence[ReadRoutingMethod], active: RouteTargets, p: Routing) -> None:
     """Measure each workload on every route for at most `rounds` rounds, stopping early once `precision` is reached.
 
     Under the condition `slowed` the last replica is throttled, and under `behind` it lags. Raises ClusterError,
@@ -74,7 +72,7 @@ def measure_routes(
 
 
 def _schedule_round(
-    reads: PreparedReadLoad,
+    reads: PreparedLoad,
     load: Workload,
     state: ReplicaCondition,
     targets: Mapping[ReadRoutingMethod, TargetProvider],
@@ -100,12 +98,12 @@ def _schedule_round(
     ]
 
 
-def _select_workload_blocks(reads: PreparedReadLoad, name: str) -> list[LoadBlock]:
+def _select_workload_blocks(reads: PreparedLoad, name: str) -> list[LoadBlock]:
     return [block for block in reads.run.blocks_of(LoadBlock) if block.workload == name]
 
 
 def _find_routes_needing_more_rounds(
-    reads: PreparedReadLoad, name: str, targets: Mapping[ReadRoutingMethod, TargetProvider], precision: float
+    reads: PreparedLoad, name: str, targets: Mapping[ReadRoutingMethod, TargetProvider], precision: float
 ) -> dict[ReadRoutingMethod, TargetProvider]:
     """Return the routes whose throughput ratio to round-robin does not yet have a narrow enough confidence interval.
 

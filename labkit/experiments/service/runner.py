@@ -16,7 +16,7 @@ from labkit.experiments.service.parameters import ARMS, ThroughAService
 from labkit.kit.measuring.interleaved_time_slices import compare_throughput_separately
 from labkit.kit.measuring.measured_rounds import measure_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
-from labkit.kit.measuring.read_load import prepare_read_load
+from labkit.kit.measuring.prepared_load import prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator import k6
@@ -55,16 +55,8 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
         print_notice(NO_AUTH_WARNING)
         services = _ServiceLauncher(run, p)
         make_generators = k6.create_generator_pool if p.generator == "k6" else None
-        with prepare_read_load(
-            p,
-            run,
-            cluster,
-            _estimate_run_duration_s(p),
-            executor,
-            services.extra_sampling,
-            make_generators,
-            doing=_PROGRESS_LABEL,
-        ) as reads:
+        seconds, sources = _estimate_run_duration_s(p), services.extra_sampling
+        with prepare_read_load(p, run, cluster, seconds, executor, sources, make_generators, _PROGRESS_LABEL) as reads:
             run.update(planned=_count_planned_blocks(p))
             with contextlib.ExitStack() as stack:
                 running_services = {

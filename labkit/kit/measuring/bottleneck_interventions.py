@@ -20,7 +20,7 @@ from labkit.kit.measuring.capacity_checks import query_connection_limit
 from labkit.kit.measuring.cpu_quota import get_cpu_limit
 from labkit.kit.measuring.measured_rounds import run_block
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
-from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
@@ -54,7 +54,7 @@ class InterventionParameters(Protocol):
 
 
 def rerun_with_one_factor_changed(
-    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: InterventionParameters
+    reads: PreparedLoad, plan: Sequence[ScheduledBlock[ServingNodes]], p: InterventionParameters
 ) -> None:
     """Find bottlenecks by rerunning the planned loads in short rounds, changing one factor at a time.
 
@@ -74,7 +74,7 @@ def rerun_with_one_factor_changed(
 
 
 def _select_loads_to_examine(
-    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[ServingNodes]]
+    reads: PreparedLoad, plan: Sequence[ScheduledBlock[ServingNodes]]
 ) -> list[ScheduledBlock[ServingNodes]]:
     """Return one planned block for each workload and arm whose bottleneck is still unknown, ordered by arm."""
     with_most_users: dict[tuple[str, str], ScheduledBlock[ServingNodes]] = {}
@@ -106,7 +106,7 @@ def _count_users(arrivals: Arrivals) -> int:
     return arrivals.users if isinstance(arrivals, ClosedLoop) else 0
 
 
-def _find_measured_blocks(reads: PreparedReadLoad, planned: ScheduledBlock[ServingNodes]) -> list[LoadBlock]:
+def _find_measured_blocks(reads: PreparedLoad, planned: ScheduledBlock[ServingNodes]) -> list[LoadBlock]:
     """Return the finished blocks that have the same workload and arm as the block `planned`.
 
     If some of them also have the same number of users, return only those.
@@ -118,7 +118,7 @@ def _find_measured_blocks(reads: PreparedReadLoad, planned: ScheduledBlock[Servi
 
 
 def _run_intervention_rounds(
-    reads: PreparedReadLoad,
+    reads: PreparedLoad,
     planned: ScheduledBlock[ServingNodes],
     p: InterventionParameters,
     seconds: float,
@@ -148,7 +148,7 @@ def _run_intervention_rounds(
 
 
 def _plan_applicable_interventions(
-    reads: PreparedReadLoad,
+    reads: PreparedLoad,
     planned: ScheduledBlock[ServingNodes],
     larger_pool: GeneratorPool | None,
     provider: ProviderName,
@@ -175,7 +175,7 @@ def _can_be_sharded(planned: ScheduledBlock[ServingNodes], generators: int) -> b
 
 
 @contextlib.contextmanager
-def _open_pool_with_extra_generator(reads: PreparedReadLoad) -> Iterator[GeneratorPool | None]:
+def _open_pool_with_extra_generator(reads: PreparedLoad) -> Iterator[GeneratorPool | None]:
     """Yield a process pool with one more load generator; None if the load does not run in labkit's own processes."""
     if not reads.generators.is_local or reads.generators.uses_external_generator:
         yield None

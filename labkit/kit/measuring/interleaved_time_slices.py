@@ -1,4 +1,4 @@
-"""Measurement of a read load's arms in interleaved turns. Each turn is recorded as a short block."""
+"""Measurement of a load's arms in interleaved turns. Each turn is recorded as a short block."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from labkit.kit.measuring.capacity_checks import query_connection_limit
 from labkit.kit.measuring.cpu_quota import get_cpu_limit
 from labkit.kit.measuring.measured_rounds import measure_rounds, record_planned_blocks
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
-from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.kit.parameters.paired_rounds import MAX_TURNS, MIN_TURN_S, InterleavingParameters, reverse_in_odd_rounds
 from labkit.loadgen.generator import interleaving
 from labkit.loadgen.generator.arrivals import ClosedLoop
@@ -50,7 +50,7 @@ _FALLBACK_ROUNDS = 6
 
 
 def measure_arms(
-    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
+    reads: PreparedLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
     """Measure each workload of a plan in turns if `p.interleaves_arms` and the load allows it, and else as planned.
 
@@ -70,7 +70,7 @@ def measure_arms(
 
 
 def compare_throughput_separately(
-    reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
+    reads: PreparedLoad, plan: Sequence[ScheduledBlock[TargetProvider]], p: InterleavingParameters
 ) -> None:
     """Compare the throughput of each workload's arms in extra turns, after the plan has been measured in rounds.
 
@@ -85,7 +85,7 @@ def compare_throughput_separately(
 
 
 def measure_separate_turns(
-    reads: PreparedReadLoad, arms: Arms, p: InterleavingParameters, duration_s: float
+    reads: PreparedLoad, arms: Arms, p: InterleavingParameters, duration_s: float
 ) -> InterleavedResult:
     """Measure turns that give only a comparison of throughput, and stay out of the run's other tables and charts."""
     separate = [
@@ -99,7 +99,7 @@ def _select_first_round(blocks: Sequence[ScheduledBlock[TargetProvider]]) -> Arm
 
 
 def _measure_in_turns(
-    reads: PreparedReadLoad, arms: Arms, p: InterleavingParameters, duration_s: float
+    reads: PreparedLoad, arms: Arms, p: InterleavingParameters, duration_s: float
 ) -> InterleavedResult:
     """Measure each arm for `duration_s` in turns. Record the totals, or why the arms could not be interleaved."""
     arms[0].prepare_servers()
@@ -138,7 +138,7 @@ def _record_result(run: Run, result: InterleavedResult) -> InterleavedResult:
 
 
 @contextlib.contextmanager
-def _connect_arms(reads: PreparedReadLoad, arms: Arms) -> Iterator[float]:
+def _connect_arms(reads: PreparedLoad, arms: Arms) -> Iterator[float]:
     """Keep the connections of all arms open in the load generator, and yield the slowest arm's service time."""
     loads = {arm.cell.arm: _build_load_spec(reads, arm) for arm in arms}
     spec = ArmLoads(loads, layout.make_stop_file_path(reads.run.path))
@@ -175,7 +175,7 @@ def _plan_turns(arms: Arms, rounds: int, turn_s: float, seed: int) -> list[Sched
     ]
 
 
-def _run_turns(reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]]) -> list[LoadBlock]:
+def _run_turns(reads: PreparedLoad, plan: Sequence[ScheduledBlock[TargetProvider]]) -> list[LoadBlock]:
     """Run the turns. If they take far longer than planned, as when a server hangs, end after the current round."""
     counts_in_results = plan[0].cell.phase != SEPARATE_TURNS
     if counts_in_results:
@@ -208,7 +208,7 @@ def _sum_turns(run: Run, turns: Sequence[LoadBlock]) -> ArmTimeSlices:
     )
 
 
-def _build_load_spec(reads: PreparedReadLoad, arm: ScheduledBlock[TargetProvider]) -> LoadSpec:
+def _build_load_spec(reads: PreparedLoad, arm: ScheduledBlock[TargetProvider]) -> LoadSpec:
     run, targets = reads.run, arm.target_provider.targets
     load = build_block_spec(
         run, len(run.blocks), arm.load, targets, arm.arrivals, arm.duration_s, reads.timeout_s, reads.seed
@@ -217,7 +217,7 @@ def _build_load_spec(reads: PreparedReadLoad, arm: ScheduledBlock[TargetProvider
     return arm.target_provider.apply_routing(load) if isinstance(arm.target_provider, RoutingStrategy) else load
 
 
-def _explain_why_not_interleavable(reads: PreparedReadLoad, arms: Arms, p: InterleavingParameters) -> str:
+def _explain_why_not_interleavable(reads: PreparedLoad, arms: Arms, p: InterleavingParameters) -> str:
     """Explain why these arms cannot be interleaved, or return an empty string if they can."""
     arrivals, generators = arms[0].arrivals, reads.generators
     if not isinstance(arrivals, ClosedLoop) or arrivals.think_s or arrivals.stages:

@@ -1,4 +1,4 @@
-"""Planning and execution of a read load's rounds, including repeats of rounds in which other programs used CPU."""
+"""Planning and execution of a load's rounds, including repeats of rounds in which other programs used CPU."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
 from labkit.kit.measuring.metrics_sampling import record_host_cpu
-from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals
 from labkit.loadgen.generator.block_runner import ScheduledBlock, TargetProvider
@@ -20,7 +20,7 @@ BlockVariant = Callable[[ScheduledBlock[ServingNodes]], ScheduledBlock[ServingNo
 
 
 def plan_rounds(
-    reads: PreparedReadLoad,
+    load: PreparedLoad,
     rounds: int,
     when: Arrivals,
     duration_s: float,
@@ -32,25 +32,25 @@ def plan_rounds(
     for example with another number of users or another CPU quota.
     """
     plan = []
-    for (name, load), number in itertools.product(reads.workloads.items(), range(rounds)):
+    for (name, workload), number in itertools.product(load.workloads.items(), range(rounds)):
         for variant in reverse_in_odd_rounds(number, variants):
-            for arm in reverse_in_odd_rounds(number, reads.serving):
+            for arm in reverse_in_odd_rounds(number, load.serving):
                 position = BlockSchedulePosition(workload=name, arm=str(arm), round=number)
-                plan.append(variant(ScheduledBlock(position, load, reads.serving[arm], when, duration_s)))
+                plan.append(variant(ScheduledBlock(position, workload, load.serving[arm], when, duration_s)))
     return plan
 
 
-def measure_rounds(reads: PreparedReadLoad, plan: Sequence[ScheduledBlock[TargetProvider]], repeats: int) -> None:
+def measure_rounds(load: PreparedLoad, plan: Sequence[ScheduledBlock[TargetProvider]], repeats: int) -> None:
     """Run the planned blocks, then repeat up to `repeats` rounds that were disturbed by other programs' CPU use.
 
     A round consists of one block per arm, all with the same load. A disturbed round is repeated on all arms under a new
     round number. The repeat replaces the original, unless it was disturbed too. Raises LoadError and LoadInterrupted.
     """
-    measure_rounds_incrementally(reads, [plan], repeats)
+    measure_rounds_incrementally(load, [plan], repeats)
 
 
 def measure_rounds_incrementally(
-    reads: PreparedReadLoad, parts: Iterable[Sequence[ScheduledBlock[TargetProvider]]], repeats: int
+    load: PreparedLoad, parts: Iterable[Sequence[ScheduledBlock[TargetProvider]]], repeats: int
 ) -> None:
     """Run and repeat blocks like `measure_rounds`, but take them in batches from the iterable `parts`.
 
@@ -61,15 +61,15 @@ def measure_rounds_incrementally(
     rounds: dict[tuple[str, int, Arrivals], list[tuple[ScheduledBlock[TargetProvider], int]]] = {}
     for part in parts:
         plan += part
-        record_planned_blocks(reads.run, plan)
+        record_planned_blocks(load.run, plan)
         for planned in part:
             key = planned.cell.workload, planned.cell.round, planned.arrivals
-            rounds.setdefault(key, []).append((planned, run_block(reads, planned).block))
+            rounds.setdefault(key, []).append((planned, run_block(load, planned).block))
     next_round = 1 + max(planned.cell.round for planned in plan)
-    record_host_cpu(reads.run, reads.sampler)
+    record_host_cpu(load.run, load.sampler)
     for number in range(next_round, next_round + repeats):
         disturbed = [
-            key for key, blocks in rounds.items() if _is_any_block_disturbed(reads, (number for _, number in blocks))
+            key for key, blocks in rounds.items() if _is_any_block_disturbed(load, (number for _, number in blocks))
         ]
         if not disturbed:
             return
@@ -77,16 +77,16 @@ def measure_rounds_incrementally(
         repeat = []
         for planned, _ in original:
             renumbered = dataclasses.replace(planned, cell=planned.cell.with_changes(round=number))
-            reads.bar.add_to_total(reads.warmup_s + planned.duration_s)
-            repeat.append((renumbered, run_block(reads, renumbered).block))
-        record_host_cpu(reads.run, reads.sampler)
+            load.bar.add_to_total(load.warmup_s + planned.duration_s)
+            repeat.append((renumbered, run_block(load, renumbered).block))
+        record_host_cpu(load.run, load.sampler)
         # The repeat replaces the original round in the results, unless the repeat was disturbed too.
         discarded, kept = (
-            (repeat, original) if _is_any_block_disturbed(reads, (block for _, block in repeat)) else (original, repeat)
+            (repeat, original) if _is_any_block_disturbed(load, (block for _, block in repeat)) else (original, repeat)
         )
         rounds[disturbed[0]] = kept
-        for block in _get_blocks_by_number(reads, (block for _, block in discarded)):
-            reads.run.record_blocks(block.with_changes(replaced=True))
+        for block in _get_blocks_by_number(load, (block for _, block in discarded)):
+            load.run.record_blocks(block.with_changes(replaced=True))
 
 
 def record_planned_blocks(run: Run, plan: Iterable[ScheduledBlock[TargetProvider]]) -> None:
@@ -94,17 +94,17 @@ def record_planned_blocks(run: Run, plan: Iterable[ScheduledBlock[TargetProvider
     run.update(planned={**(run.record.planned or {}), **Counter(planned.cell.name for planned in plan)})
 
 
-def run_block(reads: PreparedReadLoad, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
+def run_block(load: PreparedLoad, planned: ScheduledBlock[TargetProvider]) -> LoadBlock:
     """Run one block, then sample the metrics before the next one starts. Raises LoadError and LoadInterrupted."""
-    block = reads.run_block(planned)
-    reads.sampler.sample_between_loads()
+    block = load.run_block(planned)
+    load.sampler.sample_between_loads()
     return block
 
 
-def _is_any_block_disturbed(reads: PreparedReadLoad, numbers: Iterable[int]) -> bool:
-    return any(block.disturbed for block in _get_blocks_by_number(reads, numbers))
+def _is_any_block_disturbed(load: PreparedLoad, numbers: Iterable[int]) -> bool:
+    return any(block.disturbed for block in _get_blocks_by_number(load, numbers))
 
 
-def _get_blocks_by_number(reads: PreparedReadLoad, numbers: Iterable[int]) -> list[LoadBlock]:
+def _get_blocks_by_number(load: PreparedLoad, numbers: Iterable[int]) -> list[LoadBlock]:
     wanted = set(numbers)
-    return [block for block in reads.run.blocks_of(LoadBlock) if block.block in wanted]
+    return [block for block in load.run.blocks_of(LoadBlock) if block.block in wanted]

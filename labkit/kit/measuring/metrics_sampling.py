@@ -25,13 +25,17 @@ _DISK_WRITE_SOURCES = {"embedded": "wchar", "docker": "cgroup"}
 
 @contextlib.contextmanager
 def sample_all_metrics(
-    run: Run, cluster: Cluster, interval_s: float, generators: Sequence[int], beside: ExtraMetricSources | None = None
+    run: Run,
+    cluster: Cluster,
+    interval_s: float,
+    generators: Sequence[int],
+    extra_sources: ExtraMetricSources | None = None,
 ) -> Iterator[Sampler]:
     """Sample the servers, the host and the generators (given by pid). Record `pg_stat_replication` before and after."""
     run.update(
         replication=_read_replication_status(cluster), disk_write_source=_DISK_WRITE_SOURCES.get(cluster.provider)
     )
-    extra = beside or ExtraMetricSources()
+    extra = extra_sources or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
     sampler = Sampler(cluster.nodes, run, interval_s, pids=pids, probes=extra.probes)
     with _record_setting_changes(run, cluster, sampler), _sample_and_record_host_cpu(run, sampler):
@@ -71,15 +75,15 @@ def sample_host_cpu(
     generators: Sequence[int] = (),
     *,
     interval_s: float = HOST_CPU_INTERVAL_S,
-    beside: Sequence[int] | None = None,
+    other_run_pids: Sequence[int] | None = None,
     block: int | None = None,
 ) -> contextlib.AbstractContextManager[Sampler]:
     """Sample only the host's CPU usage by process. On exit, record it in the blocks that were measured meanwhile.
 
     If several blocks run concurrently, pass the number of the one to update as `block`. Pass the pids of the other
-    blocks' processes as `beside`, so that they do not count as other programs.
+    blocks' processes as `other_run_pids`, so that they do not count as other programs.
     """
-    pids = {GENERATOR: generators} | ({} if beside is None else {OTHER_RUN_PROCESSES: beside})
+    pids = {GENERATOR: generators} | ({} if other_run_pids is None else {OTHER_RUN_PROCESSES: other_run_pids})
     return _sample_and_record_host_cpu(run, Sampler(cluster.nodes, run, interval_s, pids=pids, cpu_only=True), block)
 
 

@@ -102,12 +102,12 @@ def open_run_and_cluster(p: ClusterParameters) -> Iterator[tuple[Run, Cluster]]:
 
 @contextlib.contextmanager
 def run_on_cluster_without_sigterm_handler(
-    p: ClusterParameters, *, by_hand: bool = False, beside: Callable[[], object] = lambda: None
+    p: ClusterParameters, *, by_hand: bool = False, before_start: Callable[[], object] = lambda: None
 ) -> Iterator[tuple[Run, Cluster]]:
     """Yield a run and its cluster like `open_run_and_cluster`, but leave SIGTERM to the caller.
 
-    Set `by_hand` if the user will work on the servers during the run. `beside` is called just before the servers start.
-    Use it to launch other processes, such as load generators, whose startup can overlap with that of the servers.
+    Set `by_hand` if the user will work on the servers during the run. Use `before_start` to launch other processes,
+    such as load generators, whose startup can overlap with that of the servers.
     """
     _check_no_ha_manager_interferes(p)
     check_resource_limits(p)
@@ -119,7 +119,7 @@ def run_on_cluster_without_sigterm_handler(
         contextlib.ExitStack() as lease,
     ):
         with _show_startup_progress(p, p.replicas + 1):
-            beside()
+            before_start()
             cluster = lease.enter_context(
                 cluster_for_run.lease_cluster(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand)
             )

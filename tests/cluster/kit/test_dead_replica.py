@@ -11,7 +11,7 @@ import labkit
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.statistics.bottleneck import bottleneck
 from labkit.clusters.waiting import wait_until
-from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator import records, target_selection
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.workloads.get_user import GetUserWorkload
@@ -90,7 +90,7 @@ def test_virtual_users_back_off_while_refused_and_resume_when_the_node_is_back(v
 def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
     own_cluster, steady, monkeypatch, experiment, options
 ):
-    drive, pg3, killed = PreparedReadLoad.run_block, own_cluster.node("pg3"), []
+    drive, pg3, killed = PreparedLoad.run_block, own_cluster.node("pg3"), []
 
     def drive_with_one_outage(reads, planned):
         def kill(from_ns):
@@ -108,7 +108,7 @@ def test_run_fails_when_a_replica_dies_even_if_requests_avoid_that_replica(
             pg3.start()
         return block
 
-    monkeypatch.setattr(PreparedReadLoad, "run_block", drive_with_one_outage)
+    monkeypatch.setattr(PreparedLoad, "run_block", drive_with_one_outage)
     run = labkit.run(experiment, **ONE_ROUND | options)
     (outage,) = find_outages(run)
     assert (outage.node, outage.is_injected) == ("pg3", False)

@@ -12,7 +12,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis.statistics import compare
 from labkit.clusters.waiting import wait_until
 from labkit.experiments import explain_statements
-from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.measuring.prepared_load import PreparedLoad
 
 SMALL = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 8, "connections": 4, "warmup_s": 0.1}
 SMALL |= {"arms": f"{PRIMARY_ONLY},{REPLICAS}", "workloads": "get-user", "repeat_disturbed": 0, "interventions_s": 0}
@@ -120,7 +120,7 @@ def test_failed_requests_in_interleaved_time_slices_are_counted(tmp_path, steady
 
 def test_stall_in_a_turn_counts_as_measured_time_and_as_the_latency_of_every_user(cluster, steady, monkeypatch):
     steady.never_skip_turns()
-    run_block, replica = PreparedReadLoad.run_block, cluster.node("pg2")
+    run_block, replica = PreparedLoad.run_block, cluster.node("pg2")
 
     def freeze_during_the_last_turn(reads, planned):
         if planned.cell.arm != "replicas" or planned.cell.round != 2:
@@ -133,7 +133,7 @@ def test_stall_in_a_turn_counts_as_measured_time_and_as_the_latency_of_every_use
         finally:
             resuming.join()
 
-    monkeypatch.setattr(PreparedReadLoad, "run_block", freeze_during_the_last_turn)
+    monkeypatch.setattr(PreparedLoad, "run_block", freeze_during_the_last_turn)
     targets = {"primary": "primary", "replicas": "replicas"}
     run = labkit.load_test(cluster, "SELECT 1", on=targets, vus=20, connections=4, duration_s=0.75)
     stalled = next(block for block in run.blocks if (block.arm, block.round) == ("replicas", 2))
@@ -146,14 +146,14 @@ def test_stall_in_a_turn_counts_as_measured_time_and_as_the_latency_of_every_use
 
 def test_replica_that_dies_between_turns_invalidates_the_run(own_cluster, steady, monkeypatch):
     steady.never_skip_turns()
-    run_block = PreparedReadLoad.run_block
+    run_block = PreparedLoad.run_block
 
     def kill_before_the_second_round(reads, planned):
         if len(reads.run.blocks) == 2:
             own_cluster.node("pg3").kill()
         return run_block(reads, planned)
 
-    monkeypatch.setattr(PreparedReadLoad, "run_block", kill_before_the_second_round)
+    monkeypatch.setattr(PreparedLoad, "run_block", kill_before_the_second_round)
     run = labkit.run("read-scaling", **SMALL | ONE_ROUND | {"cluster": "own", "timeout_s": 10})
     assert run.record.interleaved[0].arms[REPLICAS].errors > 0
     assert not run.passed

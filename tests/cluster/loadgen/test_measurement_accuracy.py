@@ -31,7 +31,7 @@ def sleep_in_every_request(monkeypatch: pytest.MonkeyPatch, seconds: float) -> N
         def make_result_checker(self):
             return lambda result, _: result.ntuples == 1
 
-    monkeypatch.setattr("labkit.kit.measuring.read_load.create_workload", lambda _, data, **__: Sleeps(data))
+    monkeypatch.setattr("labkit.kit.measuring.prepared_load.create_workload", lambda _, data, **__: Sleeps(data))
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.kit.measuring import bottleneck_interventions
 from labkit.kit.measuring.bottleneck_interventions import rerun_with_one_factor_changed
 from labkit.kit.measuring.measured_rounds import measure_rounds
-from labkit.kit.measuring.read_load import PreparedReadLoad
+from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.kit.parameters.paired_rounds import reverse_in_odd_rounds
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
@@ -45,14 +45,16 @@ class FakeLab:
         self.generators = SimpleNamespace(shards=1, is_local=True, uses_external_generator=False)
         nothing = lambda: None  # noqa: E731
         sampler = SimpleNamespace(sample_now=nothing, sample_between_loads=nothing, cpu_counters=lambda: self)
-        self.reads = PreparedReadLoad(self.run, self.generators, bar, 0.0, 1.0, 0, None, {}, None, {}, sampler, [])
+        self.reads = PreparedLoad(
+            self.run, self.generators, bar, 0.0, 1.0, 0, None, serving={}, workloads={}, sampler=sampler
+        )
 
     def usage_between(self, from_ns: int, to_ns: int) -> Any:
         """Return the host CPU usage of the block that spans this interval."""
         block = next(b for b in self.run.blocks_of(LoadBlock) if (b.warm_until_ns, b.to_ns) == (from_ns, to_ns))
         return BUSY if self.disturbed(block) else QUIET
 
-    def run_block(self, reads: PreparedReadLoad, planned: ScheduledBlock[ServingNodes]) -> LoadBlock:
+    def run_block(self, reads: PreparedLoad, planned: ScheduledBlock[ServingNodes]) -> LoadBlock:
         cell, when = planned.cell, planned.arrivals
         planned.prepare_servers()
         if self.refused(cell):
@@ -108,7 +110,7 @@ def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeLab:
     monkeypatch.setattr(bottleneck_interventions, "GeneratorPool", started)
     monkeypatch.setattr(bottleneck_interventions.psutil, "cpu_count", lambda: 2)
     made = FakeLab(tmp_path)
-    monkeypatch.setattr(PreparedReadLoad, "run_block", lambda reads, planned: made.run_block(reads, planned))
+    monkeypatch.setattr(PreparedLoad, "run_block", lambda reads, planned: made.run_block(reads, planned))
     return made
 
 

@@ -1,4 +1,4 @@
-"""The setup of a read load: the users table, the load generators and the metrics sampler."""
+"""The setup of a measured load: its tables, the load generators and the metrics sampler."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from labkit.loadgen.generator.live_view import create_live_view
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import create_workload
-from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.metrics.sampler import Sampler
@@ -36,20 +35,22 @@ _SEED_ROWS_PER_S = 60_000
 _TURN_RAMP_UP_NS = 20_000_000  # after this time, all connections of a turn are busy
 
 
-@dataclasses.dataclass(frozen=True)
-class PreparedReadLoad(BlockRunner):
-    """A prepared read load: each arm's nodes (`serving`), the dataset, the workloads and the metrics sampler."""
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class PreparedLoad(BlockRunner):
+    """A load that is ready to be measured: each arm's nodes (`serving`), the workloads and the metrics sampler."""
 
     serving: Mapping[Arm, ServingNodes]
-    dataset_spec: dataset.DatasetSpec
     workloads: Mapping[str, Workload]
     sampler: Sampler
-    sampled_pids: list[int]
+    sampled_pids: list[int] = dataclasses.field(default_factory=list)
     """The pids of the load generators. Generators that start later are appended."""
-    script_workload: Workload | None = None
-    """The user's scripts, or None for a built-in workload."""
     on_start: Callable[[int], None] | None = None
     """Called for each block with the time at which its warm-up ends and measuring begins, in monotonic nanoseconds."""
+
+    @property
+    def script_workload(self) -> ScriptWorkload | None:
+        """The user's scripts, or None for a built-in workload."""
+        return next((load for load in self.workloads.values() if isinstance(load, ScriptWorkload)), None)
 
     def on_block_start(self, from_ns: int, to_ns: int) -> None:
         self.sampler.align_to_block(from_ns, to_ns)
@@ -68,16 +69,16 @@ def prepare_read_load(
     cluster: Cluster,
     seconds: float,
     executor: Executor | None = None,
-    beside: ExtraMetricSources | None = None,
-    made: Callable[[], GeneratorPool] | None = None,
-    doing: str = "measuring",
-) -> Iterator[PreparedReadLoad]:
+    extra_sources: ExtraMetricSources | None = None,
+    create_generators: Callable[[], GeneratorPool] | None = None,
+    activity: str = "measuring",
+) -> Iterator[PreparedLoad]:
     """Check the connection counts, seed and warm the users table, and yield the prepared load while sampling metrics.
 
     If the load consists of the user's pgbench scripts, validate them on the servers instead of seeding the users table.
 
-    `seconds` is the expected duration and `doing` the label, both for the progress bar. `made`, if given, is called to
-    create the load generators, instead of starting labkit's own. `beside` names extra processes and probes to sample.
+    `seconds` is the expected duration and `activity` the label, both for the progress bar. `create_generators`, if
+    given, replaces labkit's own load generators. `extra_sources` names further processes and probes to sample.
 
     On exit the run's status becomes "measured". Raises BadInput, before any load, if the servers do not allow the
     requested number of connections.
@@ -91,7 +92,7 @@ def prepare_read_load(
         print_notice(f"needs a users table of {p.users:,} rows on {primary}: it is created if missing, and kept")
     with (
         contextlib.nullcontext() if scripts else user_scripts.lock_users_table(p, cluster, data),
-        made() if made else GeneratorPool(p.generator_count, executor) as generators,
+        create_generators() if create_generators else GeneratorPool(p.generator_count, executor) as generators,
     ):
         if scripts is None:
             with show_step_in_notebook(
@@ -100,8 +101,8 @@ def prepare_read_load(
                 nodes = {node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes}
                 run.update(dataset=dataset.seed(cluster, data, required=nodes))
                 dataset.warm_caches(nodes.values(), is_own=PROVIDER_DECLARATIONS[p.provider].owns_servers)
-        bar = Progress(doing, seconds, "s")
-        with start_measurement(p, run, cluster, generators, bar, serving, data, loads, beside) as reads, bar:
+        bar = Progress(activity, seconds, "s")
+        with start_measurement(p, run, cluster, generators, bar, serving, loads, extra_sources) as reads, bar:
             yield reads
 
 
@@ -113,24 +114,34 @@ def start_measurement(
     generators: GeneratorPool,
     bar: Progress,
     serving: Mapping[Arm, ServingNodes],
-    data: dataset.DatasetSpec,
     loads: Mapping[str, Workload],
-    beside: ExtraMetricSources | None = None,
-) -> Iterator[PreparedReadLoad]:
+    extra_sources: ExtraMetricSources | None = None,
+) -> Iterator[PreparedLoad]:
     """Record the servers' settings, yield the prepared load while sampling metrics, and mark the run "measured"."""
     running = [cluster.node(server.name) for server in run.record.nodes if server.role]
-    scripts = next((load for load in loads.values() if isinstance(load, ScriptWorkload)), None)
-    writes = scripts.writes if scripts else any(isinstance(load, InsertWorkload) for load in loads.values())
+    writes = any(load.writes for load in loads.values())
     run.update(configured=config_snapshot.read_configurations(running), load_writes=writes)
     _record_replay_pauses(run, cluster, serving)
     pids = list(generators.pids)
-    with sample_all_metrics(run, cluster, p.sample_interval_s, pids, beside) as sampler:
+    with sample_all_metrics(run, cluster, p.sample_interval_s, pids, extra_sources) as sampler:
         if not pids:  # the generators were still starting
             generators.wait_ready()
             pids += generators.pids
-        options, live = (p.warmup_s, p.timeout_s, p.seed), create_live_view(run.path)
+        live = create_live_view(run.path)
         try:
-            yield PreparedReadLoad(run, generators, bar, *options, live, serving, data, loads, sampler, pids, scripts)
+            yield PreparedLoad(
+                run,
+                generators,
+                bar,
+                warmup_s=p.warmup_s,
+                timeout_s=p.timeout_s,
+                seed=p.seed,
+                live=live,
+                serving=serving,
+                workloads=loads,
+                sampler=sampler,
+                sampled_pids=pids,
+            )
         finally:
             if live is not None:
                 live.close()
