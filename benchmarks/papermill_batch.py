@@ -25,7 +25,7 @@ import psutil
 
 import labkit
 from labkit._internal import paths
-from labkit.ha import up_down
+from labkit.kit import up_down
 
 CLUSTER = "night"
 NOTEBOOKS = (

@@ -74,8 +74,6 @@ from .ha.failover import Policy as Policy
 from .ha.failover import Refused as Refused
 from .ha.temporary.cluster import TemporaryCluster as TemporaryCluster
 from .ha.temporary.factory import cluster as cluster
-from .ha.up_down import down as down
-from .ha.up_down import up as up
 from .kit.load_tests import BackgroundLoad as BackgroundLoad
 from .kit.load_tests import background_load as background_load
 from .kit.load_tests import load_test as load_test
@@ -83,6 +81,8 @@ from .kit.measuring.user_scripts import dry_run as dry_run
 from .kit.row_audit import RowAudit as RowAudit
 from .kit.row_audit import audit as audit
 from .kit.seeding import seed as seed
+from .kit.up_down import down as down
+from .kit.up_down import up as up
 from .loadgen.dataset import DatasetSpec as DatasetSpec
 from .results.run_selection import open_run as open_run
 from .results.schema.answer import Answer as Answer

@@ -18,7 +18,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
-from labkit.clusters import sql, stall_diagnosis
+from labkit.clusters import reservation, sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider
@@ -33,10 +33,10 @@ from labkit.clusters.reservation import (
 )
 from labkit.course.exercises.live_cluster.exercise import build_start_exercise_remedy, read_current_exercise
 from labkit.errors import BadInput, ClusterError, LabkitError
-from labkit.ha import up_down
 from labkit.ha.failover import offline_state, progress_journal, split_brain
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.kit import up_down
 from labkit.kit.parameters.base import parse_assignments
 
 cluster_name_option = click.option("--name", default="lab", show_default=True, help="Name of the cluster.")
@@ -238,7 +238,7 @@ def _matches_down_filters(name: str, declared: ProviderMetadata, of_runs: bool, 
         return False
     with contextlib.suppress(OSError, ClusterError):  # skip a cluster whose state cannot be read
         is_old = age is None or time.time() - up_down.read_last_use_time(name, declared.name) > age.total_seconds()
-        return is_old and not up_down.was_started_by_user(name, declared.name)
+        return is_old and not reservation.was_started_by_user(name, declared.name)
     return False
 
 

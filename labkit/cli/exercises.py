@@ -28,7 +28,7 @@ from labkit.course.exercises.rubric import CriterionResult
 from labkit.course.exercises.ui import registry, submissions
 from labkit.course.exercises.ui.submissions import DEFAULT_CLUSTER, Submission
 from labkit.errors import BadInput, LabkitError, RunNotFound
-from labkit.ha import up_down
+from labkit.kit import up_down
 
 _QUOTED_ANSWERS = ("CONNECTION_STRING", "MODE/LEVEL")
 """Placeholders for answers that may contain spaces, and so need quotes in a shell."""

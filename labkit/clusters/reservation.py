@@ -15,21 +15,23 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
-from labkit._internal import files, paths
+from labkit._internal import files, interrupts, paths
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import make_text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import private_folders, providers
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 TEMPORARY_PREFIX = "tmp-of-"
+_USE_ANOTHER_CLUSTER = "choose another cluster with the parameter `cluster`"
 _MIN_LOCK_WAIT_S = 0.2
 """The minimum wait for a lock, because another process may hold it briefly just to test whether it is free."""
 _GUARD_TIMEOUT_S = 300.0
@@ -67,6 +69,19 @@ def reserve_cluster(
         if read_run_id_marker(provider, cluster, "run"):
             with _hold_guard_lock(provider, cluster):  # wait until any teardown in progress has finished
                 pass
+        yield
+
+
+@contextlib.contextmanager
+def reserve_clusters(provider: ProviderName, *names: str) -> Iterator[None]:
+    """Reserve clusters for one experiment. Raises ClusterError if a cluster is still in use after $LABKIT_WAIT_S."""
+    with contextlib.ExitStack() as reservations:
+        for name in names:
+            reservations.enter_context(
+                reserve_cluster(
+                    provider, name, f"set LABKIT_WAIT_S, or {_USE_ANOTHER_CLUSTER}", read_reservation_timeout_s()
+                )
+            )
         yield
 
 
@@ -128,6 +143,12 @@ def mark_as_user_owned(provider: ProviderName, cluster: str) -> None:
     remove_markers(provider, cluster, "own", "unfinished")
 
 
+def was_started_by_user(name: str, provider: ProviderName) -> bool:
+    """Return whether the cluster is running and was not started for an experiment. The caller must hold its lock."""
+    existing = None if read_run_id_marker(provider, name, "run") else providers.get_provider(provider).find(name)
+    return existing is not None and any(node.control.running() for node in existing.nodes)
+
+
 MarkerKind = Literal["run", "unfinished", "own"]
 
 
@@ -148,6 +169,57 @@ def read_run_id_marker(provider: ProviderName, cluster: str, marker: MarkerKind)
 def remove_markers(provider: ProviderName, cluster: str, *markers: MarkerKind) -> None:
     for marker in markers:
         _lock_or_marker_path(provider, cluster, marker).unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def lease_disposable_clusters(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
+    """Let a run create and delete clusters under these reserved names, and delete all of them afterwards.
+
+    Raises ClusterError if the user has a cluster with one of the names.
+    """
+    cluster_provider = providers.get_provider(provider)
+    for name in names:
+        is_disposable = read_run_id_marker(provider, name, "own") and not was_started_by_user(name, provider)
+        if not is_disposable and name in cluster_provider.list_cluster_names():
+            remedies = [
+                make_text_remedy(_USE_ANOTHER_CLUSTER),
+                Remedy("down", "deletes it", purge=True, name=name, provider=provider),
+            ]
+            raise ClusterError(
+                f"cluster {name} may hold data of yours, and this experiment deletes it", remedy=remedies
+            )
+    with ensure_teardown_if_killed(provider, run, *names):
+        try:
+            for name in names:
+                write_run_id_marker(provider, name, "own", run)
+                write_run_id_marker(provider, name, "unfinished", run)
+            yield
+        finally:
+            # An error while deleting one cluster must not prevent the deletion of the others.
+            with interrupts.defer_sigterm(), contextlib.ExitStack() as teardown:
+                for name in names:
+                    teardown.callback(remove_markers, provider, name, "own", "unfinished")
+                    teardown.callback(cluster_provider.down, name, purge=True)
+
+
+def make_temporary_cluster_name() -> str:
+    """Return a unique cluster name. It has a random part besides the PID, because PIDs repeat across containers."""
+    return f"{TEMPORARY_PREFIX}{os.getpid()}-{secrets.token_hex(3)}"
+
+
+@contextlib.contextmanager
+def reserve_temporary_cluster(provider: ProviderName, name: str) -> Iterator[None]:
+    """Reserve the name of a temporary cluster. Afterwards, remove the cluster, its locks and its marker files."""
+    data, cleanup = paths.data_folder(), contextlib.ExitStack()
+    delete_abandoned_temporary_clusters(provider)
+    try:
+        cleanup.callback(remove_locks_and_markers, provider, name)
+        cleanup.enter_context(reserve_clusters(provider, name))
+        cleanup.enter_context(lease_disposable_clusters(provider, name, name))
+        yield
+    finally:
+        with paths.override_data_folder(data):  # the environment or the current folder may have changed meanwhile
+            cleanup.close()
 
 
 def remove_locks_and_markers(provider: ProviderName, cluster: str) -> None:

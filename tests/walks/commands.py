@@ -17,8 +17,8 @@ from typing import Any
 from labkit.cli import main
 from labkit.clusters import sql, waiting
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.ha import up_down
 from labkit.ha.failover import progress_journal
+from labkit.kit import up_down
 
 SIDE_EFFECTS: tuple[tuple[Any, str], ...] = (
     *(

@@ -22,7 +22,7 @@ from labkit.clusters.system import binaries
 from labkit.errors import BadInput, ClusterError
 from labkit.experiments.read_consistency.fault_scenarios import DEADLINE_S, FaultScenario
 from labkit.experiments.read_consistency.parameters import CONTROL_POLICY, ReadConsistency
-from labkit.ha import up_down
+from labkit.kit import up_down
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import check_session_connection_limit
 from labkit.kit.measuring.metrics_sampling import sample_host_cpu

@@ -21,9 +21,10 @@ from labkit.experiments.routing.failure_trials import PRIMARY_FAULTS, run_trial
 from labkit.experiments.routing.parameters import Routing
 from labkit.experiments.routing.route_setup import find_usable_routes, run_route_balancers
 from labkit.experiments.routing.steady_state import measure_routes
-from labkit.ha import managers, up_down
+from labkit.ha import managers
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
 from labkit.ha.managers.manager_metadata import FASTEST_PRESET, PATRONI
+from labkit.kit import up_down
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_host_cpu
 from labkit.kit.measuring.prepared_load import CATCHUP_TIMEOUT_S, PreparedLoad, prepare_read_load
 from labkit.kit.measuring.run_setup import open_recorded_run, open_run_and_cluster, save_logs

@@ -13,6 +13,7 @@ from psycopg.sql import SQL, Identifier
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_env_variable_remedy
+from labkit.clusters import reservation
 from labkit.clusters.node import DATABASE, ROLE_NAMES
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
@@ -22,7 +23,6 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import local_ports
 from labkit.errors import ClusterError
-from labkit.ha import cluster_for_run
 from labkit.ha.temporary.cluster import TemporaryCluster
 from labkit.ha.temporary.data_directory_snapshots import BackgroundDeletionFolder
 
@@ -57,10 +57,10 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
     Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
     machine cannot run servers.
     """
-    name, all_settings = cluster_for_run.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
+    name, all_settings = reservation.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
     startup_checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
     frozen_time.use_real_time()
-    with _reserve_ports(replicas + 2) as ports, cluster_for_run.reserve_temporary_cluster(EMBEDDED.name, name):
+    with _reserve_ports(replicas + 2) as ports, reservation.reserve_temporary_cluster(EMBEDDED.name, name):
         log.info("making cluster %s", name)
         created = EmbeddedProvider().up(ClusterSpec(name, replicas, ports[1], all_settings))
         passwords.update(state.read_passwords(paths.clusters_folder(), name).values())

@@ -17,14 +17,15 @@ from labkit._internal import interrupts, paths, running_demos
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import connection_reuse, host_info, private_folders, providers, sync_replication
+from labkit.clusters import connection_reuse, host_info, private_folders, providers, reservation, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
-from labkit.ha import cluster_for_run, up_down
 from labkit.ha.managers.managed_cluster import ManagedCluster
+from labkit.kit import up_down
+from labkit.kit.measuring import cluster_for_run
 from labkit.kit.measuring.capacity_checks import check_resource_limits
 from labkit.kit.measuring.metrics_sampling import read_network_delay_setting
 from labkit.kit.measuring.run_lookup import open_recorded_run as open_recorded_run
@@ -113,7 +114,7 @@ def run_on_cluster_without_sigterm_handler(
     check_resource_limits(p)
     spec = ClusterSpec(p.cluster, p.replicas, makes_tables=p.creates_tables, seeds=p.seeds_users_table)
     with (
-        cluster_for_run.reserve_clusters(p.provider, p.cluster),
+        reservation.reserve_clusters(p.provider, p.cluster),
         _manage_run_lifecycle(p) as run,
         contextlib.ExitStack() as progress,
         contextlib.ExitStack() as lease,
@@ -218,9 +219,9 @@ def open_run_with_cluster_factory(
 
     with (
         interrupts.raise_on_sigterm(),
-        cluster_for_run.reserve_clusters(p.provider, p.cluster, *names),
+        reservation.reserve_clusters(p.provider, p.cluster, *names),
         _manage_run_lifecycle(p, resumed) as run,
-        cluster_for_run.lease_disposable_clusters(p.provider, run.id, p.cluster, *names),
+        reservation.lease_disposable_clusters(p.provider, run.id, p.cluster, *names),
     ):
         try:
             yield run, recreate

@@ -14,7 +14,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import BadInput, ClusterError
-from labkit.ha import up_down
+from labkit.kit import up_down
 from labkit.kit.measuring.capacity_checks import (
     check_connection_counts,
     check_session_connection_limit,

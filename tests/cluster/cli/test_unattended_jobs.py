@@ -22,7 +22,7 @@ from labkit.clusters import reservation
 from labkit.clusters.system import processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined, LoadError
-from labkit.ha import up_down
+from labkit.kit import up_down
 from labkit.kit.measuring import run_setup
 from labkit.results.store import RunStore
 

@@ -25,7 +25,8 @@ from labkit.clusters.providers.docker.provider import IMAGE_VARIABLE, ComposePro
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
-from labkit.ha import cluster_for_run, up_down
+from labkit.kit import up_down
+from labkit.kit.measuring import cluster_for_run
 
 pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
 NAME = f"docker-{os.getpid()}"
@@ -191,7 +192,7 @@ def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_rem
         docker("rm", "--force", f"{name}-pg1")
         with (
             pytest.raises(ClusterError, match="data of yours"),
-            cluster_for_run.lease_disposable_clusters("docker", "run", name),
+            reservation.lease_disposable_clusters("docker", "run", name),
         ):
             pass
         with cluster_for_run.lease_cluster(

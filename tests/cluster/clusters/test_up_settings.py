@@ -14,7 +14,7 @@ from labkit.clusters.providers.interface import ClusterSpec, Provider
 from labkit.clusters.system import local_ports
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha import cluster_for_run
+from labkit.kit.measuring import cluster_for_run
 
 SETTINGS = {"wal_level": "logical", "work_mem": "5MB", "fsync": "off"}
 

@@ -7,7 +7,7 @@ import pytest
 import labkit
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.errors import ClusterError
-from labkit.ha import cluster_for_run
+from labkit.kit.measuring import cluster_for_run
 
 
 @pytest.mark.long

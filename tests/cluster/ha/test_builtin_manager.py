@@ -17,12 +17,12 @@ from labkit.clusters.relays import control
 from labkit.clusters.system import background_agents
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
-from labkit.ha import up_down
 from labkit.ha.managers import find_managed_cluster, get_manager
 from labkit.ha.managers.builtin.cluster import BuiltinCluster
 from labkit.ha.managers.builtin.watcher import STATUS_FILE
 from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.managed_cluster import ManagedCluster, ManagedClusterSpec
+from labkit.kit import up_down
 
 NAME = "healing"
 SPEC = ManagedClusterSpec(NAME, links=True)

@@ -46,7 +46,6 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import background_agents, processes
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
-from labkit.ha import up_down
 from labkit.ha.failover.candidates import SurveyedReplica, choose_candidate
 from labkit.ha.managers import adoption_rollback, manager_record
 from labkit.ha.managers.fault_types import ManagedFault
@@ -54,6 +53,7 @@ from labkit.ha.managers.managed_cluster import ManagedClusterSpec
 from labkit.ha.managers.patroni import deployment, http
 from labkit.ha.managers.patroni.cluster import PatroniCluster
 from labkit.ha.managers.patroni.manager import PatroniManager
+from labkit.kit import up_down
 from labkit.loadgen.routing.balancers import balancer
 
 pytestmark = needs("patroni")

@@ -17,9 +17,9 @@ from fixtures.clusters import data_in, folder_for_servers, in_memory
 
 import labkit
 from labkit._internal import paths
+from labkit.clusters import reservation
 from labkit.clusters.system import external_commands, processes
 from labkit.clusters.waiting import wait_until
-from labkit.ha import cluster_for_run
 
 # Of the installed plugins, only xdist and labkit's are wanted.
 UNWANTED = ("schemathesis", "faker", "locust", "anyio", "hypothesispytest", "platformdirs")
@@ -161,8 +161,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         segment = int(user.stdout.readline())
         assert segment in shared_memory_segments()
         started = psutil.Process(user.pid).children()
-        with cluster_for_run.reserve_temporary_cluster(
-            "embedded", cluster_for_run.make_temporary_cluster_name()
+        with reservation.reserve_temporary_cluster(
+            "embedded", reservation.make_temporary_cluster_name()
         ):  # a concurrent lease must not remove the cluster
             assert all(process.is_running() for process in started)
         if kill_guard:
@@ -171,8 +171,8 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         user.kill()
         user.wait()
         if kill_guard:
-            with cluster_for_run.reserve_temporary_cluster(
-                "embedded", cluster_for_run.make_temporary_cluster_name()
+            with reservation.reserve_temporary_cluster(
+                "embedded", reservation.make_temporary_cluster_name()
             ):  # the next lease removes the orphaned cluster
                 pass
         wait_until(lambda: not left_in(empty_data), 60, "the cluster to be gone")

@@ -344,7 +344,7 @@ def test_balancer_command_routes_reads_and_writes_until_ctrl_c(fronted: Cluster)
 LAB = """
 import sys, time
 from pathlib import Path
-from labkit.ha.up_down import find_cluster
+from labkit.kit.up_down import find_cluster
 from labkit.loadgen.routing.balancers import balancer
 cluster = find_cluster("fronted")
 logs, *names = sys.argv[1:]

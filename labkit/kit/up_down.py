@@ -22,6 +22,7 @@ from labkit.clusters.reservation import (
     read_run_id_marker,
     remove_markers,
     reserve_cluster,
+    was_started_by_user,
 )
 from labkit.clusters.system import background_agents, local_ports
 from labkit.errors import BadInput, ClusterError
@@ -172,12 +173,6 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
         remove_markers(provider_name, name, "run")
         if purge:
             mark_as_user_owned(provider_name, name)
-
-
-def was_started_by_user(name: str, provider: ProviderName) -> bool:
-    """Return whether the cluster is running and was not started for an experiment. The caller must hold its lock."""
-    existing = None if read_run_id_marker(provider, name, "run") else providers.get_provider(provider).find(name)
-    return existing is not None and any(node.control.running() for node in existing.nodes)
 
 
 @runtime_checkable

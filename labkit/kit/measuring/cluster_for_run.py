@@ -1,24 +1,17 @@
-"""Reserves a cluster for a run, starts it, and stops it afterwards.
+"""Starts a reserved cluster for a run, and stops it afterwards.
 
-A run is one execution of an experiment. A crashed run may leave its cluster broken, so the next run recreates the
-cluster unless it may hold the user's data. Each cluster can have three marker files, with these names and meanings:
-
-    own           only runs have used the cluster, so it holds none of the user's data
-    run           a run will stop the cluster when it ends
-    unfinished    a run is using the cluster, or ended abnormally while using it
+A crashed run may leave its cluster broken, so the next run recreates the cluster unless it may hold the user's data.
+`clusters/reservation.py` describes the marker files that record this.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
-import secrets
 from collections.abc import Iterator
 
-from labkit._internal import interrupts, paths
+from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
-from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import providers, reservation
+from labkit.clusters import providers
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.config_files import EXPERIMENT_FILE
 from labkit.clusters.providers.interface import ClusterSpec
@@ -26,31 +19,15 @@ from labkit.clusters.providers.provider_metadata import ProviderName
 from labkit.clusters.providers.startup_checks import TooManyReplicas
 from labkit.clusters.reservation import (
     ensure_teardown_if_killed,
-    read_reservation_timeout_s,
     read_run_id_marker,
     remove_markers,
-    reserve_cluster,
+    was_started_by_user,
     write_run_id_marker,
 )
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError
-from labkit.ha import up_down
 from labkit.ha.failover.progress_journal import describe_unfinished_operation
 from labkit.ha.managers.managed_cluster import ManagedCluster
-
-_USE_ANOTHER_CLUSTER = "choose another cluster with the parameter `cluster`"
-
-
-@contextlib.contextmanager
-def reserve_clusters(provider: ProviderName, *names: str) -> Iterator[None]:
-    """Reserve clusters for one experiment. Raises ClusterError if a cluster is still in use after $LABKIT_WAIT_S."""
-    with contextlib.ExitStack() as reservations:
-        for name in names:
-            reservations.enter_context(
-                reserve_cluster(
-                    provider, name, f"set LABKIT_WAIT_S, or {_USE_ANOTHER_CLUSTER}", read_reservation_timeout_s()
-                )
-            )
-        yield
+from labkit.kit import up_down
 
 
 @contextlib.contextmanager
@@ -66,7 +43,7 @@ def lease_cluster(
     if not cluster_provider.declaration.owns_servers:
         yield cluster_provider.up(spec)
         return
-    was_running = up_down.was_started_by_user(name, provider)
+    was_running = was_started_by_user(name, provider)
     if was_running:
         remove_markers(provider, name, "own")
     with contextlib.ExitStack() as cleanup:
@@ -132,54 +109,3 @@ def _start_or_recreate_cluster(provider: ProviderName, spec: ClusterSpec, run: s
         if is_new:  # after a failed creation, the provider has already deleted the cluster
             remove_markers(provider, name, "own", "unfinished")
         raise
-
-
-@contextlib.contextmanager
-def lease_disposable_clusters(provider: ProviderName, run: str, *names: str) -> Iterator[None]:
-    """Let a run create and delete clusters under these reserved names, and delete all of them afterwards.
-
-    Raises ClusterError if the user has a cluster with one of the names.
-    """
-    cluster_provider = providers.get_provider(provider)
-    for name in names:
-        is_disposable = read_run_id_marker(provider, name, "own") and not up_down.was_started_by_user(name, provider)
-        if not is_disposable and name in cluster_provider.list_cluster_names():
-            remedies = [
-                make_text_remedy(_USE_ANOTHER_CLUSTER),
-                Remedy("down", "deletes it", purge=True, name=name, provider=provider),
-            ]
-            raise ClusterError(
-                f"cluster {name} may hold data of yours, and this experiment deletes it", remedy=remedies
-            )
-    with ensure_teardown_if_killed(provider, run, *names):
-        try:
-            for name in names:
-                write_run_id_marker(provider, name, "own", run)
-                write_run_id_marker(provider, name, "unfinished", run)
-            yield
-        finally:
-            # An error while deleting one cluster must not prevent the deletion of the others.
-            with interrupts.defer_sigterm(), contextlib.ExitStack() as teardown:
-                for name in names:
-                    teardown.callback(remove_markers, provider, name, "own", "unfinished")
-                    teardown.callback(cluster_provider.down, name, purge=True)
-
-
-def make_temporary_cluster_name() -> str:
-    """Return a unique cluster name. It has a random part besides the PID, because PIDs repeat across containers."""
-    return f"{reservation.TEMPORARY_PREFIX}{os.getpid()}-{secrets.token_hex(3)}"
-
-
-@contextlib.contextmanager
-def reserve_temporary_cluster(provider: ProviderName, name: str) -> Iterator[None]:
-    """Reserve the name of a temporary cluster. Afterwards, remove the cluster, its locks and its marker files."""
-    data, cleanup = paths.data_folder(), contextlib.ExitStack()
-    reservation.delete_abandoned_temporary_clusters(provider)
-    try:
-        cleanup.callback(reservation.remove_locks_and_markers, provider, name)
-        cleanup.enter_context(reserve_clusters(provider, name))
-        cleanup.enter_context(lease_disposable_clusters(provider, name, name))
-        yield
-    finally:
-        with paths.override_data_folder(data):  # the environment or the current folder may have changed meanwhile
-            cleanup.close()
