@@ -15,6 +15,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -65,15 +66,19 @@ def run_load(spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0) -> L
 
     `wait_for_start` is called once all connections are open, and returns the earliest start time in monotonic ns.
     """
-    parent = os.getppid()
+    should_stop = make_stop_check(spec.stop_file)
     with (
         open_recorder(spec) as recorder,
         contextlib.closing(LoadEngine(spec, recorder)) as engine,
         records.disable_garbage_collection(),
     ):
-        return engine.run(
-            wait_for_start, lambda: os.getppid() != parent or bool(spec.stop_file and spec.stop_file.exists())
-        )
+        return engine.run(wait_for_start, should_stop)
+
+
+def make_stop_check(stop_file: Path | None) -> Callable[[], bool]:
+    """Return a function that is true once the stop file exists or the parent process has died."""
+    parent = os.getppid()
+    return lambda: os.getppid() != parent or bool(stop_file and stop_file.exists())
 
 
 class LoadEngine:

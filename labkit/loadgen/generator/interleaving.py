@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import os
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -19,7 +18,7 @@ from pathlib import Path
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.connections import BUSY
-from labkit.loadgen.generator.engine import LoadEngine
+from labkit.loadgen.generator.engine import LoadEngine, make_stop_check
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import TURN_LEAD_OUT_NS, LoadStats
 
@@ -170,13 +169,13 @@ def connect_arms(arms: ArmLoads) -> dict[str, float]:
         _engines[arm] = _ResumableEngine(load)
         _engines[arm].connect()
     with records.disable_garbage_collection():
-        return {arm: _engines[arm].warm_up(_make_stop_check(arms.stop_file)) for arm in arms.loads}
+        return {arm: _engines[arm].warm_up(make_stop_check(arms.stop_file)) for arm in arms.loads}
 
 
 def run_turn(turn: Turn) -> LoadStats:
     """Run and record one turn of an arm that `connect_arms` has connected."""
     with records.open_recorder(turn.load) as recorder, records.disable_garbage_collection():
-        return _engines[turn.arm].run_turn(turn.load, recorder, _make_stop_check(turn.stop_file))
+        return _engines[turn.arm].run_turn(turn.load, recorder, make_stop_check(turn.stop_file))
 
 
 def disconnect_arms(arms: ArmLoads) -> None:
@@ -195,8 +194,3 @@ def _find_slow_service_time_s(recorder: records.RequestRecorder) -> float:
     service_ns = recorded["latency_ns"] - recorded["wait_ns"]
     slow_ns = service_ns[service_ns > _SLOW_REQUEST_NS]
     return float(slow_ns.mean()) / 1e9 if slow_ns.sum() > _MAX_SLOW_TIME_SHARE * service_ns.sum() else 0.0
-
-
-def _make_stop_check(stop_file: Path | None) -> Callable[[], bool]:
-    parent = os.getppid()
-    return lambda: os.getppid() != parent or bool(stop_file and stop_file.exists())
