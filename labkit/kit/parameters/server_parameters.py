@@ -6,20 +6,21 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
+from labkit._internal.faults import PRIMARY_FAULTS, PrimaryFault
 from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import (
     ATTACH,
+    REQUIRED_CAPABILITY,
     ProviderName,
     SupportsServerControl,
     describe_missing_capabilities,
 )
 from labkit.errors import BadInput
-from labkit.ha.failover.fault_spec import FAULTS, REQUIRED_CAPABILITY, PrimaryFault
 from labkit.kit.parameters.base import Parameters, param
 from labkit.kit.parameters.parameter_types import build_choice_conversion
 
-AnyFault = Annotated[PrimaryFault, build_choice_conversion(*FAULTS)]
+AnyFault = Annotated[PrimaryFault, build_choice_conversion(*PRIMARY_FAULTS)]
 SyncMode = Annotated[
     SyncReplicationSetting,
     build_choice_conversion(*map(SyncReplicationSetting.parse, (ASYNC, "FIRST 1", "ANY 1", "ANY 2"))),
