@@ -41,7 +41,9 @@ def look(name: str) -> str | None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # deprecated names still count
         with contextlib.suppress(ImportError, AttributeError):
-            return arguments.written(found(name))
+            thing = found(name)
+            if type(thing).__name__ != "OldMember":  # only an instance has its value
+                return arguments.written(thing)
         with contextlib.suppress(ImportError, AttributeError):
             owner, _, attribute = name.rpartition(".")
             kind = found(owner)
