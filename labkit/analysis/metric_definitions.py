@@ -189,9 +189,9 @@ def _add_up(name: str, label: str, first_key: str, second_key: str) -> MetricDef
     return replace(first, name=name, title=label.capitalize(), label=label, columns=columns, wide="")
 
 
-_SHORT_LOAD = replace(METRICS_BY_KEY["load_average"], columns=("load1", "runnable"), lines=("1 min", "runnable now"))
+_LOAD_LINES = ("1 min average", "runnable now")
 PLOT_METRICS = {metric.key: metric for metric in METRICS if metric.frame != "ecdf"} | {
-    "load_average": _SHORT_LOAD,
+    "load_average": replace(METRICS_BY_KEY["load_average"], columns=("load1", "runnable"), lines=_LOAD_LINES),
     "disk": _add_up("disk", "disk read + write", "data_read", "data_written"),
     "network": _add_up("network", "network in + out", "received", "sent"),
 }

@@ -22,7 +22,8 @@ def read_series(run: Run, metric: MetricDefinition, *, binned: bool = False) -> 
     A resource metric has a point per sample. With `binned`, it has one per row of `run.resources()` instead.
     """
     if metric.frame == "per_second":
-        return select_series(node_time_series.per_second(run), metric)
+        seconds = node_time_series.per_second(run)  # A failover trial has no columns for the wait and service times.
+        return select_series(seconds.reindex(columns=seconds.columns.union(list(metric.columns))), metric)
     if not binned:
         return select_series(node_time_series.read_samples(run), metric)
     keys = ["workload", "arm", "round", "second", "node"]
@@ -42,7 +43,7 @@ def select_series(frame: pd.DataFrame, metric: MetricDefinition) -> pd.DataFrame
             rows = rows.groupby([*keys, "line"], sort=False, as_index=False)[["value"]].sum(min_count=1)
     else:
         rows = frame[frame["share"] >= MIN_ECDF_SHARE] if metric.frame == "ecdf" else frame
-        rows = rows.reindex(columns=[*keys, *metric.columns]).melt(keys, var_name="line")
+        rows = rows.melt(keys, list(metric.columns), var_name="line")
         rows["line"] = rows["line"].map(line_by_column)
     return rows[[*keys, "line"]].assign(value=rows["value"].astype(float) / metric.divisor)
 

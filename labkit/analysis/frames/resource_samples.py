@@ -154,7 +154,7 @@ def _empty_frame() -> pd.DataFrame:
 
 
 def disk_space(run: Run) -> pd.DataFrame:
-    """Return each server's disk usage at the run's first and last sample; disk usage is sampled only rarely.
+    """Return each server's disk usage at the run's first and last sample.
 
     The frame is empty if nothing was sampled.
 

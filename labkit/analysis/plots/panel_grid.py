@@ -164,5 +164,5 @@ def _add_legend(sheet: FigureWithAltText, node_labels: Mapping[str, str]) -> Non
                 handles[label] = Line2D([], [], color="black", linestyle=handle.get_linestyle())
     if len(handles) > 1:
         labels = [node_labels.get(name, name) for name in handles]
-        max_columns = 2 if node_labels else 6
+        max_columns = 3 if node_labels else 6
         sheet.legend(list(handles.values()), labels, loc="outside upper right", ncols=min(len(handles), max_columns))

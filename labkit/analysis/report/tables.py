@@ -319,7 +319,7 @@ def errors(run: Run) -> pd.DataFrame:
 def disk_space(run: Run) -> pd.DataFrame:
     """Tabulate each server's disk usage in MiB at the first and the last sample."""
     sizes = frames.disk_space(run)
-    labels = {"data_directory_bytes": "data directory", "pg_wal_bytes": "of it pg_wal"}
+    labels = {"data_directory_bytes": "data directory with pg_wal", "pg_wal_bytes": "pg_wal"}
     columns = {
         f"{labels[str(metric)]}, {moment}, MiB": rows.set_index("node")[moment].map(
             lambda size: format_measurement(size / MIB)
