@@ -179,6 +179,14 @@ METRICS = (
     _host("host sent", "Network sent by the host", "MiB/s", "sent_bytes_per_s", _LOOPBACK_HINT),
     _server("lag", "Replication lag", "KiB of WAL", "lag_bytes", _LAG_HINT, **_LAG),
     _server("lag in time", "Replication lag in time", "s", "lag_s", _LAG_HINT, **_LAG),
+    _server(
+        "WAL size",
+        "Size of pg_wal",
+        "MiB",
+        "pg_wal_bytes",
+        "pg_wal grows to about max_wal_size, and further while a replication slot or the archiver retains WAL.",
+        why_absent="no sample fell within the load; earlier releases sampled pg_wal only every 10 s",
+    ),
 )
 METRICS_BY_KEY = {metric.key: metric for metric in METRICS}
 

@@ -1,12 +1,13 @@
 """The probes of one server: its SQL statistics and its resource usage.
 
-Connections come from pg_stat_activity, and replica lag from pg_stat_replication. The server's provider measures CPU,
-memory, I/O and disk usage.
+Connections come from pg_stat_activity, replica lag from pg_stat_replication, and the size of pg_wal from
+pg_ls_waldir(). The server's provider measures CPU, memory, I/O and the size of the data directory.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
@@ -48,6 +49,10 @@ FROM clients"""
 _SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
 WHERE name = 'statement_timeout'"""
+_WAL_SIZE_QUERY = "SELECT count(*), coalesce(sum(size), 0)::float8 FROM pg_ls_waldir()"
+# pg_ls_waldir() calls stat() on every file, a few µs each. List a pg_wal of thousands of files less often.
+_WAL_SIZE_PAUSE_PER_FILE_S = 0.001
+_WAL_SIZE_RETRY_S = 10.0
 _STATES = ("active", "idle", "idle_in_transaction")
 
 USAGE_METRICS = {
@@ -61,7 +66,7 @@ USAGE_METRICS = {
     "throttled_s": "throttled_seconds_total",
     "cpu_limit": "cpu_limit_cores",
 }
-DISK_METRICS = ("data_directory_bytes", "pg_wal_bytes")
+DISK_METRICS = ("data_directory_bytes",)
 LAG_METRICS = ("lag_bytes", "lag_s")
 
 
@@ -89,7 +94,7 @@ class ResourceUsageProbe(Probe):
 
 
 class DiskUsageProbe(Probe):
-    """A probe of the size of a node's data directory and of its pg_wal."""
+    """A probe of the size of a node's data directory, including pg_wal."""
 
     name = "disk"
 
@@ -99,7 +104,7 @@ class DiskUsageProbe(Probe):
     async def read(self) -> list[Reading]:
         # For a container this starts a process inside it, which must not block the other probes.
         sizes = await asyncio.to_thread(self._control.disk_usage)
-        return [(self.node, metric, float(value)) for metric, value in sizes.items()]
+        return [(self.node, metric, float(value)) for metric, value in sizes.items() if metric in DISK_METRICS]
 
 
 def explain_unmeasurable_metrics(node: Node) -> dict[str, str]:
@@ -113,7 +118,7 @@ def explain_unmeasurable_metrics(node: Node) -> dict[str, str]:
 
 
 class ServerStatisticsProbe(Probe):
-    """A probe of a server's role, its client connections by state (excluding the sampler's), and its replicas' lag.
+    """A probe of a server's role, client connections by state (without the sampler's), pg_wal and replicas' lag.
 
     lag_bytes is the WAL that the primary has written and the replica has not replayed.
 
@@ -141,6 +146,8 @@ class ServerStatisticsProbe(Probe):
             application_name=APPLICATION_NAME, connect_timeout=2, tcp_user_timeout=5000, target_session_attrs="any"
         )
         self._connection: psycopg.AsyncConnection[Any] | None = None
+        self._wal_bytes: float | None = None
+        self._wal_size_due_s = 0.0
 
     async def read(self) -> list[Reading]:
         try:
@@ -157,6 +164,8 @@ class ServerStatisticsProbe(Probe):
         # `connections_other` counts backends that are starting, in a fast-path call, or have track_activities off.
         readings.append((self.node, "connections_other", float(clients - sum(counts))))
         readings.append((self.node, "in_recovery", float(primary_state is None)))
+        if self._wal_bytes is not None:
+            readings.append((self.node, "pg_wal_bytes", self._wal_bytes))
         if primary_state is not None:
             return readings + self._read_lags(primary_state)
         self._lags.record_replica(self.node, replay_lsn)
@@ -180,11 +189,29 @@ class ServerStatisticsProbe(Probe):
                 connection = await psycopg.AsyncConnection.connect(self._conninfo, autocommit=True, prepare_threshold=0)
                 self._connection = connection
                 await connection.execute(_SET_TIMEOUT)
+            await self._refresh_wal_size(connection)
             return await (await connection.execute(_QUERY)).fetchone()
         except psycopg.Error:
             self._lags.record_failure(self.node)
             self.close()
             raise
+
+    async def _refresh_wal_size(self, connection: psycopg.AsyncConnection[Any]) -> None:
+        """Read the size of pg_wal if that is due. If the server refuses, record the reason and keep the connection."""
+        if time.monotonic() < self._wal_size_due_s:
+            return
+        try:
+            ((files, self._wal_bytes),) = await (await connection.execute(_WAL_SIZE_QUERY)).fetchall()
+            self._wal_size_due_s = time.monotonic() + files * _WAL_SIZE_PAUSE_PER_FILE_S
+        except psycopg.Error as error:
+            if error.diag.severity_nonlocalized != "ERROR":  # The connection is lost.
+                raise
+            self._wal_bytes, self._wal_size_due_s = None, time.monotonic() + _WAL_SIZE_RETRY_S
+            reason = f"pg_ls_waldir() failed with SQLSTATE {error.sqlstate}"
+            if isinstance(error, psycopg.errors.InsufficientPrivilege):
+                # Do not try again: every attempt would add an error to the server's log.
+                reason, self._wal_size_due_s = "pg_ls_waldir() needs the role pg_monitor", math.inf
+            self.not_measured = {"pg_wal_bytes": reason}
 
     def close(self) -> None:
         if self._connection is not None:
