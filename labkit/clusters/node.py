@@ -145,6 +145,7 @@ class Node(UserFacing):
     def inject(self, fault: str) -> None:
         """Inject a fault by name, until `heal(fault)`: `node.inject("postmaster")`.
 
+        Only this node is affected: "switchover" stops it cleanly, and promotes no replica.
         Raises BadInput, which lists the names, if the fault is unknown or the provider lacks it, and ClusterError.
         """
         fault_injection.check_fault_supported(self, fault)

@@ -1,7 +1,8 @@
 """The table of the steps of a failover and of a failover trial: their names, prerequisites and events.
 
 The code that executes the steps and the code that analyses their events do not import each other, so both use this
-table. To add a step, add an entry to FAILOVER or TRIAL, and a method of the same name to FailoverSteps or TrialSteps.
+table. To add a step, add an entry to FAILOVER or TRIAL, and a method of the same name to FailoverSteps or
+FailoverTrialSteps.
 """
 
 from __future__ import annotations
