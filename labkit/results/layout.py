@@ -20,7 +20,7 @@ View = Literal["promoted", "other", "old"]
 """The node that rows were read back from: the new primary, the other replica, or the failed primary."""
 
 RECORD, EVENTS = "run.json", "events.jsonl"
-LOGS, WRITE_LOGS, DERIVED = "logs", "ledger", "derived"
+LOGS, WRITE_LOGS, KEY_LOGS, DERIVED = "logs", "ledger", "keys", "derived"
 NOTEBOOK, PAGE, SUMMARY = "notebook.ipynb", "report.html", "summary.json"
 DISK_RESERVE_FILE = ".reserve"  # reserves space for run.json, so that a run that filled the disk can be marked failed
 LOCK_FILE = ".driven"  # locked by the process that executes the run
@@ -91,6 +91,16 @@ def write_log_path(folder: Path, block: int) -> Path:
 def list_write_logs(folder: Path, prefix: str = "") -> list[Path]:
     """Return the client-side transaction logs still on disk whose names start with `prefix`, sorted."""
     return sorted((folder / WRITE_LOGS).glob(f"{prefix}*{_WRITE_LOG}"))
+
+
+def make_key_log_path(folder: Path) -> Path:
+    """Return an unused path for one load generator's log of the keys that it wrote over HTTP."""
+    return folder / KEY_LOGS / f"{os.urandom(8).hex()}.jsonl"
+
+
+def list_key_logs(folder: Path) -> list[Path]:
+    """Return the logs of the keys that were written over HTTP, sorted."""
+    return sorted((folder / KEY_LOGS).glob("*.jsonl"))
 
 
 def writer_target_file_path(folder: Path, block: int) -> Path:
