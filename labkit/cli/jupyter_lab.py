@@ -13,6 +13,7 @@ import click
 from labkit._internal import files, paths
 from labkit._internal.missing_packages import NEEDS_POSIX
 from labkit.course import outline
+from labkit.course.example_stack import copy_example_stack
 from labkit.errors import BadInput, LabkitError
 
 _FIRST_LAB = f"{paths.LABS}/{outline.LABS[0]}"
@@ -25,9 +26,10 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     """Start JupyterLab on lab 1, and print its address. It listens on this machine only.
 
     DIR is the folder to work in: by default the checkout, or else the current folder. It is created if needed. In it,
-    my_notebooks/ holds your copies of the notebooks, docs/ the manual, and data/ your runs and the results that the
-    manual quotes. Missing files are copied; existing files are never overwritten. To start over with a notebook, delete
-    or rename your copy and run this again. Other users of the machine can read neither the copies nor the kernels.
+    my_notebooks/ holds your copies of the notebooks, docs/ the manual, examples/ the Compose project of lab 4, and
+    data/ your runs and the results that the manual quotes. Missing files are copied; existing files are never
+    overwritten. To start over with a notebook, delete or rename your copy and run this again. Other users of the
+    machine can read neither your notebooks nor the kernels.
 
     `labkit run` and `labkit report` always use the original notebooks, which are read-only in JupyterLab.
 
@@ -77,7 +79,7 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
 
 
 def populate_work_folder(work_folder: Path) -> int:
-    """Copy the missing notebooks, and the docs and reference results that they use, into a working folder.
+    """Copy the missing notebooks, and the docs, reference results and example that they use, into a working folder.
 
     Return the number of notebooks copied.
     """
@@ -85,6 +87,7 @@ def populate_work_folder(work_folder: Path) -> int:
     (work_folder / "data").mkdir(mode=0o711 if _is_root() else 0o700, parents=True, exist_ok=True)
     _copy_missing_files(paths.docs_folder().iterdir(), work_folder / "docs")
     _copy_missing_files(paths.reference_data_folder().iterdir(), work_folder / "data" / "reference")
+    copy_example_stack(work_folder)
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
     lesson_count = _copy_missing_files(outline.list_lesson_notebooks(), notebooks_folder)
     return lesson_count + _copy_missing_files(outline.list_lab_notebooks(), notebooks_folder / paths.LABS)

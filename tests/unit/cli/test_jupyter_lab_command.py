@@ -59,6 +59,20 @@ def test_notebooks_are_copied_once_and_never_overwritten(work_folder: Path) -> N
     ).read_bytes()
 
 
+def test_example_stack_is_copied_readable_by_containers_and_never_overwritten(work_folder: Path) -> None:
+    umask = os.umask(0o077)
+    try:
+        jupyter_lab.populate_work_folder(work_folder)
+    finally:
+        os.umask(umask)
+    copy = work_folder / "examples" / "own_stack"
+    assert (copy / "backend" / "app.py").is_file()
+    assert [(copy / name).stat().st_mode & 0o777 for name in ("db", "db/start.sh")] == [0o755, 0o644]
+    (copy / "compose.yaml").write_text("edited")
+    jupyter_lab.populate_work_folder(work_folder)
+    assert (copy / "compose.yaml").read_text() == "edited"
+
+
 @pytest.mark.parametrize("user", [0, 1000])
 def test_jupyter_gets_allow_root_only_when_run_as_root(
     user: int, started: list[str], work_folder: Path, monkeypatch: pytest.MonkeyPatch
