@@ -22,9 +22,8 @@ def copy_example_stack(work_folder: Path) -> None:
         target = work_folder / _FOLDER / source.relative_to(original)
         if target.exists() or "__pycache__" in source.parts:
             continue
-        # The containers read these files as the user postgres, whatever the umask is.
         if source.is_dir():
             target.mkdir(parents=True)
-            target.chmod(0o755)
         else:
-            files.write_atomically(target, source.read_bytes(), mode=0o644, durable=False)
+            files.write_atomically(target, source.read_bytes(), durable=False)
+        target.chmod(0o755 if source.is_dir() else 0o644)  # the containers read these files as the user postgres

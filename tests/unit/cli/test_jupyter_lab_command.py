@@ -95,7 +95,7 @@ def test_named_work_folder_gets_notebooks_docs_and_data(
     done = invoke("lab", str(mine), "--port=8890")
     assert done.exit_code == 0, done.output
     assert "00_start_here.ipynb" in done.output
-    assert {path.name for path in mine.iterdir()} == {"my_notebooks", "docs", "data"}
+    assert {path.name for path in mine.iterdir()} == {"my_notebooks", "docs", "data", "examples"}
     assert (mine / "docs" / "glossary.md").exists()
     assert (mine / "data").stat().st_mode & 0o777 == (0o700 if os.geteuid() else 0o711), "servers need to traverse it"
     assert f"--ServerApp.root_dir={mine}" in started
