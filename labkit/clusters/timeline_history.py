@@ -7,6 +7,7 @@ pg_rewind detects this. labkit does, because the first record of a timeline cont
 
 from __future__ import annotations
 
+import functools
 import itertools
 import struct
 from collections.abc import Callable, Iterable
@@ -21,7 +22,9 @@ FileReader = Callable[[str, int, int], bytes]
 _MAX_HISTORY_BYTES = 1_000_000
 _SEGMENT_HEADER = struct.Struct("=8xQ16xI4x")  # XLogLongPageHeaderData: start LSN and segment size
 _RECORD_HEADER = struct.Struct("=16xBB2xI")  # the fields xl_info, xl_rmid and xl_crc of struct XLogRecord
+_RECORD_LINK = struct.Struct("=4xIQ")  # its fields xl_xid and xl_prev
 _END_OF_RECOVERY = (0x90, 0)
+_MAX_RECORDS_BEFORE_FORK = 5000
 
 
 @dataclass(frozen=True)
@@ -95,15 +98,49 @@ def find_common_wal_end(source: sql.Connection, replica: sql.Connection) -> int 
 
 def read_server_history(connection: sql.Connection) -> TimelineHistory:
     """Read a running server's timeline history over a superuser connection."""
-
-    def read_server_file(name: str, offset: int, length: int) -> bytes:
-        row = connection.execute("SELECT pg_read_binary_file(%s, %s, %s, true)", (name, offset, length)).fetchone()
-        return bytes(row[0] or b"") if row else b""
-
     names = [name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()]
-    history = read_history_from_files(names, read_server_file)
+    history = read_history_from_files(names, functools.partial(_read_server_file, connection))
     assert history is not None
     return history
+
+
+def _read_server_file(connection: sql.Connection, name: str, offset: int, length: int) -> bytes:
+    row = connection.execute("SELECT pg_read_binary_file(%s, %s, %s, true)", (name, offset, length)).fetchone()
+    return bytes(row[0] or b"") if row else b""
+
+
+def read_xids_before_fork(connection: sql.Connection, timeline: int, fork: TimelineFork) -> set[int]:
+    """Return the transaction IDs in the last WAL records before `timeline` forked; none if that WAL is gone.
+
+    Every transaction after the promotion has a later ID than all of these.
+    """
+    (segment_bytes,) = sql.fetch_row(connection, "SELECT bytes_per_wal_segment FROM pg_control_init()")
+
+    @functools.cache
+    def read_page(page: int) -> bytes:
+        segment, offset = divmod(page, segment_bytes)
+        high, low = divmod(segment, 2**32 // segment_bytes)
+        owner = timeline if segment >= fork.lsn // segment_bytes else fork.parent
+        content = _read_server_file(connection, f"pg_wal/{owner:08X}{high:08X}{low:08X}", offset, wal.PAGE_BYTES)
+        is_valid = len(content) == wal.PAGE_BYTES and _SEGMENT_HEADER.unpack_from(content)[0] == page
+        return content[wal.page_header_size(page, segment_bytes) :] if is_valid else b""
+
+    xids, lsn = set[int](), fork.lsn
+    for _ in range(_MAX_RECORDS_BEFORE_FORK):
+        page = lsn - lsn % wal.PAGE_BYTES
+        start = max(0, lsn - page - wal.page_header_size(page, segment_bytes))
+        header = read_page(page)[start : start + _RECORD_LINK.size]
+        if 0 < len(header) < _RECORD_LINK.size:
+            header += read_page(page + wal.PAGE_BYTES)
+        if len(header) < _RECORD_LINK.size:
+            break
+        xid, previous = _RECORD_LINK.unpack_from(header)
+        if xid and lsn < fork.lsn:
+            xids.add(xid)
+        if not 0 < previous < lsn:
+            break
+        lsn = previous
+    return xids
 
 
 def read_history_from_files(names: Iterable[str], read: FileReader) -> TimelineHistory | None:

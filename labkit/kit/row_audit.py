@@ -1,9 +1,12 @@
-"""`labkit.audit`: check that a node has every row that a load test with the workload "insert" wrote."""
+"""`labkit.audit`: check that a node has every row that a load test wrote, with "insert" or through an HTTP API."""
 
 from __future__ import annotations
 
 import time
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 
@@ -15,10 +18,12 @@ from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover import readback
-from labkit.results import client_write_log
+from labkit.kit import key_lookup, reissued_keys
+from labkit.results import client_write_log, key_log
 from labkit.results.checkers.audit import Keys, audit_writes
 from labkit.results.run_selection import RunReference, open_run
-from labkit.results.schema.events import InsertWorkloadTarget
+from labkit.results.schema.events import InsertWorkloadTarget, KeyedWritesTarget
+from labkit.results.store import Run
 
 _REPLAY_TIMEOUT_S, _TORN_RECORD_WAIT_S = 10.0, 1.0
 _REPLAY_WAITS_FOR_WAL_SQL = """
@@ -28,16 +33,18 @@ WHERE backend_type = 'startup' AND wait_event IN ('RecoveryWalStream', 'Recovery
 
 @dataclass(frozen=True, eq=False)
 class RowAudit:
-    """The result of looking up an insert load's rows on one node. Counts are in rows; `…_keys` are sorted arrays.
+    """The result of looking up a load's rows on one node. Counts are in rows; `…_keys` are sorted arrays.
 
     Attributes:
         node: the node's name.
-        acknowledged: rows whose commit the server reported.
+        acknowledged: rows whose commit the server, or the HTTP API, reported.
         lost: acknowledged rows that are not on the node.
-        unknown: rows whose outcome the writer never learned, usually because the connection broke.
+        unknown: rows whose outcome the writer never learned, usually because the connection broke. With a request's
+            `key` these rows have no known key, so they are in neither `unknown_keys` nor `recovered`.
         recovered: rows with an unknown outcome that are on the node.
-        passed: whether some rows were acknowledged, and no row is lost, duplicated or unexpected.
+        passed: whether some rows were acknowledged, no row is lost, duplicated or unexpected, and there is no warning.
         reason: why the audit passed or failed.
+        warnings: why `lost` cannot be trusted, for example because a new primary may have issued a lost id again.
     """
 
     node: str
@@ -51,52 +58,141 @@ class RowAudit:
     lost_keys: Keys = field(repr=False)
     unknown_keys: Keys = field(repr=False)
     recovered_keys: Keys = field(repr=False)
+    warnings: tuple[str, ...] = field(default=(), repr=False)
 
     def __bool__(self) -> bool:
         return self.passed
 
     def __str__(self) -> str:
-        unknown = f"; the outcome of {self.unknown:,} was unknown, and {self.recovered:,} of these are present"
+        unknown = f"; the outcome of {self.unknown:,} was unknown" if self.unknown else ""
+        if len(self.unknown_keys):
+            unknown += f", and {self.recovered:,} of these are present"
         rows = format_quantity(self.acknowledged, "acknowledged row")
-        return f"{self.node} lacks {self.lost:,} of {rows}{unknown if self.unknown else ''}."
+        warnings = "".join(f" Warning: {warning}." for warning in self.warnings)
+        return f"{self.node} lacks {self.lost:,} of {rows}{unknown}.{warnings}"
 
 
-def audit(run: RunReference, on: Node | Cluster) -> RowAudit:
-    """Look up every acknowledged row of an insert load on a node, and return the counts and the keys.
+def audit(
+    run: RunReference,
+    on: Node | Cluster,
+    *,
+    table: str | None = None,
+    column: str | None = None,
+    request: str | None = None,
+) -> RowAudit:
+    """Look up every acknowledged row of a write load on a node, and return the counts and the keys.
 
         audit = labkit.audit(writes.run, on=cluster.primary())
         assert audit.lost == 0, audit.lost_keys
 
     Args:
-        run: a finished run of `load_test` or `background_load` with the workload "insert", or its name.
+        run: a finished run of `load_test` or `background_load`, or its name. Its workload is "insert", or HTTP requests
+            with a `key` or a `sent_key`.
         on: the node to query, or a cluster for its primary. A replica first replays the WAL that it has received.
+        table: for HTTP requests, the name of the table that the API writes to, such as "users" or "app.Users".
+        column: for HTTP requests, the column that holds the key.
+        request: the name of the HTTP request to audit, if several have a key.
 
     Raises BadInput for a run of another workload or cluster, and ClusterError if the node does not respond.
     """
     run = open_run(run)
     node = on.primary() if isinstance(on, Cluster) else on
-    insert_target = next(iter(run.events_of(InsertWorkloadTarget)), None)
+    target = next(iter(run.events_of(InsertWorkloadTarget)), None) or next(iter(run.events_of(KeyedWritesTarget)), None)
     problems = (
         [] if isinstance(node, Node) else [f"on: {on!r:.60} is not a node; use one such as `cluster.node('pg2')`"]
     )
-    if insert_target is None:
-        problems.append(f"run: {run.id} is not a load test with the workload 'insert', which records its keys")
+    if target is None:
+        problems.append(
+            f"run: {run.id} is not a load test with the workload 'insert', or with an HTTP request that has a `key` or "
+            "a `sent_key`, so it has recorded no keys"
+        )
     elif run.state == "running":
         problems.append("run: the load is still running; audit it after its with-block")
-    if problems or insert_target is None:
+    if isinstance(target, KeyedWritesTarget):
+        problems += _check_http_arguments(target, table, column, request)
+    elif target is not None and (table, column, request) != (None, None, None):
+        problems.append("table, column and request are for HTTP requests; the workload 'insert' has a table of its own")
+    if problems or target is None:
         raise BadInput(problems, subject="arguments")
     with node.session() as connection:
-        if sql.read_system_identifier(connection) != insert_target.system_identifier:
+        if sql.read_system_identifier(connection) != target.system_identifier:
             raise BadInput(f"on: {node.name} does not belong to the cluster that {run.id} has written to")
         _wait_for_replay(node, connection)
+        if isinstance(target, KeyedWritesTarget):
+            key_column = key_lookup.find_key_column(connection, str(table), str(column))
+            request = request or next(iter(target.response_keys | target.sent_keys))
+            return _audit_http_writes(run, target, request, node, connection, key_column)
         present: Keys = np.empty(0, np.int64)
-        if connection.execute("SELECT to_regclass(%s)", [insert_target.table]).fetchone() != (None,):
-            present, _ = readback.read_rows(connection, insert_target.table, insert_target.load)
+        if connection.execute("SELECT to_regclass(%s)", [target.table]).fetchone() != (None,):
+            present, _ = readback.read_rows(connection, target.table, target.load)
     result = audit_writes(client_write_log.read_writes(run), present)
     acknowledged, unknown = np.union1d(result.kept, result.lost), np.union1d(result.recovered, result.gone)
     keys = (acknowledged, result.lost, unknown, result.recovered)
     counts = (len(acknowledged), len(result.lost), len(unknown), len(result.recovered))
     return RowAudit(node.name, *counts, bool(result.verdict), result.reason, *keys)
+
+
+def _check_http_arguments(target: KeyedWritesTarget, table: object, column: object, request: object) -> list[str]:
+    problems = [
+        f"{argument}: name the {argument} in which the API stores its keys, such as {argument}={example!r}"
+        for argument, value, example in (("table", table, "users"), ("column", column, "id"))
+        if not isinstance(value, str) or not value
+    ]
+    requests = list(target.response_keys | target.sent_keys)
+    if request not in requests and (request is not None or len(requests) > 1):
+        problems.append(f"request: name the request to audit, one of {', '.join(map(repr, requests))}")
+    return problems
+
+
+def _audit_http_writes(
+    run: Run,
+    target: KeyedWritesTarget,
+    request: str,
+    node: Node,
+    connection: sql.Connection,
+    column: key_lookup.KeyColumn,
+) -> RowAudit:
+    """Look up the keys in the run's key log, and check that the rows with those keys are the acknowledged ones."""
+    writes = [write for write in key_log.read_logged_writes(run.path) if write.request == request]
+    successes = [write for write in writes if write.outcome == "ok"]
+    acknowledged = Counter(write.key for write in successes if write.key is not None)
+    unknown_keys = [write.key for write in writes if write.outcome == "unknown" and write.key is not None]
+    rows = key_lookup.look_up_keys(connection, column, [*acknowledged, *unknown_keys])
+    lost = [key for key in acknowledged if key not in rows]
+    warnings = []
+    if without_key := len(successes) - acknowledged.total():
+        responses = format_quantity(without_key, "successful response")
+        warnings.append(f"{responses} had no key, so those writes were not looked up and count as unknown")
+    if acknowledged and len(lost) == len(acknowledged):
+        warnings.append(f"{column.name} has none of the keys, such as {lost[0]!r}; check the table and the column")
+    if duplicated := [key for key, found in rows.items() if found.rows > max(1, acknowledged[key])]:
+        keys = format_quantity(len(duplicated), "key")
+        warnings.append(f"{column.name} has {keys} in several rows, such as {duplicated[0]!r}")
+    repeated = [key for key, count in acknowledged.items() if count > 1]
+    if request in target.response_keys and not reissued_keys.are_uuids(acknowledged):
+        may_be_reissued, problems = reissued_keys.check_rows(run, target, node, connection, successes, rows)
+        warnings += problems
+        if may_be_reissued:  # If two writes were given one id, only one of them can have the row.
+            for key in repeated:
+                lost += [key] * (acknowledged[key] - (rows[key].rows if key in rows else 1))
+    if repeated:
+        keys = format_quantity(len(repeated), "key was", "keys were")
+        warnings.append(f"{keys} acknowledged more than once, such as {repeated[0]!r}")
+
+    def sort_keys(keys: Iterable[str]) -> Any:
+        return np.sort(
+            np.array([int(key) for key in keys], np.int64) if column.is_integer else np.array([*keys], object)
+        )
+
+    recovered = [key for key in unknown_keys if key in rows]
+    findings = [f"{len(lost):,} lost", *warnings] if lost else warnings
+    if not acknowledged:
+        findings = [*findings, "no row was acknowledged, so none could be lost"]
+    reason = "; ".join(findings) or f"{column.name} has every acknowledged row"
+    unknown = without_key + sum(write.outcome == "unknown" for write in writes)
+    counts = (acknowledged.total(), len(lost), unknown, len(recovered))
+    key_arrays = (sort_keys(acknowledged.elements()), sort_keys(lost), sort_keys(unknown_keys), sort_keys(recovered))
+    return RowAudit(node.name, *counts, not findings, reason, *key_arrays, warnings=tuple(warnings))
 
 
 def _wait_for_replay(node: Node, connection: sql.Connection) -> None:

@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from labkit.results import layout
+from labkit.results import digests, layout
 
 Outcome = Literal["ok", "fail", "unknown"]
 _MAX_KEY_LENGTH = 1000
+_NOT_IN_POSTGRES_TEXT = re.compile("[\\x00\\ud800-\\udfff]")
 
 
 class KeyLogFile:
@@ -62,7 +64,7 @@ class KeyLogFile:
 
 
 def find_field(document: Any, field: str) -> Any:
-    """Return a field of a JSON document, or None. "data.id" is a nested field, and "0.id" one of a list's first item."""
+    """Return a field of a JSON document, or None. "data.id" is a nested field, and "0.id" is in a list's first item."""
     if isinstance(document, dict) and field in document:
         return document[field]
     for name in field.split("."):
@@ -80,7 +82,7 @@ def format_key(value: object) -> str | None:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         return None
     text = str(int(value) if isinstance(value, float) and value.is_integer() else value)
-    return text if 0 < len(text) <= _MAX_KEY_LENGTH else None
+    return text if 0 < len(text) <= _MAX_KEY_LENGTH and not _NOT_IN_POSTGRES_TEXT.search(text) else None
 
 
 def read_response_key(body: bytes, field: str) -> str | None:
@@ -92,28 +94,32 @@ def read_response_key(body: bytes, field: str) -> str | None:
 
 
 class LoggedWrite(NamedTuple):
-    """One write of a key log. `done_ns` is None without a response, and `key` is None if the response had none."""
+    """One write of a key log. `key` is None if it was to come from a response, and none had it."""
 
     request: str
     key: str | None
     outcome: Outcome
     sent_ns: int
-    done_ns: int | None
 
 
 def read_logged_writes(run_path: Path) -> Iterator[LoggedWrite]:
-    """Yield the writes in all key logs of a run."""
+    """Yield the writes in all key logs of a run. Raises RunDamaged."""
     for path in layout.list_key_logs(run_path):
-        in_flight: dict[int, LoggedWrite] = {}
-        with path.open("rb") as file:
-            for line in file:
-                record = json.loads(line)
-                if "request" in record:
-                    write = LoggedWrite(record["request"], record["key"], "unknown", record["t_ns"], None)
-                    in_flight[record["write"]] = write
-                else:
-                    write = in_flight.pop(record["write"])
-                    yield write._replace(
-                        key=write.key or record["key"], outcome=record["outcome"], done_ns=record["t_ns"]
-                    )
-        yield from in_flight.values()
+        try:
+            yield from _read_key_log(path)
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise digests.make_damage_error(path, "is not a valid key log") from error
+
+
+def _read_key_log(path: Path) -> Iterator[LoggedWrite]:
+    in_flight: dict[int, LoggedWrite] = {}
+    with path.open("rb") as file:
+        for line in file:
+            record = json.loads(line)
+            if "request" in record:
+                write = LoggedWrite(record["request"], record["key"], "unknown", record["t_ns"])
+                in_flight[record["write"]] = write
+            else:
+                write = in_flight.pop(record["write"])
+                yield write._replace(key=write.key or record["key"], outcome=record["outcome"])
+    yield from in_flight.values()

@@ -112,6 +112,20 @@ class InsertWorkloadTarget(Event):
     system_identifier: str  # the cluster's identifier, from pg_control_system()
 
 
+class KeyedWritesTarget(Event):
+    """The HTTP requests whose keys are logged, and the state of the primary before the first of them was sent."""
+
+    kind: str = "logging_keys"
+    response_keys: dict[str, str]  # the field of the response that has the key, by request name
+    sent_keys: dict[str, str]  # the field of the request that has the key, by request name
+    system_identifier: str
+    primary: str
+    timeline: int
+    oldest_xid: int  # no row that the load writes on this timeline has an older xmin
+    started: str  # when the primary last started or recovered from a crash
+    commits_asynchronously: bool  # synchronous_commit is off for the server, or for some role or database
+
+
 # --- a failover, and the trial around it --------------------------------------------------------------------------
 
 

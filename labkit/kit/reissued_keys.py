@@ -1,0 +1,105 @@
+"""Checks whether the row with an acknowledged id is the acknowledged row, or a later one that was given the same id.
+
+A sequence is replicated through the WAL, 32 values ahead. A promoted replica that lacks some commits may lack their
+sequence records too, and then issues their ids again: to a write of the load, to one whose response never arrived, or
+to another client. A gap in the ids often reveals the loss, but not always. So a row counts as the acknowledged one
+only if its xmin precedes the promotion, or if its request was sent after the old primary had gone.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Mapping, Sequence
+
+import psycopg
+
+from labkit._internal.number_formatting import format_quantity
+from labkit.clusters import sql, timeline_history
+from labkit.clusters.node import Node
+from labkit.kit.key_lookup import FoundRows
+from labkit.results.key_log import LoggedWrite
+from labkit.results.schema.events import KeyedWritesTarget, UserOperation
+from labkit.results.store import Run
+
+_UUID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
+_CONSEQUENCE = (
+    "so the audit cannot be trusted: the id of a lost row may have been issued again, which hides the loss; "
+    "give the request a `sent_key` in place of its `key`"
+)
+# Unlike pg_postmaster_start_time(), the start of the checkpointer also changes when a backend crashes.
+_STARTED_SQL = """
+SELECT coalesce(extract(epoch FROM max(backend_start))::text, '') FROM pg_stat_activity
+WHERE backend_type = 'checkpointer'"""
+
+
+def are_uuids(keys: Iterable[str]) -> bool:
+    """Return whether all keys are UUIDs, which no server issues twice. Other text may come from a sequence."""
+    return all(_UUID.fullmatch(key) for key in keys)
+
+
+def read_start_time(connection: sql.Connection) -> str:
+    """Return when the server last started or recovered from a crash; "" if the role may not see that."""
+    return str(sql.fetch_row(connection, _STARTED_SQL)[0])
+
+
+def check_rows(
+    run: Run,
+    target: KeyedWritesTarget,
+    node: Node,
+    connection: sql.Connection,
+    acknowledged: Sequence[LoggedWrite],
+    rows: Mapping[str, FoundRows],
+) -> tuple[bool, list[str]]:
+    """Return whether a failover or a crash may have reissued ids, and why `rows` may not be the acknowledged rows."""
+
+    def count_xids_since_start(xid: int) -> int:
+        return (xid - target.oldest_xid + 2**31) % 2**32 - 2**31  # transaction IDs wrap around
+
+    found = [(write, count_xids_since_start(rows[write.key].xmin)) for write in acknowledged if write.key in rows]
+    is_same_primary = node.name == target.primary and target.started == read_start_time(connection) != ""
+    try:
+        forks = {} if is_same_primary else timeline_history.read_server_history(connection).forks
+    except psycopg.errors.InsufficientPrivilege:
+        return True, [f"only a superuser can read the timeline history of {node.name}, {_CONSEQUENCE}"]
+    forks = {timeline: fork for timeline, fork in forks.items() if timeline > target.timeline}
+    other_primaries, old_primary_gone_ns = _read_primary_changes(run, target.primary)
+    promoted_after_load = bool(forks) and node.name not in other_primaries and sql.read_role(connection) == "primary"
+    if len(other_primaries) > len(forks) - promoted_after_load:
+        primaries = " and ".join(sorted(other_primaries - {node.name})) or node.name
+        return True, [f"{primaries} became a primary on a timeline that {node.name} does not follow, {_CONSEQUENCE}"]
+    if target.commits_asynchronously and not is_same_primary:
+        return True, [f"synchronous_commit was off, and {target.primary} may have crashed, {_CONSEQUENCE}"]
+
+    last_shared_xid = -math.inf if forks else math.inf
+    for timeline, fork in forks.items():
+        if fork.parent == target.timeline:
+            xids = timeline_history.read_xids_before_fork(connection, timeline, fork)
+            last_shared_xid = max(map(count_xids_since_start, xids), default=-math.inf)
+    trusted_from_ns = old_primary_gone_ns if len(forks) == 1 else math.inf
+    warnings = []
+    if unproven := [write.key for write, xid in found if xid > last_shared_xid and write.sent_ns < trusted_from_ns]:
+        count = format_quantity(len(set(unproven)), "row")
+        cause = f"{count} with an id from before the failover, such as {unproven[0]}, changed after the promotion"
+        if last_shared_xid == -math.inf:
+            cause = f"{node.name} no longer has the WAL that shows which rows are older than the promotion"
+        warnings.append(f"{cause}, {_CONSEQUENCE}")
+    if older := [write.key for write, xid in found if xid < 0 and xid <= last_shared_xid]:
+        count = format_quantity(len(set(older)), "row")
+        warnings.append(f"{count} existed before the load, such as {older[0]}; check the table and the column")
+    return bool(forks), warnings
+
+
+def _read_primary_changes(run: Run, first_primary: str) -> tuple[set[str], float]:
+    """Return the other nodes that the run sampled as primaries, and when `first_primary` was known to be gone."""
+    if not run.has_table("samples"):
+        return set(), math.inf
+    samples = run.table("samples")
+    primaries = samples[(samples["metric"] == "in_recovery") & (samples["value"] == 0)]
+    is_first = primaries["node"] == first_primary
+    last_seen_ns = max(primaries.loc[is_first, "t_ns"], default=0)
+    shutdowns = (f"kill {first_primary}", f"stop {first_primary}")
+    times_ns = [event.t_ns for event in run.events_of(UserOperation) if event.what in shutdowns][-1:]
+    times_ns += list(primaries.loc[~is_first, "t_ns"])
+    gone_ns = min((t_ns for t_ns in times_ns if t_ns > last_seen_ns), default=math.inf)
+    return set(primaries.loc[~is_first, "node"]), gone_ns
