@@ -21,6 +21,7 @@ from .analysis.statistics.bottleneck import interventions as interventions
 from .cli.python_api import command as command
 from .clusters.cluster import Cluster as Cluster
 from .clusters.node import Node as Node
+from .clusters.providers.compose.discovery import compose as compose
 from .course.example_stack import example_stack_folder as example_stack_folder
 from .course.exercises.ui.notebook_api import exercises as exercises
 from .course.playground.ui.entry_point import playground as playground

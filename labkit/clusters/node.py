@@ -7,7 +7,7 @@ import numbers
 import os
 import time
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -55,7 +55,7 @@ class Node(UserFacing):
     _UNLISTED = (
         *("addresses", "application_name", "build_replication_settings", "cluster_nodes", "own_conninfo", "passfile"),
         *("peer", "relay", "replication_address", "repoint_without_waiting", "session", "source", "wait_following"),
-        "wait_ready",
+        *("identity", "wait_ready"),
     )
     _honours_pgservice = False
 
@@ -87,6 +87,11 @@ class Node(UserFacing):
 
     def __repr__(self) -> str:
         return f"Node({self.name!r}, {self.host!r}, {self.port})"
+
+    @property
+    def identity(self) -> Hashable:
+        """A value that is equal for all Node objects of one server."""
+        return self.host, self.port
 
     @property
     def peer(self) -> tuple[str, int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 OperationListener = Callable[[str, int], None]
 """A callback that receives an operation's description, such as `kill pg1`, and when it took effect (monotonic)."""
 
-# Maps each listener to the (host, port) of the servers that it watches. Servers are matched by address, because every
-# `labkit.up()` returns new Node objects for the same servers.
-_listeners: dict[OperationListener, set[tuple[str, int]]] = {}
+# Maps each listener to the `identity` of the servers that it watches, because every `labkit.up()` returns new Node
+# objects for the same servers.
+_listeners: dict[OperationListener, set[Hashable]] = {}
 _is_nested = ContextVar("is_nested", default=False)
 
 
@@ -57,7 +57,7 @@ def mark_effect(at_ns: int | None = None) -> None:
 @contextlib.contextmanager
 def listen_for_operations(nodes: Iterable[Node], listener: OperationListener) -> Iterator[None]:
     """Call `listener` for each operation that this process performs on one of `nodes` during the with-block."""
-    _listeners[listener] = {(node.host, node.port) for node in nodes}
+    _listeners[listener] = {node.identity for node in nodes}
     try:
         yield
     finally:
@@ -76,6 +76,6 @@ def announce_operation(node: Node, operation: str) -> Iterator[None]:
             yield
     finally:
         _is_nested.reset(token)
-    for listener, addresses in [] if _is_nested.get() else list(_listeners.items()):
-        if (node.host, node.port) in addresses:
+    for listener, identities in [] if _is_nested.get() else list(_listeners.items()):
+        if node.identity in identities:
             listener(operation, effect.at_ns)

@@ -24,7 +24,9 @@ from labkit.clusters.capabilities import (
     SupportsUsageMetrics,
 )
 
-ProviderName = Literal["embedded", "docker", "attach"]
+OfferedProviderName = Literal["embedded", "docker", "attach"]
+"""The providers that `labkit.up` and the experiments accept."""
+ProviderName = Literal[OfferedProviderName, "compose"]
 REQUIRED_CAPABILITY: Mapping[str, type] = {
     name: getattr(capabilities, fault.capability) for name, fault in NODE_FAULTS.items() if fault.capability
 }
@@ -54,6 +56,7 @@ class ProviderMetadata:
 
     @property
     def owns_servers(self) -> bool:
+        """Whether labkit created the servers, and so may replace their tables and data. Killable does not imply it."""
         return SupportsServerControl in self.capabilities
 
 
@@ -82,7 +85,13 @@ ATTACH = ProviderMetadata(
     capabilities=frozenset(),
     limitation="labkit never kills or damages attached servers",
 )
-PROVIDER_DECLARATIONS = {declared.name: declared for declared in (EMBEDDED, DOCKER, ATTACH)}
+COMPOSE = ProviderMetadata(
+    "compose",
+    root=lambda: paths.data_folder() / "compose",
+    capabilities=frozenset({Killable, CpuLimitable, SupportsUsageMetrics}),
+    limitation="labkit never changes the data directories of your Compose project",
+)
+PROVIDER_DECLARATIONS = {declared.name: declared for declared in (EMBEDDED, DOCKER, ATTACH, COMPOSE)}
 assert tuple(PROVIDER_DECLARATIONS) == get_args(ProviderName)
 
 
@@ -101,9 +110,7 @@ def describe_missing_capabilities(provider: ProviderName, needs: Mapping[type, s
 
 
 def _list_providers(capability: type) -> list[str]:
-    return [
-        declaration.name for declaration in PROVIDER_DECLARATIONS.values() if capability in declaration.capabilities
-    ]
+    return [name for name in get_args(OfferedProviderName) if capability in PROVIDER_DECLARATIONS[name].capabilities]
 
 
 def find_cluster_name_problems(name: str) -> list[str]:

@@ -6,13 +6,18 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Self
 
+from pydantic import ValidatorFunctionWrapHandler, field_validator
+
 from labkit._internal.faults import PRIMARY_FAULTS, PrimaryFault
+from labkit._internal.names import LOAD_TEST
 from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import (
     ATTACH,
+    COMPOSE,
+    PROVIDER_DECLARATIONS,
     REQUIRED_CAPABILITY,
-    ProviderName,
+    OfferedProviderName,
     SupportsServerControl,
     describe_missing_capabilities,
 )
@@ -35,10 +40,16 @@ class ServerParameters(Parameters):
     """The name of the experiment that these parameters belong to."""
 
     run_id: str = param("", "id of a recorded run to read; leave empty to start a new run")
-    provider: ProviderName = param(
+    provider: OfferedProviderName = param(
         "embedded", "how the servers run: local processes (embedded), containers (docker) or your own (attach)"
     )
     cluster: str = param("lab", "name of the cluster; it is reused if it exists")
+
+    @field_validator("provider", mode="wrap")
+    @classmethod
+    def _accept_compose_in_load_tests(cls, value: object, validate: ValidatorFunctionWrapHandler) -> Any:
+        """Accept the provider of `labkit.compose` in a load test, which is given a running cluster."""
+        return value if value == COMPOSE.name and cls.experiment == LOAD_TEST else validate(value)
 
     def required_capabilities(self) -> Mapping[type, str]:
         """Return the capabilities that this run requires of its provider, each with the parameter that requires it.
@@ -48,6 +59,8 @@ class ServerParameters(Parameters):
         return {}
 
     def find_conflicts(self) -> list[str]:
+        if PROVIDER_DECLARATIONS[self.provider] is COMPOSE:  # Compose has its own rules for a project's name.
+            return []
         name_problems = [
             f"cluster: {problem}" for problem in provider_metadata.find_cluster_name_problems(self.cluster)
         ]

@@ -84,7 +84,7 @@ class AttachedNode(Node):
         """
         if isinstance(error.__cause__, psycopg.errors.ConnectionTimeout):
             return False
-        return bool(_TLS_FAILURE.search(str(error.__cause__))) or _ping(self._dsn) == psycopg.pq.Ping.OK
+        return bool(_TLS_FAILURE.search(str(error.__cause__))) or _ping(self.own_conninfo()) == psycopg.pq.Ping.OK
 
     def reload(self) -> None:
         """Raise ClusterError: labkit does not reload an attached server."""

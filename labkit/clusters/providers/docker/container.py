@@ -29,12 +29,10 @@ _POSTGRES_UID = 999  # user and group of the server in the official image
 _SIGKILLED = 137  # 128 + SIGKILL
 
 
-class ContainerServer:
-    """The controller of one PostgreSQL server that runs in a container of docker-compose.yaml.
+class ContainerControl:
+    """The operations that apply to any container: start, pause, limit and measure it, and read its log."""
 
-    Implements NodeControl, Killable, Isolatable, CpuLimitable, SupportsUsageMetrics, SupportsOfflineFileAccess and
-    SupportsFileDamage.
-    """
+    _out_of_memory_hint = "raise LABKIT_NODE_MEMORY and bring the cluster up again"
 
     def __init__(self, source: Engine, cluster: str, name: str) -> None:
         self._engine, self.cluster, self.name = source, cluster, name
@@ -44,7 +42,6 @@ class ContainerServer:
         )
         self._cpu_limit: float | None = None
         self._cpu_limit_container_id = ""
-        self._file_cache: dict[tuple[str, tuple[int, ...]], tuple[str, bytes]] = {}
 
     def container(self) -> Container:
         """Return the node's container in its current state. Raises ClusterError if it has been removed."""
@@ -53,10 +50,6 @@ class ContainerServer:
     def read_exit_time(self) -> float:
         """Return the Unix time at which the container last exited. Raises ClusterError."""
         return dt.datetime.fromisoformat(self.container().attrs["State"]["FinishedAt"]).timestamp()
-
-    @property
-    def network_name(self) -> str:
-        return f"labkit-{self.cluster}_cluster"
 
     # --- NodeControl ----------------------------------------------------------------------------------------------
 
@@ -75,22 +68,6 @@ class ContainerServer:
             elif container.status != "running":
                 container.start()
 
-    def stop(self, mode: StopMode = "fast") -> None:
-        """Stop the server and wait until its container has ended. Raises WaitTimeout, ClusterError."""
-        container = self.container()
-        if container.status not in ("running", "paused"):
-            return
-        try:
-            with engine.translate_errors(self.name):
-                if container.status == "paused":
-                    container.unpause()
-                mark_effect()
-                container.kill(signal=_SIGNALS[mode])
-        except ClusterError:
-            if self.running():  # ignore the error if the server has exited meanwhile
-                raise
-        self._wait_for_exit(STOP_DEADLINE_S, f"the server to stop ({mode})")
-
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the container's log, preceded by the cause of its exit if it was killed."""
         container = self._engine.find_container(self.cluster, self.name)
@@ -98,36 +75,9 @@ class ContainerServer:
             return ""
         with engine.translate_errors(self.name):
             text = container.logs(tail=lines).decode("utf-8", "replace")
-        return "\n".join([*_describe_kill(container), *text.splitlines()])
-
-    def describe_location(self) -> Mapping[str, str | int | None]:
-        container = self._engine.find_container(self.cluster, self.name)
-        return {
-            "container": container.name if container else None,
-            "pid": container.attrs["State"]["Pid"] or None if container else None,
-            "data_directory": f"volume labkit-{self.cluster}_{self.name}",
-            "log": f"docker logs {container.name}" if container else None,
-        }
+        return "\n".join([*_describe_kill(container, self._out_of_memory_hint), *text.splitlines()])
 
     # --- Killable -------------------------------------------------------------------------------------------------
-
-    def kill(self, scope: KillScope = "tree") -> SignalTiming:
-        """Send SIGKILL to the whole container, or only to the postmaster, and wait until the container has exited.
-
-        A container exits with its postmaster, and the kernel then kills the backends within milliseconds. Raises
-        ClusterError if the node is not running.
-        """
-        container = self._require_running_container()
-        requested_ns = time.monotonic_ns()
-        if scope == "postmaster":
-            engine.execute_in_container(
-                container, ["sh", "-c", f'kill -KILL "$(head -n 1 {DATA_DIRECTORY}/postmaster.pid)"']
-            )
-        else:
-            with engine.translate_errors(self.name):
-                container.kill(signal="SIGKILL")
-        self._wait_for_exit(10.0, "the container to exit")
-        return SignalTiming(requested_ns)
 
     def kill_orphaned_backends(self) -> bool:
         """Return False: a container's backends cannot outlive its postmaster."""
@@ -153,23 +103,7 @@ class ContainerServer:
             if container.status == "paused":
                 container.unpause()
 
-    # --- Isolatable, CpuLimitable ---------------------------------------------------------------------------------
-
-    def isolate(self) -> None:
-        """Disconnect the node from the other nodes and from clients; the server keeps running. Raises ClusterError."""
-        container = self._require_running_container()
-        mark_effect()
-        self._engine.disconnect_from_network(container, self.network_name)
-
-    def is_isolated(self) -> bool:
-        return self.network_name not in engine.read_container_networks(self.container())
-
-    def rejoin_network(self) -> None:
-        """Undo `isolate`. Raises ClusterError."""
-        container = self.container()
-        if self.network_name not in engine.read_container_networks(container):
-            mark_effect()
-        self._engine.connect_to_network(container, self.network_name, [self.name, "nodes"])
+    # --- CpuLimitable ---------------------------------------------------------------------------------------------
 
     def set_cpu_limit(self, cpus: float | None) -> None:
         """Limit the node to `cpus` CPUs; None allows all CPUs of the Docker host. Raises ClusterError."""
@@ -216,16 +150,109 @@ class ContainerServer:
             self._cpu_limit_container_id = str(reading.get("id"))
         return stats.parse_usage(reading, self._cpu_limit, read_at_ns)
 
-    def disk_usage(self) -> Mapping[str, int]:
-        """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""
+    def _measure_data_directory(self, path: str, user: str) -> Mapping[str, int]:
         # Ignore du's errors: it exits with 1 if the server removes a file while du is running.
-        folders = f"{DATA_DIRECTORY} {DATA_DIRECTORY}/pg_wal"
-        script = f"for folder in {folders}; do du -s --block-size=1 $folder 2>/dev/null || true; done"
-        lines = engine.execute_in_container(self._require_running_container(), ["sh", "-c", script]).splitlines()
+        script = 'for folder in "$0/" "$0/pg_wal/"; do du -sk "$folder" 2>/dev/null || true; done'
+        container = self._require_running_container()
+        lines = engine.execute_in_container(container, ["sh", "-c", script, path], user).splitlines()
         if len(lines) != 2:
             raise ClusterError(f"its data directory cannot be measured: {' '.join(lines)}", node=self.name)
-        data, wal = (int(line.split()[0]) for line in lines)
+        data, wal = (int(line.split()[0]) * 1024 for line in lines)
         return {"data_directory_bytes": data, "pg_wal_bytes": wal}
+
+    def _require_running_container(self) -> Container:
+        container = self.container()
+        if container.status not in ("running", "paused"):
+            raise ClusterError("the server is not running", node=self.name, log_tail=self.log_tail(5))
+        return container
+
+    def _wait_for_exit(self, deadline_s: float, awaited: str) -> None:
+        deadline = time.monotonic() + deadline_s
+        while self.running():
+            if time.monotonic() >= deadline:
+                raise WaitTimeout(
+                    f"timed out after {deadline_s:g} s waiting for {awaited}", node=self.name, log_tail=self.log_tail()
+                )
+            time.sleep(0.02)
+
+
+class ContainerServer(ContainerControl):
+    """The controller of one PostgreSQL server that runs in a container of docker-compose.yaml.
+
+    Implements NodeControl, Killable, Isolatable, CpuLimitable, SupportsUsageMetrics, SupportsOfflineFileAccess and
+    SupportsFileDamage.
+    """
+
+    def __init__(self, source: Engine, cluster: str, name: str) -> None:
+        super().__init__(source, cluster, name)
+        self._file_cache: dict[tuple[str, tuple[int, ...]], tuple[str, bytes]] = {}
+
+    @property
+    def network_name(self) -> str:
+        return f"labkit-{self.cluster}_cluster"
+
+    def stop(self, mode: StopMode = "fast") -> None:
+        """Stop the server and wait until its container has ended. Raises WaitTimeout, ClusterError."""
+        container = self.container()
+        if container.status not in ("running", "paused"):
+            return
+        try:
+            with engine.translate_errors(self.name):
+                if container.status == "paused":
+                    container.unpause()
+                mark_effect()
+                container.kill(signal=_SIGNALS[mode])
+        except ClusterError:
+            if self.running():  # ignore the error if the server has exited meanwhile
+                raise
+        self._wait_for_exit(STOP_DEADLINE_S, f"the server to stop ({mode})")
+
+    def describe_location(self) -> Mapping[str, str | int | None]:
+        container = self._engine.find_container(self.cluster, self.name)
+        return {
+            "container": container.name if container else None,
+            "pid": container.attrs["State"]["Pid"] or None if container else None,
+            "data_directory": f"volume labkit-{self.cluster}_{self.name}",
+            "log": f"docker logs {container.name}" if container else None,
+        }
+
+    def kill(self, scope: KillScope = "tree") -> SignalTiming:
+        """Send SIGKILL to the whole container, or only to the postmaster, and wait until the container has exited.
+
+        A container exits with its postmaster, and the kernel then kills the backends within milliseconds. Raises
+        ClusterError if the node is not running.
+        """
+        container = self._require_running_container()
+        requested_ns = time.monotonic_ns()
+        if scope == "postmaster":
+            engine.execute_in_container(
+                container, ["sh", "-c", f'kill -KILL "$(head -n 1 {DATA_DIRECTORY}/postmaster.pid)"']
+            )
+        else:
+            with engine.translate_errors(self.name):
+                container.kill(signal="SIGKILL")
+        self._wait_for_exit(10.0, "the container to exit")
+        return SignalTiming(requested_ns)
+
+    def isolate(self) -> None:
+        """Disconnect the node from the other nodes and from clients; the server keeps running. Raises ClusterError."""
+        container = self._require_running_container()
+        mark_effect()
+        self._engine.disconnect_from_network(container, self.network_name)
+
+    def is_isolated(self) -> bool:
+        return self.network_name not in engine.read_container_networks(self.container())
+
+    def rejoin_network(self) -> None:
+        """Undo `isolate`. Raises ClusterError."""
+        container = self.container()
+        if self.network_name not in engine.read_container_networks(container):
+            mark_effect()
+        self._engine.connect_to_network(container, self.network_name, [self.name, "nodes"])
+
+    def disk_usage(self) -> Mapping[str, int]:
+        """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""
+        return self._measure_data_directory(DATA_DIRECTORY, "postgres")
 
     # --- SupportsOfflineFileAccess --------------------------------------------------------------------------------
 
@@ -343,23 +370,8 @@ class ContainerServer:
         self.stop("immediate")
         engine.write_file(self.container(), VOLUME_MOUNT_POINT, REBUILD_FILE, "")
 
-    def _require_running_container(self) -> Container:
-        container = self.container()
-        if container.status not in ("running", "paused"):
-            raise ClusterError("the server is not running", node=self.name, log_tail=self.log_tail(5))
-        return container
 
-    def _wait_for_exit(self, deadline_s: float, awaited: str) -> None:
-        deadline = time.monotonic() + deadline_s
-        while self.running():
-            if time.monotonic() >= deadline:
-                raise WaitTimeout(
-                    f"timed out after {deadline_s:g} s waiting for {awaited}", node=self.name, log_tail=self.log_tail()
-                )
-            time.sleep(0.02)
-
-
-def _describe_kill(container: Container) -> list[str]:
+def _describe_kill(container: Container, hint: str) -> list[str]:
     """Return a line that explains why a container was killed; an empty list if it was not."""
     state = container.attrs["State"]
     if state["Running"]:
@@ -367,7 +379,6 @@ def _describe_kill(container: Container) -> list[str]:
     limit = int(container.attrs["HostConfig"].get("Memory") or 0)
     if state.get("OOMKilled"):
         amount = f" of {limit // MIB}m" if limit else ""
-        hint = "raise LABKIT_NODE_MEMORY and bring the cluster up again"
         return [f"the kernel killed the server: out of memory, beyond its limit{amount}; {hint}"]
     return ["the container was killed (exit 137)"] if state["ExitCode"] == _SIGKILLED else []
 

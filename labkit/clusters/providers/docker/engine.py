@@ -1,6 +1,6 @@
 """A wrapper for the Docker Engine API, and the only module that imports `docker`.
 
-It only ever inspects or changes containers, volumes and networks that have one of labkit's labels.
+`Engine` only ever inspects or changes containers, volumes and networks that have one of labkit's labels.
 """
 
 from __future__ import annotations
@@ -204,10 +204,10 @@ class Engine:
             client.close()
 
 
-def execute_in_container(container: Container, command: list[str]) -> str:
-    """Run a command as user postgres in a running container, and return its output. Raises ClusterError."""
+def execute_in_container(container: Container, command: list[str], user: str = "postgres") -> str:
+    """Run a command as `user` in a running container, and return its output. Raises ClusterError."""
     with translate_errors():
-        code, output = container.exec_run(command, user="postgres", environment=FIXED_LOCALE)
+        code, output = container.exec_run(command, user=user, environment=FIXED_LOCALE)
     assert isinstance(output, bytes)
     text = output.decode("utf-8", "replace")
     if code:

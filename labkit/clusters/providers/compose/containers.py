@@ -1,0 +1,171 @@
+"""Control of a Compose project's containers: those of the nodes, and the others, such as the backend."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Self
+
+from labkit._internal import files
+from labkit._internal.remedies import make_text_remedy
+from labkit.clusters import private_folders
+from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
+from labkit.clusters.node import Node
+from labkit.clusters.operation_events import announce_operation, mark_effect
+from labkit.clusters.providers.compose import logins
+from labkit.clusters.providers.compose.project import ProjectEngine, find_address, list_ip_addresses
+from labkit.clusters.providers.compose.servers import Server
+from labkit.clusters.providers.docker import engine
+from labkit.clusters.providers.docker.container import ContainerControl
+from labkit.clusters.providers.provider_metadata import COMPOSE
+from labkit.errors import ClusterError
+
+_SERVER_STOP_TIMEOUT_S = 30
+
+
+class ServiceControl(ContainerControl):
+    """The controller of a service's container, which is looked up by its service name on every call.
+
+    Implements NodeControl, Killable, CpuLimitable and SupportsUsageMetrics. `cluster` is the project's name.
+    """
+
+    _engine: ProjectEngine
+    _out_of_memory_hint = "raise the service's memory limit"
+
+    def __init__(self, source: ProjectEngine, project: str, name: str, secrets: Collection[str] = ()) -> None:
+        super().__init__(source, project, name)
+        self._secrets = secrets
+
+    def kill(self, scope: KillScope = "tree") -> SignalTiming:
+        """Run `docker kill`, after which no restart policy restarts the container. Raises ClusterError."""
+        if scope != "tree":
+            reason = "in a Compose project, labkit kills only whole containers"
+            raise ClusterError(reason, node=self.name, remedy=make_text_remedy("call `kill()`"))
+        is_restarting = self.container().status == "restarting"
+        container = self.container() if is_restarting else self._require_running_container()
+        requested_ns = time.monotonic_ns()
+        mark_effect(requested_ns)
+        with engine.translate_errors(self.name):
+            container.kill()
+        self._wait_for_exit(10.0, "the container to exit")
+        return SignalTiming(requested_ns)
+
+    def stop(self, mode: StopMode = "fast") -> None:  # noqa: ARG002
+        """Run `docker stop`, with the container's own stop signal and grace period. Raises ClusterError."""
+        mark_effect()
+        self._stop_container(None)
+
+    def _stop_container(self, timeout_s: int | None) -> None:
+        container = self.container()
+        with engine.translate_errors(self.name):
+            if container.status == "paused":
+                container.unpause()
+            container.stop(timeout=timeout_s)
+
+    def set_cpu_limit(self, cpus: float | None) -> None:
+        """Limit the container to `cpus` CPUs; None restores the limit that it had before labkit first changed it."""
+        original = COMPOSE.root() / f"{self.container().id}.cpus"
+        if cpus is None and original.exists():
+            cpus = float(original.read_text(encoding="utf-8")) or None
+        elif cpus is not None and not original.exists():
+            private_folders.create_private_folder(original.parent)
+            files.write_atomically(original, str(self.cpu_limit() or 0), durable=False)
+        super().set_cpu_limit(cpus)
+
+    def log_tail(self, lines: int = 20) -> str:
+        """Return the last lines of the container's log, without passwords."""
+        container = self._engine.find_container(self.cluster, self.name)
+        if container is None or container.attrs["HostConfig"]["LogConfig"]["Type"] == "none":
+            return ""
+        return logins.redact_passwords(super().log_tail(lines), [*self._secrets, *logins.list_secrets(container)])
+
+    def describe_location(self) -> Mapping[str, str | int | None]:
+        container = self._engine.find_container(self.cluster, self.name)
+        if container is None:
+            return {}
+        pid = container.attrs["State"]["Pid"] or None
+        return {"container": container.name, "pid": pid, "log": f"docker logs {container.name}"}
+
+    def describe_state(self) -> str:
+        """Return "down", "frozen" or the CPU limit, according to Docker; empty if the container runs unhindered."""
+        if not self.running():
+            return "down"
+        cpus = self.cpu_limit()
+        states = ["frozen" if self.is_paused() else "", f"limited to {cpus:g} CPU" if cpus else ""]
+        return " and ".join(filter(None, states))
+
+    def disk_usage(self) -> Mapping[str, int]:
+        """Return an empty dict, because the container has no data directory."""
+        return {}
+
+
+class ServerControl(ServiceControl):
+    """The controller of a container that runs a PostgreSQL server."""
+
+    def __init__(
+        self, source: ProjectEngine, project: str, name: str, server: Server, secrets: Collection[str] = ()
+    ) -> None:
+        super().__init__(source, project, name, secrets)
+        self.server = server
+
+    def find_address(self) -> tuple[str, int] | None:
+        """Return the server's current address for this machine; None if it has none, because it is down."""
+        container = self._engine.find_container(self.cluster, self.name)
+        return find_address(self._engine.find_network_owner(container), self.server.port) if container else None
+
+    def list_ip_addresses(self) -> list[str]:
+        """Return the server's current addresses in the project's networks."""
+        container = self._engine.find_container(self.cluster, self.name)
+        return list_ip_addresses(self._engine.find_network_owner(container)) if container else []
+
+    def stop(self, mode: StopMode = "fast") -> None:  # noqa: ARG002
+        """Stop the container, with a fast shutdown of its server. Raises ClusterError."""
+        mark_effect()
+        with ThreadPoolExecutor(1) as pool:
+            stopping = pool.submit(self._stop_container, _SERVER_STOP_TIMEOUT_S)
+            # Docker's signal may end at a wrapper script, or be SIGTERM, after which the server waits for its clients.
+            if not wait([stopping], timeout=1.0).done:
+                command = ["sh", "-c", 'kill -INT "$(head -n 1 "$0/postmaster.pid")"', self.server.data_directory]
+                with contextlib.suppress(ClusterError):  # the server has exited meanwhile
+                    engine.execute_in_container(self.container(), command, self.server.os_user)
+            stopping.result()
+
+    def disk_usage(self) -> Mapping[str, int]:
+        """Return the bytes allocated on disk, from `du` in the container. Raises ClusterError if it is not running."""
+        return self._measure_data_directory(self.server.data_directory, self.server.os_user)
+
+
+class ServiceContainer(ServiceControl):
+    """A container of the project that is not a node, such as `stack.containers["backend"]`.
+
+    A running load records `kill`, `stop` and `start` as operations.
+    """
+
+    def __init__(self, source: ProjectEngine, project: str, name: str, cluster_node: Node) -> None:
+        super().__init__(source, project, name)
+        self._cluster_node = cluster_node  # The loads that listen to this node record the operations.
+
+    def __repr__(self) -> str:
+        return f"ServiceContainer({self.name!r})"
+
+    @property
+    def control(self) -> Self:
+        """The container itself, so that probes can measure it as they measure a node."""
+        return self
+
+    def kill(self, scope: KillScope = "tree") -> SignalTiming:
+        """Kill the container. It stays down until `start()`, whatever its restart policy. Raises ClusterError."""
+        with announce_operation(self._cluster_node, f"kill {self.name}"):
+            return super().kill(scope)
+
+    def stop(self, mode: StopMode = "fast") -> None:
+        """Stop the container, as `docker stop` does. Raises ClusterError."""
+        with announce_operation(self._cluster_node, f"stop {self.name}"):
+            super().stop(mode)
+
+    def start(self) -> None:
+        """Start or unpause this container alone, without waiting until its program is ready. Raises ClusterError."""
+        with announce_operation(self._cluster_node, f"start {self.name}"):
+            super().start()

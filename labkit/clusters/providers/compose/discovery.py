@@ -1,0 +1,220 @@
+"""`labkit.compose`: choose the cluster, the login and the database of a running Compose project."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from psycopg.conninfo import conninfo_to_dict
+
+from labkit._internal.progress import print_notice
+from labkit._internal.remedies import make_text_remedy
+from labkit.clusters import sql
+from labkit.clusters.providers.attach.provider import MIN_MAJOR
+from labkit.clusters.providers.compose import logins
+from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.providers.compose.containers import ServerControl
+from labkit.clusters.providers.compose.logins import DEFAULT_USER, Login
+from labkit.clusters.providers.compose.node import ComposeNode
+from labkit.clusters.providers.compose.project import ProjectEngine, list_host_names
+from labkit.clusters.providers.compose.servers import Server, find_servers
+from labkit.clusters.providers.docker.engine import Container
+from labkit.errors import BadInput, ClusterError
+
+_MAINTENANCE_DATABASES = ("postgres", "template1")
+_HAS_TABLES = """
+SELECT EXISTS (
+    SELECT FROM pg_class WHERE relkind IN ('r', 'p') AND relpersistence <> 't'
+    AND relnamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
+    AND oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e'))
+"""
+
+
+def compose(
+    project: str | os.PathLike[str],
+    database: str | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    service: str | None = None,
+) -> ComposeCluster:
+    """Find the PostgreSQL cluster of a running Compose project, and return it. Nothing in the project is changed.
+
+        stack = labkit.compose("social-network")
+        stack.primary().sql("SELECT count(*) FROM users")
+        stack.containers["backend"].stop()
+
+    Args:
+        project: the project's name, as in `docker compose ls`, or its folder.
+        database: by default, the one that has tables.
+        user, password: by default, the superuser that the servers' variables, secrets or Patroni configuration name.
+        service: any server of the wanted cluster. By default, the only cluster, or the only one that has replicas.
+
+    The nodes have their service names, and include servers that are down. Raises BadInput, which lists what was found
+    and names the argument to pass, if the project, cluster, login or database is unclear. Raises ClusterError if no
+    server responds, and ProviderUnavailable without Docker.
+    """
+    optional = {"database": database, "user": user, "password": password, "service": service}
+    problems = [f"{name}: must be a string" for name, value in optional.items() if not isinstance(value, str | None)]
+    if not isinstance(project, str | os.PathLike) or not project:
+        problems.insert(0, "project: must be the name or the folder of a Compose project")
+    if problems:
+        raise BadInput(problems, subject="arguments")
+    source = ProjectEngine()
+    name = source.resolve_project(project)
+    containers = source.containers(name)
+    servers = _choose_cluster(name, containers, service)
+    members = [containers[member] for member in servers]
+    clients = [container for other, container in containers.items() if other not in servers]
+    mentioned = _list_logins(members, clients)
+    secrets = {password or "", *(login.password for login in mentioned)}
+    controls = [ServerControl(source, name, member, server, secrets) for member, server in servers.items()]
+    control, login, first_database = _log_in(controls, _apply_arguments(mentioned, user, password), database)
+    with ComposeNode(control, login, first_database).session() as connection:
+        version = _check_version(connection)
+        query = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1"
+        databases = [row[0] for row in connection.execute(query)]
+    if database is None:
+        database = _choose_database(control, login, databases, members, clients)
+    elif database not in (*databases, first_database):
+        raise BadInput(f"database: {control.name} has no database {database!r}; it has {', '.join(databases)}")
+    nodes = [ComposeNode(control, login, database) for control in controls]
+    _inspect_nodes(nodes)
+    image = containers[control.name].attrs["Config"]["Image"]
+    cluster = ComposeCluster(source, name, nodes, database=database, image=image, version=version)
+    for sentence in cluster.describe_hindered_containers():
+        print_notice(sentence)
+    return cluster
+
+
+def _choose_cluster(project: str, containers: Mapping[str, Container], service: str | None) -> dict[str, Server]:
+    """Return the servers of the wanted cluster, by service name. Raises BadInput and ClusterError."""
+    by_identifier: dict[int, dict[str, Server]] = {}
+    for name, server in find_servers(containers).items():
+        by_identifier.setdefault(server.system_identifier, {})[name] = server
+    clusters = list(by_identifier.values())
+    if not clusters:
+        listing = ", ".join(f"{name} ({container.status})" for name, container in containers.items())
+        remedy = make_text_remedy("start the project, and wait until its servers accept connections")
+        raise ClusterError(f"project {project} has no PostgreSQL server among {listing}", remedy=remedy)
+    if service is None:
+        wanted = [cluster for cluster in clusters if len(cluster) > 1] or clusters
+        problem = f"project {project} has {len(clusters)} PostgreSQL clusters"
+    else:
+        wanted = [cluster for cluster in clusters if service in cluster]
+        problem = f"{service!r} is not a PostgreSQL server of project {project}, which has"
+    if len(wanted) != 1:
+        listing = " and ".join(f"[{', '.join(cluster)}]" for cluster in clusters)
+        raise BadInput(f"service: {problem}: {listing}; pass a server of the wanted cluster as `service`")
+    return wanted[0]
+
+
+def _list_logins(members: Sequence[Container], clients: Iterable[Container]) -> list[Login]:
+    """Return the logins that the project mentions for this cluster, those of the servers first."""
+    hosts = {host for member in members for host in list_host_names(member)}
+    return [
+        *(login for member in members for login in logins.list_server_logins(member)),
+        *(login for client in clients for login in logins.list_client_logins(client, hosts)),
+    ]
+
+
+def _apply_arguments(mentioned: Iterable[Login], user: str | None, password: str | None) -> list[Login]:
+    """Return the logins to try. The last one has no password, for a server with `trust` authentication."""
+    candidates = [login for login in (*mentioned, Login(user or DEFAULT_USER, "")) if user in (None, login.user)]
+    return list(dict.fromkeys(login if password is None else Login(login.user, password) for login in candidates))
+
+
+def _log_in(
+    controls: Sequence[ServerControl], candidates: Sequence[Login], database: str | None
+) -> tuple[ServerControl, Login, str]:
+    """Return a server, and a login and database that it accepts. A superuser is preferred.
+
+    Raises BadInput if every login is refused, and ClusterError if no server responds.
+    """
+    refusals, failures = {}, []
+    for control in controls:
+        accepted = []
+        for login in candidates:
+            for name in filter(None, dict.fromkeys([database, *_MAINTENANCE_DATABASES])):
+                node = ComposeNode(control, login, name)
+                try:
+                    connection = node.connect()
+                except ClusterError as error:
+                    if not node.refuses_login(error):
+                        failures.append(" ".join(str(error).split()))
+                        break
+                    refusals.setdefault(login.user, " ".join(error.reason.split()))
+                    continue
+                with connection:
+                    if connection.info.parameter_status("is_superuser") == "on":
+                        return control, login, name
+                accepted.append((control, login, name))
+                break
+        if accepted:
+            return accepted[0]
+    if refusals:
+        listing = "; ".join(f"user {user}: {reason}" for user, reason in refusals.items())
+        raise BadInput(
+            f"password: the servers refuse every login that was tried ({listing}); pass `user` and `password`"
+        )
+    remedies = [
+        make_text_remedy("start the servers, or unpause them with `docker compose unpause`"),
+        make_text_remedy("publish their ports, because container addresses are reachable only on Linux"),
+    ]
+    raise ClusterError(f"no server responds: {'; '.join(dict.fromkeys(failures))}", remedy=remedies)
+
+
+def _check_version(connection: sql.Connection) -> str:
+    """Return server_version. Raises ClusterError if it is too old."""
+    version = str(connection.info.parameter_status("server_version")).split()[0]
+    if connection.info.server_version < MIN_MAJOR * 10_000:
+        raise ClusterError(f"the server runs PostgreSQL {version}, labkit needs {MIN_MAJOR} or later")
+    return version
+
+
+def _choose_database(
+    control: ServerControl,
+    login: Login,
+    databases: Sequence[str],
+    members: Iterable[Container],
+    clients: Iterable[Container],
+) -> str:
+    """Return the application's database. POSTGRES_DB decides only if no database has tables. Raises BadInput."""
+    filled = []
+    for name in databases:
+        with contextlib.suppress(ClusterError), ComposeNode(control, login, name).session() as connection:
+            if sql.fetch_row(connection, _HAS_TABLES)[0]:
+                filled.append(name)
+    candidates = filled or [name for name in databases if name not in _MAINTENANCE_DATABASES] or databases
+    if len(candidates) == 1:
+        return candidates[0]
+    applications = [client for client in clients if client.status == "running" and "exporter" not in str(client.name)]
+    for group in (applications, () if filled else members):
+        mentioned = {name for container in group for name in logins.list_mentioned_databases(container)}
+        if len(matches := mentioned.intersection(candidates)) == 1:
+            (name,) = matches
+            print_notice(f"Using database {name}, the only one of {', '.join(candidates)} that the variables name.")
+            return name
+    raise BadInput(f"database: the application may use {' or '.join(candidates)}; pass one of them as `database`")
+
+
+def _inspect_nodes(nodes: Sequence[ComposeNode]) -> None:
+    """Set each node's application_name and isolation level, and print a notice for each node that does not respond."""
+    query = """
+        SELECT (SELECT setting FROM pg_settings WHERE name = 'primary_conninfo'), current_setting('cluster_name')
+        WHERE pg_is_in_recovery()"""
+    for node in nodes:
+        try:
+            with node.session() as connection:
+                node.lower_isolation_level(connection)
+                for conninfo, cluster_name in connection.execute(query):
+                    name = conninfo_to_dict(conninfo or "").get("application_name")
+                    node.application_name = str(name or cluster_name or "walreceiver")
+        except ClusterError as error:
+            if not node.is_frozen():
+                print_notice(" ".join(str(error).split()))
+    name_counts = Counter(node.application_name for node in nodes)
+    for node in nodes:
+        if name_counts[node.application_name] > 1:
+            node.application_name = None

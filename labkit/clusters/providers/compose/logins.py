@@ -1,0 +1,88 @@
+"""The logins and database names that a project's configuration mentions, and the removal of passwords from text."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from urllib.parse import unquote
+
+from labkit.clusters.providers.compose import servers
+from labkit.clusters.providers.compose.project import read_environment
+from labkit.clusters.providers.docker.engine import Container
+
+DEFAULT_USER = "postgres"
+_LOGIN_VARIABLES = (
+    ("POSTGRES_USER", "POSTGRES_PASSWORD"),
+    ("PATRONI_SUPERUSER_USERNAME", "PATRONI_SUPERUSER_PASSWORD"),
+    ("PGUSER_SUPERUSER", "PGPASSWORD_SUPERUSER"),  # Spilo
+    ("", "POSTGRESQL_POSTGRES_PASSWORD"),  # Bitnami
+    ("POSTGRESQL_USERNAME", "POSTGRESQL_PASSWORD"),
+    ("PGUSER", "PGPASSWORD"),
+)
+_URL_LOGIN = re.compile(r"postgres[\w+]*://([^:/@\s]+):([^@\s]+)@([\w.-]+)")
+_DATABASE_IN_VALUE = re.compile(r"(?:postgres[\w+]*://[^/\s]*/|\b(?:dbname|database)=)([^\s?;&]+)", re.IGNORECASE)
+_DATABASE_VARIABLE = re.compile(r"(DB|DATABASE)(_?NAME)?$", re.IGNORECASE)
+_SECRET_VARIABLE = re.compile(r"PASS|SECRET|TOKEN", re.IGNORECASE)
+# A password in a connection string, which may itself be inside an SQL literal; in CREATE ROLE; and in a URL.
+_PASSWORD_IN_TEXT = re.compile(
+    r"""(password\s*=\s*)(?:''(?:\\.|[^'])+''|'(?:\\.|[^'])*'|(?:\\.|\S)+)"""
+    r"""|(password\s+E?)'(?:''|[^'])*'|(://[^:/@\s]*:)[^@\s]+(?=@)""",
+    re.IGNORECASE,
+)
+_MIN_SECRET_LENGTH = 4
+
+
+@dataclass(frozen=True)
+class Login:
+    user: str
+    password: str = field(repr=False)
+
+
+def read_variable(container: Container, name: str) -> str:
+    """Return an environment variable, or the content of the file that NAME_FILE names; empty if neither is set."""
+    environment = read_environment(container)
+    if path := environment.get(f"{name}_FILE"):
+        return servers.read_file(container, path).decode(errors="replace").rstrip("\n")
+    return environment.get(name, "")
+
+
+def list_server_logins(container: Container) -> Iterator[Login]:
+    """Yield the logins that a server's variables, secrets and Patroni configuration mention."""
+    for user_variable, password_variable in _LOGIN_VARIABLES:
+        user, password = read_variable(container, user_variable), read_variable(container, password_variable)
+        if user or password:
+            yield Login(user or DEFAULT_USER, password)
+    if superuser := (servers.read_patroni_settings(container).get("authentication") or {}).get("superuser"):
+        yield Login(str(superuser.get("username", DEFAULT_USER)), str(superuser.get("password", "")))
+
+
+def list_client_logins(container: Container, hosts: Collection[str]) -> Iterator[Login]:
+    """Yield the logins of the URLs in a container's variables that point to one of `hosts`."""
+    for user, password, host in _URL_LOGIN.findall(" ".join(read_environment(container).values())):
+        if host.lower() in hosts:
+            yield Login(unquote(user), unquote(password))
+
+
+def list_mentioned_databases(container: Container) -> set[str]:
+    """Return the database names in a container's variables, such as DB_NAME or DATABASE_URL."""
+    environment = read_environment(container)
+    names = {value for name, value in environment.items() if _DATABASE_VARIABLE.search(name)}
+    return names | set(map(unquote, _DATABASE_IN_VALUE.findall(" ".join(environment.values()))))
+
+
+def list_secrets(container: Container) -> list[str]:
+    """Return the values of the container's variables whose names suggest a password or token."""
+    names = [name.removesuffix("_FILE") for name in read_environment(container) if _SECRET_VARIABLE.search(name)]
+    return [read_variable(container, name) for name in names]
+
+
+def redact_passwords(text: str, secrets: Iterable[str] = ()) -> str:
+    """Replace `secrets`, and every value that its context marks as a password, with asterisks.
+
+    A very short secret, or the default user's name, is replaced only in such a context: it also occurs as a plain word.
+    """
+    for secret in sorted(secrets, key=len, reverse=True):
+        if len(secret) >= _MIN_SECRET_LENGTH and secret != DEFAULT_USER:
+            text = text.replace(secret, "********")
+    return _PASSWORD_IN_TEXT.sub(lambda match: f"{match[1] or match[2] or match[3]}********", text)

@@ -1,0 +1,108 @@
+"""The containers of a Compose project, found by their labels, and what their configuration says."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from labkit._internal.remedies import make_text_remedy
+from labkit.clusters.providers.docker.engine import SERVICE_LABEL, Container, Engine, translate_errors
+from labkit.errors import BadInput, ClusterError
+
+PROJECT_LABEL = "com.docker.compose.project"
+_LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
+
+
+class ProjectEngine(Engine):
+    """A connection to the Docker engine that looks containers up by Compose project and service name."""
+
+    def resolve_project(self, project: str | os.PathLike[str]) -> str:
+        """Return the name of the project with this name, folder or Compose file. Raises BadInput."""
+        with translate_errors():
+            listed = self._client.api.containers(all=True, filters={"label": PROJECT_LABEL})
+        labels = [container["Labels"] for container in listed]
+        names = sorted({label_set[PROJECT_LABEL] for label_set in labels})
+        if isinstance(project, str) and project in names:
+            return project
+        path = os.path.realpath(Path(project).expanduser())
+        matches = sorted({str(label_set[PROJECT_LABEL]) for label_set in labels if path in _list_paths(label_set)})
+        if len(matches) == 1:
+            return matches[0]
+        if matches:
+            raise BadInput(f"project: {path} has the projects {', '.join(matches)}; pass one of these names")
+        raise BadInput(
+            f"project: no Compose project has the name or folder {os.fspath(project)!r}; "
+            f"Docker has {', '.join(names) or 'no projects'}",
+            remedy=make_text_remedy("start the project with `docker compose up -d`"),
+        )
+
+    def containers(self, cluster: str) -> dict[str, Container]:
+        """Return the project's containers, running or not, by service name, without those of `docker compose run`.
+
+        The further containers of a scaled service have their number appended, as in `backend-2`.
+        """
+        with translate_errors():
+            labelled = self._list_labelled_containers(f"{PROJECT_LABEL}={cluster}")
+        by_name = {}
+        # While Compose recreates a service, it has two containers. The newer one wins.
+        for container in sorted(labelled, key=lambda container: container.attrs["Created"]):
+            labels = container.labels
+            if SERVICE_LABEL in labels and labels.get("com.docker.compose.oneoff") != "True":
+                number = labels.get("com.docker.compose.container-number", "1")
+                by_name[labels[SERVICE_LABEL] if number == "1" else f"{labels[SERVICE_LABEL]}-{number}"] = container
+        self._container_ids.update({(cluster, name): str(container.id) for name, container in by_name.items()})
+        return dict(sorted(by_name.items()))
+
+    def container(self, cluster: str, node: str) -> Container:
+        """Return a service's container. Raises ClusterError if it has been removed."""
+        if container := self.find_container(cluster, node):
+            return container
+        remedy = make_text_remedy(f"run `docker compose up -d --no-deps {node}`")
+        raise ClusterError(f"project {cluster} no longer has a container for this service", node=node, remedy=remedy)
+
+    def find_network_owner(self, container: Container) -> Container:
+        """Return the container whose network `container` uses: itself, except with `network_mode: service:NAME`."""
+        kind, _, owner_id = container.attrs["HostConfig"]["NetworkMode"].partition(":")
+        others = self.containers(container.labels[PROJECT_LABEL]).values() if kind == "container" else ()
+        return next((other for other in others if other.id == owner_id), container)
+
+
+def _list_paths(labels: Mapping[str, str]) -> set[str]:
+    """Return the working directory of a container's project, its Compose files and their folders."""
+    files = [Path(file) for file in labels.get(f"{PROJECT_LABEL}.config_files", "").split(",") if file]
+    paths = [labels.get(f"{PROJECT_LABEL}.working_dir"), *files, *(file.parent for file in files)]
+    return {os.path.realpath(path) for path in paths if path and Path(path).is_absolute()}
+
+
+def read_environment(container: Container) -> dict[str, str]:
+    variables: Iterable[str] = container.attrs["Config"].get("Env") or ()
+    return {name: value for name, _, value in (variable.partition("=") for variable in variables)}
+
+
+def list_ip_addresses(container: Container) -> list[str]:
+    """Return a container's addresses in its networks. A stopped container has none."""
+    networks = container.attrs["NetworkSettings"]["Networks"] or {}
+    return [ip for key in ("IPAddress", "GlobalIPv6Address") for each in networks.values() if (ip := each.get(key))]
+
+
+def list_host_names(container: Container) -> set[str]:
+    """Return the lower-case names under which other containers reach this one."""
+    networks = container.attrs["NetworkSettings"]["Networks"] or {}
+    aliases = [alias for network in networks.values() for alias in network.get("Aliases") or ()]
+    names = (container.labels[SERVICE_LABEL], container.name, container.attrs["Config"]["Hostname"], *aliases)
+    return {str(name).lower() for name in names}
+
+
+def find_address(container: Container, port: int) -> tuple[str, int] | None:
+    """Return the address at which this machine reaches a container's `port`; None if it has none at present.
+
+    A published port is preferred, because container addresses are reachable only on Linux.
+    """
+    if container.attrs["HostConfig"]["NetworkMode"] == "host":
+        return "127.0.0.1", port
+    for ports in (container.attrs["NetworkSettings"]["Ports"], container.attrs["HostConfig"]["PortBindings"]):
+        for binding in sorted((ports or {}).get(f"{port}/tcp") or (), key=lambda binding: ":" in binding["HostIp"]):
+            if binding["HostPort"].isdecimal() and int(binding["HostPort"]):
+                return _LOOPBACK.get(binding["HostIp"], binding["HostIp"]), int(binding["HostPort"])
+    return next(((address, port) for address in list_ip_addresses(container)), None)

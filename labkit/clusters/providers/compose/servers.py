@@ -1,0 +1,155 @@
+"""Recognition of the PostgreSQL servers among a project's containers, by their processes and data directories."""
+
+from __future__ import annotations
+
+import contextlib
+import posixpath
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+import yaml
+
+from labkit.clusters.providers.compose.project import read_environment
+from labkit.clusters.providers.docker import engine
+from labkit.clusters.providers.docker.engine import Container
+from labkit.errors import ClusterError
+
+_CHECKPOINTER = re.compile(r"^postgres: (.*: )?checkpointer")
+_DATA_VARIABLES = ("PGDATA", "PATRONI_POSTGRESQL_DATA_DIR", "POSTGRESQL_DATA_DIR")
+_PORT_VARIABLES = ("PGPORT", "POSTGRESQL_PORT_NUMBER")
+_FIND_CHECKPOINTER = """
+for process in /proc/[0-9]*; do
+    if grep -qa '^postgres: .*checkpointer' $process/cmdline 2>/dev/null; then stat -c '%n %u' $process; exit; fi
+done; exit 1"""
+# A server process works in the data directory. pg_control begins with the system identifier.
+_DESCRIBE_SERVER = 'cd -P "$0/cwd" && pwd && sed -n 4p postmaster.pid && od -An -tx1 -N8 global/pg_control'
+
+
+@dataclass(frozen=True)
+class Server:
+    """A PostgreSQL server in a container.
+
+    Attributes:
+        system_identifier: the same on a primary and its replicas.
+        port: the port inside the container.
+        os_user: the user who can read the data directory.
+    """
+
+    system_identifier: int
+    data_directory: str
+    port: int
+    os_user: str = "0"
+
+
+def find_servers(containers: Mapping[str, Container]) -> dict[str, Server]:
+    """Return the servers by service name, including those that are stopped or frozen."""
+    with ThreadPoolExecutor(8) as pool:
+        inspected = dict(zip(containers, pool.map(_inspect_running_server, containers.values()), strict=True))
+    servers = {name: server for name, server in inspected.items() if server}
+    known_directories = [server.data_directory for server in servers.values()]
+    taken = {_locate_on_host(containers[name], server.data_directory) for name, server in servers.items()}
+    # A job that ran pg_basebackup shares its volume with a server. The server is the one that started later.
+    for name in sorted(containers, key=lambda name: containers[name].attrs["State"]["StartedAt"], reverse=True):
+        container = containers[name]
+        if name in servers or (container.status == "running" and not _may_start_server(container)):
+            continue
+        server = _inspect_data_directories(container, known_directories)
+        if server and (location := _locate_on_host(container, server.data_directory)) not in taken:
+            servers[name] = server
+            taken.add(location)
+    return dict(sorted(servers.items()))
+
+
+def list_commands(container: Container) -> list[str]:
+    """Return the container's configured command and the command lines of its processes."""
+    commands = [" ".join([container.attrs["Path"], *container.attrs["Args"]])]
+    if container.status in ("running", "paused"):
+        with contextlib.suppress(ClusterError), engine.translate_errors():  # the container may have exited meanwhile
+            top: Any = container.top()
+            commands += [process[-1] for process in top["Processes"] or ()]
+    return commands
+
+
+def read_patroni_settings(container: Container) -> Mapping[str, Any]:
+    """Return the section `postgresql` of the container's Patroni configuration; empty if there is none."""
+    environment = read_environment(container)
+    texts = [environment.get("PATRONI_CONFIGURATION"), environment.get("SPILO_CONFIGURATION")]
+    for path in dict.fromkeys(re.findall(r"[\w./-]+\.ya?ml\b", " ".join(list_commands(container)))):
+        texts.append(read_file(container, path).decode(errors="replace"))
+    for text in filter(None, texts):
+        with contextlib.suppress(yaml.YAMLError, TypeError, KeyError, ValueError):
+            return dict(yaml.safe_load(text)["postgresql"])
+    return {}
+
+
+def read_file(container: Container, path: str) -> bytes:
+    """Read a file of a container, running or not; empty if it cannot be read."""
+    with contextlib.suppress(ClusterError):
+        return engine.read_bytes(container, _make_absolute(container, path)) or b""
+    return b""
+
+
+def _make_absolute(container: Container, path: str) -> str:
+    return posixpath.normpath(posixpath.join(container.attrs["Config"].get("WorkingDir") or "/", path))
+
+
+def _inspect_running_server(container: Container) -> Server | None:
+    if container.status != "running" or not any(map(_CHECKPOINTER.match, list_commands(container))):
+        return None
+    with contextlib.suppress(ClusterError, ValueError):  # the server may have exited meanwhile
+        process, user = engine.execute_in_container(container, ["sh", "-c", _FIND_CHECKPOINTER], "").split()
+        output = engine.execute_in_container(container, ["sh", "-c", _DESCRIBE_SERVER, process], user)
+        directory, port, identifier = output.splitlines()
+        return Server(int.from_bytes(bytes.fromhex(identifier), sys.byteorder), directory, int(port), user)
+    return None
+
+
+def _may_start_server(container: Container) -> bool:
+    """Return whether a running container has a server that is down or starting, as under an HA manager."""
+    return any(
+        re.search(r"patroni|pg_autoctl|repmgrd|^\S*postgres( |$)", each) for each in list_commands(container)[1:]
+    )
+
+
+def _inspect_data_directories(container: Container, known_directories: Iterable[str]) -> Server | None:
+    """Look for the data directory of a server that is not running, in the places that its configuration suggests."""
+    environment, command = read_environment(container), list_commands(container)[0]
+    patroni = read_patroni_settings(container)
+    mounts = [mount["Destination"] for mount in container.attrs["Mounts"] if mount["RW"]]
+    candidates = [
+        *re.findall(r"(?:-D|--pgdata)[ =]?['\"]?(/[^\s'\";]+)", command),
+        patroni.get("data_dir"),
+        *map(environment.get, _DATA_VARIABLES),
+        *known_directories,
+        *(f"{mount}{folder}" for mount in mounts for folder in ("", "/data", "/pgdata")),
+    ]
+    for directory in dict.fromkeys(_make_absolute(container, path) for path in candidates if path):
+        # A base backup has no postmaster.opts until a server has started on it.
+        options = read_file(container, f"{directory}/postmaster.opts").decode(errors="replace")
+        if options and (control := read_file(container, f"{directory}/global/pg_control")):
+            ports = [
+                *read_file(container, f"{directory}/postmaster.pid").decode(errors="replace").splitlines()[3:4],
+                *re.findall(r'(?:"-p" "|\bport=)(\d+)', options),
+                *_read_configured_ports(container, directory),
+                *(environment.get(name, "") for name in _PORT_VARIABLES),
+            ]
+            port = next((int(port) for port in ports if port.isdecimal()), 5432)
+            return Server(int.from_bytes(control[:8], sys.byteorder), directory, port)
+    return None
+
+
+def _read_configured_ports(container: Container, directory: str) -> list[str]:
+    """Return the values of `port` in the data directory's configuration files, the effective one first."""
+    text = b"\n".join(read_file(container, f"{directory}/postgresql{kind}.conf") for kind in ("", ".auto"))
+    return re.findall(r"(?m)^\s*port\s*=?\s*'?(\d+)", text.decode(errors="replace"))[::-1]
+
+
+def _locate_on_host(container: Container, directory: str) -> str:
+    """Return a name for a directory that is the same in all containers that share it."""
+    mounts = [mount for mount in container.attrs["Mounts"] if f"{directory}/".startswith(f"{mount['Destination']}/")]
+    mount = max(mounts, key=lambda mount: len(mount["Destination"]), default={"Source": "", "Destination": ""})
+    return f"{mount['Source'] or container.id}{directory.removeprefix(mount['Destination'])}"
