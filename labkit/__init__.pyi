@@ -76,6 +76,7 @@ from .ha.failover import Policy as Policy
 from .ha.failover import Refused as Refused
 from .ha.temporary.cluster import TemporaryCluster as TemporaryCluster
 from .ha.temporary.factory import cluster as cluster
+from .kit.http_api import http as http
 from .kit.load_tests import BackgroundLoad as BackgroundLoad
 from .kit.load_tests import background_load as background_load
 from .kit.load_tests import load_test as load_test

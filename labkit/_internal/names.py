@@ -12,6 +12,8 @@ REPLICAS: Final = "replicas-round-robin"
 ALL_NODES: Final = "all-nodes-round-robin"
 PRIMARY_ONLY_MORE_CONNECTIONS: Final = "primary-only-more-connections"
 REPLICAS_MORE_CONNECTIONS: Final = "replicas-round-robin-more-connections"
+API: Final = "api"
+"""The only arm of a load on the user's HTTP API, and the node that its requests record."""
 
 GET_USER: Final = "get-user"
 GET_USER_BY_NUMBER: Final = "get-user-by-number"

@@ -21,6 +21,8 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.sql import Role
 from labkit.errors import BadInput, ClusterError
+from labkit.kit import http_arguments
+from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.capacity_checks import check_connection_counts
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import param, param_with_new_default
@@ -28,10 +30,12 @@ from labkit.kit.parameters.load_parameters import (
     HIT_RATIO,
     POLICY,
     WorkloadOrScriptParameters,
+    find_process_count_problems,
 )
 from labkit.kit.parameters.offered_load import OfferedLoadParameters
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.spec import LoadSpec, MultiHostClientSpec, Target
+from labkit.loadgen.http_api.workload import ApiWorkload
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import READ_WORKLOADS
@@ -48,6 +52,7 @@ Runs are compared by workload name, so a fixed name lets the user compare two ve
 _NOT_OPTIONS = ("run_id", "keep_cluster", "locale", "fail_if", "script")
 _FROM_ARGUMENTS = ("provider", "cluster", "replicas", "users", "workload", "on")
 
+WorkloadArgument = str | os.PathLike[str] | ApiRequest | Sequence[ApiRequest]
 NodeSelection = str | Node | Sequence[str | Node]
 Targets = NodeSelection | Mapping[str, NodeSelection]
 
@@ -111,6 +116,27 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
         return problems
 
 
+class HttpLoadTestOptions(LoadTestOptions):
+    """The options of a load test on an HTTP API. Its connections go to the backend, not to PostgreSQL."""
+
+    url: str = param("", "the scheme, host and port of the API")
+    connections: int = param(1, "HTTP connections", low=1, high=100_000)
+
+    @functools.cached_property
+    def script_mix(self) -> None:
+        return None
+
+    def as_dict(self) -> dict[str, Any]:
+        unused = ("users", *http_arguments.SQL_ONLY_OPTIONS)
+        return {name: value for name, value in super().as_dict().items() if name not in unused}
+
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
+        if "connections" in self.model_fields_set:
+            problems += find_process_count_problems(self.processes, connections=self.connections)
+        return problems
+
+
 def is_script_text(workload: str) -> bool:
     """Return whether a workload is the text of a script, rather than a name, a path or a list of paths."""
     looks_like_text = re.match(r"\s*(\\|--|/\*|\(|[A-Za-z]+[\s(;])", workload) is not None
@@ -129,6 +155,7 @@ class ValidatedLoadTest:
     executor: Executor | None
     label: str
     note: str
+    api_workload: ApiWorkload | None = None
 
 
 @dataclass(frozen=True)
@@ -148,10 +175,21 @@ class FailoverAwarePrimaryTarget(ServingNodes):
         return replace(load, targets=targets, clients=clients)
 
 
+@dataclass(frozen=True)
+class ApiTarget(ServingNodes):
+    """The user's HTTP API as a load target. Its backend may query any of `nodes`."""
+
+    url: str = ""
+
+    @property
+    def targets(self) -> tuple[Target, ...]:
+        return (Target(names.API, self.url, self.connections, tuple(node.name for node in self.nodes)),)
+
+
 @connection_reuse.reuse_connections()
 def validate_load_test(
     cluster: Cluster,
-    workload: str | os.PathLike[str],
+    workload: WorkloadArgument,
     on: Targets,
     arguments: Mapping[str, Any],
     *,
@@ -166,9 +204,16 @@ def validate_load_test(
     problems = [notebook_parameters.describe_unknown_parameter(name, known) for name in given if name not in known]
     problems += run_labels.validate_label_and_note(label, note)
     values = {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
-    values |= _convert_workload_to_options(workload)
     roles = cluster.roles()
-    targets = _resolve_targets(cluster, roles, on, problems)
+    api = http_arguments.build_api_workload(workload) if http_arguments.is_http_workload(workload) else None
+    if api:
+        problems += http_arguments.list_http_problems(api, on, given, executor)
+        values = {name: value for name, value in values.items() if name not in http_arguments.SQL_ONLY_OPTIONS}
+        values |= {"workload": names.API, "url": api.origin.url}
+        targets = {names.API: [node for node in cluster.nodes if roles[node.name]]}
+    else:
+        values |= _convert_workload_to_options(workload)
+        targets = _resolve_targets(cluster, roles, on, problems)
     problems += _list_unsupported_combinations(values, targets, roles, executor, in_background=in_background)
     seeded = None
     if values["workload"] in READ_WORKLOADS and targets:
@@ -184,11 +229,17 @@ def validate_load_test(
     if given.get("rate") and "vus" not in given:
         values["vus"] = 0
     try:
-        options = LoadTestOptions.build(values)
+        options = (HttpLoadTestOptions if api else LoadTestOptions).build(values)
     except BadInput as error:
         raise BadInput([*problems, *error.problems], subject="arguments") from None
     if problems:
         raise BadInput(problems, subject="arguments")
+    if api:
+        connections = options.connections if "connections" in given else http_arguments.choose_connection_count(options)
+        options = options.model_copy(update={"workload": api.name, "connections": connections})
+        target = ApiTarget(targets[names.API], connections, url=api.origin.url)
+        arm = Arm(names.API, primary=True, replicas="all")
+        return ValidatedLoadTest(cluster, options, {arm: target}, None, executor, label, note, api)
     if "connections" not in given and options.vus and not options.stages:
         # Limit the default to one connection per virtual user and node, because more would stay idle. For a pgbench
         # script, count all nodes of the cluster: a script that writes connects to the primary as well as to its target.

@@ -23,7 +23,7 @@ from labkit.clusters import connection_reuse, operation_events, stall_diagnosis
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
-from labkit.kit.arguments import LoadTestOptions, Targets, ValidatedLoadTest, validate_load_test
+from labkit.kit.arguments import LoadTestOptions, Targets, ValidatedLoadTest, WorkloadArgument, validate_load_test
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
 from labkit.kit.measuring.measured_rounds import plan_rounds
@@ -46,7 +46,7 @@ _LOG_LINES = 1000
 
 def load_test(
     cluster: Cluster,
-    workload: str | os.PathLike[str],
+    workload: WorkloadArgument,
     on: Targets = "primary",
     *,
     vus: int | None = None,
@@ -63,16 +63,17 @@ def load_test(
     Args:
         cluster: from `labkit.up()` or `labkit.cluster()`.
         workload: "get-user" or "search-users" (both need `labkit.seed`); "insert", whose acknowledged keys are recorded
-            for `labkit.audit`; one of pgbench's built-ins, such as "select-only"; the path of a pgbench script; or the
-            text of one.
+            for `labkit.audit`; one of pgbench's built-ins, such as "select-only"; the path of a pgbench script; the
+            text of one; or a request of `labkit.http`, or a list of them.
         on: "primary", "replicas", "all", a node or its name, or a list of nodes. To compare several targets, pass a
             dict of them by name. The targets then alternate in short turns, until each has been measured for
             `duration_s`. `run.answer` gives each target's change in throughput and latency against the first target,
-            with confidence intervals.
+            with confidence intervals. Omit `on` for HTTP requests: the backend chooses the nodes.
         vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
         rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
         duration_s: the measured seconds, which follow a warm-up of `warmup_s` (0.5 s by default).
         connections: the total, divided among the nodes; by default as many as the users can keep busy, at most 32.
+            HTTP requests get one per user, or one per request per second of `rate` (32 to 1,000).
         options: the other load options of the experiments: `think_s`, `stages`, `arrival`, `max_in_flight`, `policy`,
             `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
             `comparison`, `turns_s`, `repeat_disturbed`; for "insert", `rows_per_tx` and `payload_bytes`. Also `label`
@@ -87,7 +88,7 @@ def load_test(
     request = validate_load_test(cluster, workload, on, arguments, in_background=False)
     p, targets = request.options, len(request.serving)
     load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
-    target_names = on if isinstance(on, str) else p.on
+    target_names = on if isinstance(on, str) and not request.api_workload else p.on
     bar = Progress(f"{p.workload_names[0]} on {target_names}", load_s, "s")
     with _open_run_and_load(request, bar) as load, bar:
         _measure_load(load, p)
@@ -102,7 +103,8 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[Pr
     """
     cluster, p = request.cluster, request.options
     # On labkit's own servers, a load may be meant to demonstrate hanging commits.
-    if p.workload == names.INSERT and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
+    is_insert = p.workload == names.INSERT and not request.api_workload
+    if is_insert and not PROVIDER_DECLARATIONS[p.provider].owns_servers:
         stall_diagnosis.check_enough_sync_replicas(cluster.primary())
     with contextlib.ExitStack() as stack:
         stack.enter_context(interrupts.raise_on_sigterm())
@@ -111,10 +113,15 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[Pr
         # leaving the with-block marks the run complete, or failed.
         with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
             run = stack.enter_context(run_on_existing_cluster(p, cluster))
-        stack.callback(_save_logs_after_operation_or_error, run, cluster)
-        scripts, serving = user_scripts.prepare_workload(p, run, cluster, request.serving)
+        stack.callback(_save_logs_after_operation_or_error, run, request)
+        own_workload: Workload | None = request.api_workload
+        serving = request.serving
+        if own_workload is None:
+            own_workload, serving = user_scripts.prepare_workload(p, run, cluster, serving)
         data = DatasetSpec(**request.seeded.spec.as_json()) if request.seeded else DatasetSpec(p.users)
-        loads: Mapping[str, Workload] = {p.workload_names[0]: scripts or _prepare_built_in_workload(request, run, data)}
+        loads: Mapping[str, Workload] = {
+            p.workload_names[0]: own_workload or _prepare_built_in_workload(request, run, data)
+        }
         if request.seeded:
             stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
 
@@ -151,16 +158,18 @@ def _measure_load(load: PreparedLoad, p: LoadTestOptions) -> Run:
     return load.run
 
 
-def _save_logs_after_operation_or_error(run: Run, cluster: Cluster) -> None:
-    """Save the server logs if the run saw a cluster operation or an SQL error."""
+def _save_logs_after_operation_or_error(run: Run, request: ValidatedLoadTest) -> None:
+    """Save the server logs if the run saw a cluster operation or a failed request."""
     with interrupts.defer_sigterm(), contextlib.suppress(LabkitError):
         if run.events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
-            save_logs(run, cluster, lines=_LOG_LINES)
+            # PostgreSQL logs a backend's failed statement, which may contain the password of an HTTP request.
+            mask = request.api_workload.mask_secrets if request.api_workload else str
+            save_logs(run, request.cluster, lines=_LOG_LINES, mask=mask)
 
 
 def background_load(
     cluster: Cluster,
-    workload: str | os.PathLike[str],
+    workload: WorkloadArgument,
     on: Targets = "primary",
     *,
     vus: int | None = None,

@@ -260,10 +260,13 @@ def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> No
                 error.add_note(f"{where} responded at the start of the run, but is now down or unreachable.")
 
 
-def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000) -> None:
-    """Save the logs of the servers, HA agents and DCS in the run. `of` is a prefix for their file names."""
+def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000, mask: Callable[[str], str] = str) -> None:
+    """Save the logs of the servers, HA agents and DCS in the run.
+
+    `of` is a prefix for their file names. `mask` removes secrets from a server's log.
+    """
     for node in cluster.nodes:
-        run.save_log(f"{of}{node.name}", node.control.log_tail(lines))
+        run.save_log(f"{of}{node.name}", mask(node.control.log_tail(lines)))
     if isinstance(cluster, ManagedCluster):
         agents = {f"{name}-{agent.name}": agent for name, agent in cluster.agents.items()}
         for name, agent in (agents | {store.name: store for store in cluster.stores}).items():

@@ -19,11 +19,12 @@ from labkit.loadgen.generator.arrivals import Arrivals, OpenLoop
 from labkit.loadgen.generator.generator_pool import GeneratorPool, LoadInterrupted
 from labkit.loadgen.generator.interleaving import Turn, run_turn
 from labkit.loadgen.generator.live_view import LiveView
+from labkit.loadgen.generator.records import list_mixed_names
 from labkit.loadgen.generator.spec import LoadSpec, merge_shard_results
 from labkit.loadgen.generator.targets import Target, uses_http
+from labkit.loadgen.http_api.workload import ApiWorkload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
-from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results import client_write_log, layout
 from labkit.results.layout import Table
 from labkit.results.schema import BLOCK_CLASSES, BlockSchedulePosition, LoadBlock, LoadStats, OfferedLoad
@@ -136,15 +137,15 @@ class BlockRunner:
         """Run one block and record it in the run, even if it is interrupted. Raises LoadError, LoadInterrupted.
 
         A load on an HTTP service also fills the run's table `timings`, with a latency breakdown of sampled responses. A
-        load with several scripts also fills the table `scripts`, with the script that each request ran.
+        load with several scripts or HTTP requests also fills the table `scripts`, with the name of each request.
 
         A block with a `batch` is a turn, which uses the connections that `interleaving.connect_arms` has opened.
         """
         planned.prepare_servers()
         run, block_number = self.run, len(self.run.blocks)
         cell, load, serving = planned.cell, planned.load, planned.target_provider
-        extra_table: Table | None = "scripts" if isinstance(load, ScriptWorkload) and len(load.scripts) > 1 else None
-        if planned.checked_share and uses_http(serving.targets):
+        extra_table: Table | None = "scripts" if len(list_mixed_names(load)) > 1 else None
+        if planned.checked_share and uses_http(serving.targets) and not isinstance(load, ApiWorkload):
             extra_table = "timings"
         seed = self.seed + cell.round  # all arms of a round get the same requests and arrival times
         live = self.live if self.live and self.live.is_charted_per_second(planned.duration_s) else None

@@ -22,6 +22,7 @@ from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerId
 from labkit.loadgen.generator.socket_polling import Poller
 from labkit.loadgen.generator.spec import LoadSpec, MultiHostClientSpec
 from labkit.loadgen.generator.targets import Target
+from labkit.loadgen.http_api.workload import ApiWorkload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 if TYPE_CHECKING:
@@ -54,6 +55,9 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
             warmup_requests = spec.arrivals.rate * spec.warmup_s / len(node_pools) / len(spec.workload.scripts)
             for pool in node_pools:
                 pool.idle = _RotatingIdleList(max(1, int(warmup_requests / _WARMUP_EXECUTIONS)))
+        if isinstance(spec.workload, ApiWorkload):
+            # A backend without keep-alive may serve its connections only in the order in which it accepted them.
+            node_pools[0].idle = _FifoIdleList()
         return node_pools
     hosts: HostSelector
     if spec.clients.balancer_conninfo and spec.write_log is not None:

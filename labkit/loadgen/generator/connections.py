@@ -117,6 +117,11 @@ class ConnectionSlot(ABC):
         """Whether requests on this connection may bypass libpq."""
         return False
 
+    @property
+    def is_reading_only(self) -> bool:
+        """Whether the request in flight is known not to write, although other requests of the load may."""
+        return False
+
     @abstractmethod
     def start_connect(self) -> None:
         """Start connecting. Call `poll_connect` once the socket is writable. Raises CONNECTION_ERRORS."""

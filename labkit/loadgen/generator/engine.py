@@ -484,7 +484,8 @@ class LoadEngine:
         """Close a broken or abandoned connection and fail its request. The outcome of a write is unknown."""
         self._problems.setdefault(sqlstate, f"{self._names[slot.node]}: {text.strip()}")
         slot.pool.close_connection(slot, self._by_fd)
-        self._fail_request(slot, now, sqlstate, 0, records.UNKNOWN if self._spec.workload.writes else records.FAIL)
+        may_have_committed = self._spec.workload.writes and not slot.is_reading_only
+        self._fail_request(slot, now, sqlstate, 0, records.UNKNOWN if may_have_committed else records.FAIL)
 
     def _abandon_request(self, slot: ConnectionSlot, sqlstate: str, now: int) -> None:
         self._drop_connection(slot, sqlstate, records.CLIENT_ERROR_MESSAGES[sqlstate], now)

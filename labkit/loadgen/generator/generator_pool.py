@@ -36,6 +36,7 @@ from labkit.clusters.system.worker_pool import MULTIPROCESSING_CONTEXT, WorkerPo
 from labkit.errors import LoadError
 from labkit.loadgen.generator.clock_offsets import ClockOffset, find_own_clock_offset, measure_clock_offsets
 from labkit.loadgen.generator.engine import run_load
+from labkit.loadgen.generator.records import list_mixed_names
 from labkit.loadgen.generator.single_execution import get_start_delay_ns, list_worker_death_errors, submit_once
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import uses_http
@@ -200,7 +201,7 @@ class GeneratorPool:
             futures = [self._executor.submit(run_shard, spec) for spec in specs]
         else:
             futures = [
-                self._submit_load(partial(run_remote_shard, _strip_local_paths(spec), self.clock_offsets))
+                self._submit_load(partial(_run_remote_shard_with_names, _strip_local_paths(spec), self.clock_offsets))
                 for spec in specs
             ]
             deadline = _compute_result_deadline(specs)
@@ -377,17 +378,29 @@ def run_remote_shard(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple
         return run_load(local_spec).with_changes(**origin), part.read_bytes()
 
 
+def _run_remote_shard_with_names(spec: LoadSpec, clocks: Mapping[str, ClockOffset]) -> tuple[LoadStats, bytes, bytes]:
+    """Call `run_remote_shard`, and also return the shard's part of the table `scripts`, or b"" if it has none."""
+    with tempfile.TemporaryDirectory(prefix="labkit-shard-") as folder:
+        names_file = spec.extra_table_file and Path(folder) / spec.extra_table_file
+        result, part = run_remote_shard(replace(spec, extra_table_file=names_file), clocks)
+        return result, part, names_file.read_bytes() if names_file else b""
+
+
 def _strip_local_paths(spec: LoadSpec) -> LoadSpec:
-    return replace(spec, stop_file=None, live_file=None, extra_table_file=None, part=Path(spec.part.name))
+    # The other extra table, `timings`, needs the clock of the service's machine.
+    names_file = Path(spec.extra_table_file.name) if spec.extra_table_file and list_mixed_names(spec.workload) else None
+    return replace(spec, stop_file=None, live_file=None, extra_table_file=names_file, part=Path(spec.part.name))
 
 
-def _store_shard_result(outcome: LoadStats | tuple[LoadStats, bytes], spec: LoadSpec) -> LoadStats:
-    """Return a shard's result. For a remote shard, first save its request records to the Parquet file `spec.part`."""
+def _store_shard_result(outcome: LoadStats | tuple[LoadStats, bytes, bytes], spec: LoadSpec) -> LoadStats:
+    """Return a shard's result. For a remote shard, first save its request records to the Parquet files of `spec`."""
     if isinstance(outcome, LoadStats):
         return outcome
-    result, part = outcome
-    spec.part.parent.mkdir(parents=True, exist_ok=True)
-    files.write_atomically(spec.part, part, durable=False)
+    result, *parts = outcome
+    for path, part in zip((spec.part, spec.extra_table_file), parts, strict=True):
+        if path and part:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            files.write_atomically(path, part, durable=False)
     return result
 
 

@@ -33,10 +33,10 @@ from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.workloads.base import HttpRequest, HttpResponse, HttpWorkload
 from labkit.results.parquet import ParquetFileWriter
 
-_RECV_BYTES = 1 << 16
+RECV_BYTES = 1 << 16
 # Before reusing a connection that has been idle this long, do a cheap check that the server has not closed it.
-_IDLE_CHECK_NS = 1_000_000_000
-_TUPLES_OK, _FATAL_ERROR = int(pq.ExecStatus.TUPLES_OK), int(pq.ExecStatus.FATAL_ERROR)
+IDLE_CHECK_NS = 1_000_000_000
+SUCCEEDED, FAILED = int(pq.ExecStatus.TUPLES_OK), int(pq.ExecStatus.FATAL_ERROR)
 _SAMPLE_CYCLE_LENGTH = 1 << 16
 _MAX_BODY_CHARS = 200  # At most this many characters of an error response's body are reported.
 
@@ -134,8 +134,8 @@ class _ParserCallbacks:
     on_message_complete: Callable[[], None]
 
 
-class HttpConnection(ConnectionSlot):
-    """A keep-alive connection to an HTTP service."""
+class BaseHttpConnection(ConnectionSlot):
+    """A keep-alive HTTP connection and its response parser. A subclass sets `send` and `consume`."""
 
     __slots__ = (
         "_address",
@@ -146,28 +146,24 @@ class HttpConnection(ConnectionSlot):
         "_headers",
         "_last_used_ns",
         "_parser",
-        "_prefix",
         "_receive",
         "_response",
         "_server_closes",
         "_socket",
-        "_suffix",
-        "_transport",
         "_unsent",
         "_write",
     )
 
     max_parallel_connects: ClassVar[int] = 64
 
-    def __init__(self, http: HttpTransport, family: int, address: Any, prefix: bytes, suffix: bytes) -> None:
+    def __init__(self, family: int, address: Any) -> None:
         super().__init__()
-        self._transport, self._family, self._address, self._prefix, self._suffix = http, family, address, prefix, suffix
+        self._family, self._address = family, address
         self._socket: socket.socket | None = None
         self._response = HttpResponse()
         self._body_chunks: list[bytes] = []
-        self.consume, self.busy = self._read_response_bytes, self._is_awaiting_response
-        self.get = self._get_no_further_result
-        self.send, self.flush = self._send_request, self._send_unsent_bytes
+        self.busy, self.get = self._is_awaiting_response, self._get_no_further_result
+        self.flush = self._send_unsent_bytes
 
     # -- opening and closing ----------------------------------------------------------------------------------
 
@@ -214,13 +210,8 @@ class HttpConnection(ConnectionSlot):
 
     # -- libpq-style request interface ------------------------------------------------------------------------
 
-    def _send_request(self, request: HttpRequest) -> int:
-        now = self.sent_ns
-        if self._server_closes or (now - self._last_used_ns > _IDLE_CHECK_NS and not self.is_alive()):
-            raise RequestNotSent
-        if self._transport.is_next_sampled():
-            self._collect_headers()
-        data = self._prefix + request[0] + self._suffix
+    def _send_bytes(self, data: bytes) -> int:
+        """Start sending a request. Return 1 if some of it remains. Raises RequestNotSent only if no byte was sent."""
         try:
             sent = self._write(data)
         except BlockingIOError:
@@ -229,7 +220,7 @@ class HttpConnection(ConnectionSlot):
             if self._last_used_ns > self.connect_started_ns:
                 raise RequestNotSent from None
             raise  # a new connection cannot have hit the server's keep-alive timeout, so this error is real
-        self._last_used_ns = now
+        self._last_used_ns = self.sent_ns
         if sent < len(data):
             self._unsent = data[sent:]
             return 1
@@ -245,19 +236,6 @@ class HttpConnection(ConnectionSlot):
             return 1
         return int(bool(self._unsent))
 
-    def _read_response_bytes(self) -> None:
-        try:
-            data = self._receive(_RECV_BYTES)
-        except BlockingIOError:
-            return
-        if not data:
-            detail = " in the middle of its response" if self._body_chunks else ""
-            raise ConnectionResetError(f"the server closed the connection{detail}")
-        try:
-            self._feed(data)
-        except (HttpParserError, HttpParserUpgrade) as error:
-            raise ConnectionError(f"the response is not HTTP: {error.__context__ or error}") from error
-
     def _is_awaiting_response(self) -> int:
         return self.result is None
 
@@ -265,6 +243,12 @@ class HttpConnection(ConnectionSlot):
         """Return None, like PQgetResult after the last result. An HTTP request's one response is in `self.result`."""
 
     # -- response parsing -------------------------------------------------------------------------------------
+
+    def _parse(self, data: bytes) -> None:
+        try:
+            self._feed(data)
+        except (HttpParserError, HttpParserUpgrade) as error:
+            raise ConnectionError(f"the response is not HTTP: {error.__context__ or error}") from error
 
     def _create_parser(self, on_header: Callable[[bytes, bytes], None] | None = None) -> HttpResponseParser:
         callbacks = _ParserCallbacks()
@@ -283,9 +267,38 @@ class HttpConnection(ConnectionSlot):
             raise ValueError("the server sent more than one response")
         response.body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
         chunks.clear()
-        self._server_closes = not parser.should_keep_alive()
-        response.status = _TUPLES_OK if code < 300 and self._headers is None else _FATAL_ERROR
+        # A response that precedes the end of its request, such as 413, also leaves the connection unusable.
+        self._server_closes = not parser.should_keep_alive() or self._unsent != b""
+        response.status = SUCCEEDED if code < 300 and self._headers is None else FAILED
         self.result = response
+
+
+class HttpConnection(BaseHttpConnection):
+    """A connection to labkit's own HTTP service, whose responses are checked."""
+
+    __slots__ = ("_prefix", "_suffix", "_transport")
+
+    def __init__(self, http: HttpTransport, family: int, address: Any, prefix: bytes, suffix: bytes) -> None:
+        super().__init__(family, address)
+        self._transport, self._prefix, self._suffix = http, prefix, suffix
+        self.consume, self.send = self._read_response_bytes, self._send_request
+
+    def _send_request(self, request: HttpRequest) -> int:
+        if self._server_closes or (self.sent_ns - self._last_used_ns > IDLE_CHECK_NS and not self.is_alive()):
+            raise RequestNotSent
+        if self._transport.is_next_sampled():
+            self._collect_headers()
+        return self._send_bytes(self._prefix + request[0] + self._suffix)
+
+    def _read_response_bytes(self) -> None:
+        try:
+            data = self._receive(RECV_BYTES)
+        except BlockingIOError:
+            return
+        if not data:
+            detail = " in the middle of its response" if self._body_chunks else ""
+            raise ConnectionResetError(f"the server closed the connection{detail}")
+        self._parse(data)
 
     def _collect_headers(self) -> None:
         """Switch to a parser that also collects the headers of the next response."""

@@ -11,6 +11,8 @@ from typing import Any
 import numpy as np
 
 from labkit.loadgen.generator.spec import LoadSpec
+from labkit.loadgen.http_api.workload import ApiWorkload
+from labkit.loadgen.workloads.base import Workload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 from labkit.results.parquet import ParquetFileWriter
 from labkit.results.schema import CANNOT_CONNECT as CANNOT_CONNECT
@@ -230,13 +232,20 @@ def disable_garbage_collection() -> Iterator[None]:
             gc.enable()
 
 
+def list_mixed_names(workload: Workload) -> list[str]:
+    """Return the names of a workload's scripts or HTTP requests, for the table `scripts`; [] for other workloads."""
+    if isinstance(workload, ApiWorkload):
+        return [request.name for request in workload.requests]
+    return [script.name for script in workload.scripts] if isinstance(workload, ScriptWorkload) else []
+
+
 @contextlib.contextmanager
 def open_recorder(spec: LoadSpec) -> Iterator[RequestRecorder]:
     """Yield the recorder of a load, and flush and close its Parquet files on exit."""
     with contextlib.ExitStack() as stack:
         writer, scripts = stack.enter_context(ParquetFileWriter(spec.part, "ops")), None
-        if spec.extra_table_file is not None and isinstance(spec.workload, ScriptWorkload):
-            names = ["", *(script.name for script in spec.workload.scripts)]
+        if spec.extra_table_file is not None and (mixed := list_mixed_names(spec.workload)):
+            names = ["", *mixed]
             scripts = stack.enter_context(ParquetFileWriter(spec.extra_table_file, "scripts")), names
         nodes = [target.name for target in spec.targets]
         recorder = RequestRecorder(writer, spec.block, nodes, keep_fresh=spec.live_file is not None, scripts=scripts)

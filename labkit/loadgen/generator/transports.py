@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from labkit.errors import BadInput
+from labkit.loadgen.generator.api_transport import ApiTransport
 from labkit.loadgen.generator.connections import ConnectionSlot
 from labkit.loadgen.generator.http import HttpTransport
 from labkit.loadgen.generator.postgres import HostSelector, PostgresTransport
@@ -16,6 +17,7 @@ from labkit.loadgen.generator.script_transport import ScriptTransport
 from labkit.loadgen.generator.socket_polling import Poller
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import Target, uses_http
+from labkit.loadgen.http_api.workload import ApiWorkload
 from labkit.loadgen.workloads.base import HttpWorkload
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
@@ -51,6 +53,8 @@ class Transport(typing.Protocol):
 
 def create_transport(spec: LoadSpec) -> Transport:
     """Create the transport that fits a load's targets and workload. Raises BadInput."""
+    if isinstance(spec.workload, ApiWorkload):
+        return ApiTransport(spec, spec.workload)
     if not uses_http(spec.targets):
         if isinstance(spec.workload, ScriptWorkload):
             return ScriptTransport(spec.workload)

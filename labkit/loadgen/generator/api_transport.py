@@ -1,0 +1,163 @@
+"""The transport for a load on the user's own HTTP API: any method, expected statuses, TLS and the key log."""
+
+from __future__ import annotations
+
+import json
+import re
+import ssl
+from collections.abc import Callable
+from typing import Any
+
+from labkit.errors import BadInput, LoadError
+from labkit.loadgen.generator import records
+from labkit.loadgen.generator.connections import RequestFailure, RequestNotSent
+from labkit.loadgen.generator.http import FAILED, IDLE_CHECK_NS, RECV_BYTES, SUCCEEDED, BaseHttpConnection
+from labkit.loadgen.generator.postgres import HostSelector
+from labkit.loadgen.generator.socket_polling import IN, OUT, Poller, create_poller
+from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.http_api.secrets import excerpt_body
+from labkit.loadgen.http_api.workload import ApiWorkload, NamedRequest
+from labkit.loadgen.workloads.base import HttpResponse
+from labkit.results.key_log import KeyLogFile
+
+_MAX_HEAD_BYTES = 1 << 16
+_FINAL_HEAD = re.compile(rb"^HTTP/\d\.\d [2-9]\d\d.*?\r?\n\r?\n", re.DOTALL | re.MULTILINE)
+_BODY_LENGTH_HEADER = re.compile(rb"^(?:content-length:|transfer-encoding:.*chunked)", re.IGNORECASE | re.MULTILINE)
+
+
+class ApiTransport:
+    """The transport for an `ApiWorkload`. It holds the state that all connections share."""
+
+    def __init__(self, spec: LoadSpec, workload: ApiWorkload) -> None:
+        self.generate_requests, self.make_result_checker = workload.generate_requests, workload.make_result_checker
+        self.workload, self.tls = workload, workload.origin.create_tls_context()
+        self.key_log = KeyLogFile(spec.part.parents[1], spec.epoch_ns) if workload.logs_keys else None
+        self.quoted_statuses: set[int] = set()
+        """The failure statuses for which a response body has been quoted."""
+
+    def create_connections(self, target: Target, hosts: HostSelector | None = None) -> list[ApiConnection]:  # noqa: ARG002
+        """Create the connections, for the host's first address that can be reached. Raises LoadError."""
+        try:
+            with self.workload.origin.connect() as probe:
+                family, address = probe.family, probe.getpeername()
+        except (BadInput, OSError) as error:
+            raise LoadError(str(error)) from None
+        return [ApiConnection(self, family, address) for _ in range(target.connections)]
+
+    def provide_poller(self) -> Poller:
+        return create_poller()
+
+    def close(self) -> None:
+        if self.key_log is not None:
+            self.key_log.close()
+
+
+class ApiConnection(BaseHttpConnection):
+    """A connection to the user's API. A request of which any byte was sent is never sent again."""
+
+    __slots__ = ("_head", "_request", "_requests", "_transport", "_write_number")
+
+    def __init__(self, transport: ApiTransport, family: int, address: Any) -> None:
+        super().__init__(family, address)
+        self._transport, self._requests = transport, transport.workload.requests
+        self._request: NamedRequest = self._requests[0]
+        self._head = b""  # the start of a response that did not arrive in one piece
+        self._write_number = 0  # the request's number in the key log, or 0
+        self.consume, self.send = self._read_response, self._send_request
+
+    @property
+    def is_reading_only(self) -> bool:
+        return not self._request.writes
+
+    def poll_connect(self) -> int:
+        sock, tls = self._socket, self._transport.tls
+        assert sock is not None
+        if not isinstance(sock, ssl.SSLSocket):
+            if (events := super().poll_connect()) or tls is None:
+                return events
+            host = self._transport.workload.origin.host
+            self._socket = sock = tls.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
+            self._receive, self._write = _raise_if_blocked(sock.recv), _raise_if_blocked(sock.send)
+        try:
+            sock.do_handshake()
+        except ssl.SSLWantReadError:
+            return IN
+        except ssl.SSLWantWriteError:
+            return OUT
+        return 0
+
+    def is_alive(self) -> bool:
+        """Return whether an idle connection is still open. Reading also consumes the session tickets of TLS 1.3."""
+        try:
+            self._receive(1)
+        except BlockingIOError:
+            return not self._server_closes
+        except OSError:
+            return False
+        return False
+
+    def _send_request(self, parameters: tuple[bytes, int, int, bytes]) -> int:
+        if self._server_closes or (self.sent_ns - self._last_used_ns > IDLE_CHECK_NS and not self.is_alive()):
+            raise RequestNotSent
+        data, self.script, row, number = parameters
+        self._request = request = self._requests[self.script - 1]
+        self._head = b""
+        if (key_log := self._transport.key_log) is not None:
+            sent_key = request.sent_key and json.loads(request.sent_key.render([row], [number])[0])
+            self._write_number = key_log.record_sent(request.name, sent_key) if request.logs_keys else 0
+        return self._send_bytes(data)
+
+    def _read_response(self) -> HttpResponse | None:
+        try:
+            data = self._receive(RECV_BYTES)
+        except BlockingIOError:
+            return None
+        if data:
+            self._parse(data)
+        else:
+            self._end_response_at_close()
+        response: HttpResponse | None = self.result
+        if response is None:
+            if len(self._head) < _MAX_HEAD_BYTES:
+                self._head += data
+            return None
+        self.result, request = None, self._request
+        is_expected = response.code in request.expected_statuses
+        response.status = SUCCEEDED if is_expected else FAILED
+        if self._write_number and (key_log := self._transport.key_log) is not None:
+            key_log.record_response(self._write_number, response.code, is_expected, response.body, request.key)
+        return response
+
+    def _end_response_at_close(self) -> None:
+        """Complete a response whose body ends with the connection. Raise ConnectionResetError for any other."""
+        head = _FINAL_HEAD.search(self._head)
+        if head is None or _BODY_LENGTH_HEADER.search(head[0]):
+            detail = " in the middle of its response" if self._head else ""
+            raise ConnectionResetError(f"the server closed the connection{detail}")
+        self._on_message_complete()
+        self._server_closes = True
+
+    def classify_failure(self, result: HttpResponse, now: int) -> RequestFailure:  # noqa: ARG002
+        """Report an unexpected status. A write may have committed, unless the server rejected it with a 4xx status."""
+        request, status, text = self._request, result.code, ""
+        if status not in self._transport.quoted_statuses:  # Only the first message of each status is stored.
+            self._transport.quoted_statuses.add(status)
+            _, _, row, number = self.parameters
+            secrets = request.template.list_secrets([row], number)
+            body = "labkit does not follow redirects" if 300 <= status < 400 else excerpt_body(result.body, secrets)
+            text = f"HTTP status {status} for {request.name}: {body or 'no body'}"
+        is_rejected = 400 <= status < 500 and status != 408
+        outcome = records.UNKNOWN if request.writes and not is_rejected else records.FAIL
+        return RequestFailure(f"LK{status}", text, outcome=outcome)
+
+
+def _raise_if_blocked(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `recv` or `send` of a TLS socket so that it raises BlockingIOError, as that of a plain socket does."""
+
+    def call_without_blocking(argument: Any) -> Any:
+        try:
+            return call(argument)
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            raise BlockingIOError from None
+
+    return call_without_blocking

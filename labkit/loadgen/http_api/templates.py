@@ -1,0 +1,263 @@
+"""Request templates: `{column}` and `{n}` in a path, a query, a header or a JSON body.
+
+Every value is encoded for its place once, before the load. Rendering a request then costs one or two `%` operations.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import date, time
+from decimal import Decimal
+from typing import Any
+from urllib.parse import quote, unquote_plus
+
+import numpy as np
+
+from labkit.errors import BadInput
+from labkit.loadgen.http_api.secrets import is_secret_name, list_header_secrets
+
+UNIQUE_NUMBER = "n"
+_PLACEHOLDER = re.compile(r"\{(\{\w+\})\}|\{([^{}]+)\}")
+_HEADER_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
+_URL_PUNCTUATION = "/?&=%:@!$'()*+,;[]"
+
+Encoder = Callable[[Any], str]
+
+
+def convert_to_json_value(value: Any) -> Any:
+    """Convert a value from a DataFrame to a JSON type. NaN becomes None, and a UUID or a date becomes a string."""
+    if isinstance(value, np.datetime64):
+        value = value.astype("datetime64[us]")
+    if isinstance(value, np.floating):
+        value = float(str(value))  # `item` would turn the float32 0.1 into 0.10000000149
+    if isinstance(value, np.generic | np.ndarray):
+        value = value.tolist()
+    if value is None or type(value).__name__ in ("NAType", "NaTType"):
+        return None
+    if isinstance(value, float | Decimal):
+        if not math.isfinite(value):
+            return None
+        # pandas stores an integer column as floats if it has a NULL.
+        return int(value) if value == int(value) else float(value)
+    if isinstance(value, Mapping):
+        return {str(name): convert_to_json_value(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [convert_to_json_value(item) for item in value]
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, bytes | memoryview):
+        return value.hex()
+    return value if isinstance(value, str | int) else str(value)
+
+
+def _encode_json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+def _encode_text(value: Any) -> str:
+    return "" if value is None else value if isinstance(value, str) else _encode_json(value)
+
+
+def _encode_in_json_string(value: Any) -> str:
+    return _encode_json(_encode_text(value))[1:-1]
+
+
+def _encode_in_query(value: Any) -> str:
+    return quote(_encode_text(value), safe="")
+
+
+def _encode_in_path(value: Any) -> str:
+    text = _encode_text(value)
+    # Percent-encoding is not enough here, because proxies decode a path before they resolve its dot segments.
+    if not text.strip("/\\") or {".", ".."} & set(re.split(r"[/\\;]", text)):
+        raise ValueError("is missing, empty, `.` or `..`, which would change the path")
+    return quote(text, safe="")
+
+
+def _encode_in_header(value: Any) -> str:
+    if _CONTROL.search(text := _encode_text(value)):
+        raise ValueError("has a line break or another control character, which a header cannot hold")
+    return text
+
+
+@dataclass(frozen=True, repr=False)
+class Template:
+    """Bytes with a `%b` for each placeholder, and each placeholder's encoded values by row (None for `{n}`)."""
+
+    pattern: bytes
+    columns: tuple[Sequence[bytes] | None, ...]
+
+    def render(self, rows: Sequence[int], numbers: Sequence[bytes], *extra: Sequence[Any]) -> list[bytes]:
+        """Render the template for each pair of a row index and a value of `{n}`. `extra` fills further `%` fields."""
+        values = [numbers if column is None else map(column.__getitem__, rows) for column in self.columns]
+        if not values and not extra:
+            return [self.pattern % ()] * len(rows)
+        return list(map(self.pattern.__mod__, zip(*values, *extra, strict=True)))
+
+
+@dataclass(frozen=True, repr=False)
+class RequestTemplate:
+    """The template of a whole HTTP/1.1 request. If it has a `body`, `head` ends with a field for the body's length."""
+
+    head: Template
+    body: Template | None
+    row_count: int
+    secrets: tuple[Template, ...]
+
+    @property
+    def is_numbered(self) -> bool:
+        """Whether the request contains `{n}`."""
+        return any(None in part.columns for part in (self.head, self.body) if part)
+
+    def add_secrets(self, secrets: Sequence[str]) -> RequestTemplate:
+        """Return a copy that also masks `secrets` in responses, such as the password of the login."""
+        return replace(self, secrets=(*self.secrets, *map(_literal, secrets)))
+
+    def render(self, rows: Sequence[int], numbers: Sequence[bytes]) -> list[bytes]:
+        """Render a request for each pair of a row index and a value of `{n}`."""
+        if self.body is None:
+            return self.head.render(rows, numbers)
+        bodies = self.body.render(rows, numbers)
+        return self.head.render(rows, numbers, list(map(len, bodies)), bodies)
+
+    def list_secrets(self, rows: Sequence[int] = (0,), number: bytes = b"") -> list[str]:
+        """List the passwords and tokens in the requests for the given rows."""
+        return [text.decode() for secret in self.secrets for text in set(secret.render(rows, [number] * len(rows)))]
+
+
+@dataclass(repr=False)
+class TemplateCompiler:
+    """Compiles the parts of one request, and collects their problems and their secrets.
+
+    `read_column` returns the values of one of `column_names`. It is None if braces have no meaning, as in a login.
+    """
+
+    column_names: Sequence[str] = ()
+    read_column: Callable[[str], Sequence[Any]] | None = None
+    row_count: int = 1
+    problems: list[str] = field(default_factory=list)
+    _secrets: list[str] = field(default_factory=list)
+    _encoded: dict[tuple[str, Encoder], list[bytes]] = field(default_factory=dict)
+
+    def compile_request(
+        self,
+        method: str,
+        prefix: str,
+        path: str,
+        fixed_headers: Mapping[str, str],
+        headers: Mapping[str, str],
+        body: Any,
+    ) -> RequestTemplate:
+        """Compile a request. `prefix` and `fixed_headers` belong to the API, and are no templates. Raises BadInput."""
+        self._secrets.clear()
+        path, mark, query = path.partition("?")
+        parts = [_literal(f"{method} {_quote_url(prefix)}"), self._compile(path, _encode_in_path, _quote_url)]
+        parts += [_literal(mark), self._compile(query, _encode_in_query, _quote_url), _literal(" HTTP/1.1\r\n")]
+        for name, _, value in (pair.partition("=") for pair in query.split("&")):
+            if is_secret_name(name):
+                self._secrets += [value, unquote_plus(value)]
+        fixed_secrets = []
+        content_type = {} if body is None else {"Content-Type": "application/json"}
+        by_name = {name.lower(): (name, value) for name, value in {**content_type, **fixed_headers, **headers}.items()}
+        for name, value in by_name.values():
+            self.problems += list_header_problems(name, value)
+            if name in headers:
+                parts += [_literal(f"{name}: "), self._compile(value, _encode_in_header), _literal("\r\n")]
+                self._secrets += list_header_secrets(name, value)
+            else:
+                parts.append(_literal(f"{name}: {value}\r\n"))
+                fixed_secrets += map(_literal, list_header_secrets(name, value))
+        compiled_body = None
+        if body is not None:
+            compiled_body = self.compile_json(convert_to_json_value(body))
+            parts.append(Template(b"Content-Length: %d\r\n\r\n%b", ()))
+        else:
+            parts.append(_literal("\r\n" if method == "GET" else "Content-Length: 0\r\n\r\n"))
+        secrets = [self._compile(secret, _encode_text) for secret in self._secrets]
+        if self.problems:
+            raise BadInput(list(dict.fromkeys(self.problems)), subject="request")
+        return RequestTemplate(_join(parts), compiled_body, self.row_count, (*fixed_secrets, *secrets))
+
+    def compile_json(self, value: Any, *, is_secret: bool = False) -> Template:
+        """Compile a JSON value. A string that is only a placeholder takes the type of the row's value."""
+        if isinstance(value, dict):
+            members = [
+                _join([_literal(f"{_encode_json(name)}:"), self.compile_json(item, is_secret=is_secret_name(name))])
+                for name, item in value.items()
+            ]
+            return _join([_literal("{"), _join(members, b","), _literal("}")])
+        if isinstance(value, list):
+            items = [self.compile_json(item, is_secret=is_secret) for item in value]
+            return _join([_literal("["), _join(items, b","), _literal("]")])
+        if is_secret and not isinstance(value, bool):
+            self._secrets.append(_encode_text(value))
+        if not isinstance(value, str):
+            return _literal(_encode_json(value))
+        if (match := _PLACEHOLDER.fullmatch(value)) and self._is_placeholder(match[2]):
+            return self._compile(value, _encode_json)
+        text = self._compile(value, _encode_in_json_string, _encode_in_json_string)
+        return _join([_literal('"'), text, _literal('"')])
+
+    def _is_placeholder(self, name: str | None) -> bool:
+        return self.read_column is not None and name is not None and (name in self.column_names or name.isidentifier())
+
+    def _compile(self, text: str, encode_value: Encoder, encode_literal: Encoder = str) -> Template:
+        parts, position = [], 0
+        for match in _PLACEHOLDER.finditer(text) if self.read_column else ():
+            if match[1]:
+                part = _literal(encode_literal(match[1]))
+            elif self._is_placeholder(match[2]):
+                part = Template(b"%b", (self._encode_column(match[2], encode_value),))
+            else:
+                continue
+            parts += [_literal(encode_literal(text[position : match.start()])), part]
+            position = match.end()
+        return _join([*parts, _literal(encode_literal(text[position:]))])
+
+    def _encode_column(self, name: str, encode: Encoder) -> list[bytes] | None:
+        """Return a column's encoded values, or None for `{n}`. Problems name a row, but never a value."""
+        if name == UNIQUE_NUMBER:
+            if name in self.column_names:
+                self.problems.append("{n} is the unique number of a request, but also a column; rename the column")
+            return None
+        if self.column_names.count(name) != 1:
+            known = f"the columns are {', '.join(self.column_names)}" if self.column_names else "pass `rows`"
+            self.problems.append(f"{{{name}}}: there is no single column of that name; {known}")
+            return None
+        if (name, encode) not in self._encoded:
+            assert self.read_column is not None
+            encoded = self._encoded[name, encode] = []
+            try:
+                for value in self.read_column(name):
+                    encoded.append(encode(convert_to_json_value(value)).encode())
+            except ValueError as error:
+                reason = "is not valid Unicode" if isinstance(error, UnicodeError) else error
+                self.problems.append(f"{{{name}}}: the value at position {len(encoded)} of `rows` {reason}")
+        return self._encoded[name, encode]
+
+
+def list_header_problems(name: str, value: str) -> list[str]:
+    """List the reasons why a header cannot be sent. They never quote its value."""
+    if not _HEADER_NAME.fullmatch(name):
+        return ["headers: a name has a space, a colon or another character that HTTP does not allow"]
+    if name.lower() in ("content-length", "transfer-encoding"):
+        return [f"headers: omit {name}, because labkit sets the length of the body"]
+    return [f"headers: {name} has a line break or another control character"] if _CONTROL.search(value) else []
+
+
+def _quote_url(text: str) -> str:
+    return quote(text, safe=_URL_PUNCTUATION)
+
+
+def _literal(text: str) -> Template:
+    return Template(text.encode(errors="replace").replace(b"%", b"%%"), ())
+
+
+def _join(parts: Sequence[Template], separator: bytes = b"") -> Template:
+    columns = tuple(column for part in parts for column in part.columns)
+    return Template(separator.join(part.pattern for part in parts), columns)

@@ -1,0 +1,93 @@
+"""The workload that sends a weighted mix of request templates to an HTTP API."""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import numpy as np
+
+from labkit.loadgen.http_api.origin import Origin
+from labkit.loadgen.http_api.secrets import mask_known_secrets
+from labkit.loadgen.http_api.templates import RequestTemplate, Template
+from labkit.loadgen.workloads.base import BATCH_SIZE, ResultCheck
+
+MAX_REQUEST_NAMES = 255
+"""A request's record has one byte for the number of its name."""
+
+
+def choose_first_unique_number() -> int:
+    """Return a random start from which to count `{n}`: 16 digits, and exact in a bigint and in JavaScript.
+
+    Generators on other machines and in other programs share no counter. Two that each send ten million requests
+    overlap with a probability of 2.5e-9.
+    """
+    return 10**15 + secrets.randbelow(8 * 10**15)
+
+
+@dataclass(frozen=True, repr=False, eq=False)
+class NamedRequest:
+    """One request of a mix. `sent_key` renders the JSON value of the field that identifies the written row."""
+
+    name: str
+    template: RequestTemplate
+    writes: bool
+    weight: float
+    expected_statuses: frozenset[int]
+    key: str | None = None
+    sent_key: Template | None = None
+
+    @property
+    def logs_keys(self) -> bool:
+        """Whether the keys of this request are recorded for `labkit.audit`."""
+        return self.key is not None or self.sent_key is not None
+
+
+@dataclass(frozen=True, repr=False, eq=False)
+class ApiWorkload:
+    """A workload in which each request is one of `requests`, chosen at random by weight, with a random row."""
+
+    name: str
+    origin: Origin
+    requests: tuple[NamedRequest, ...]
+    # The `Workload` protocol requires these two attributes, which apply only to SQL.
+    statement: ClassVar[str] = ""
+    types: ClassVar[tuple[int, ...]] = ()
+
+    @property
+    def writes(self) -> bool:
+        return any(request.writes for request in self.requests)
+
+    @property
+    def logs_keys(self) -> bool:
+        """Whether any request has a `key` or a `sent_key`."""
+        return any(request.logs_keys for request in self.requests)
+
+    def mask_secrets(self, text: str) -> str:
+        """Replace the passwords and tokens of all requests and rows in `text` with ***."""
+        known = (request.template.list_secrets(range(request.template.row_count)) for request in self.requests)
+        return mask_known_secrets(text, itertools.chain.from_iterable(known))
+
+    def generate_requests(self, rng: np.random.Generator) -> Iterator[Any]:
+        """Yield (the bytes to send, the request's position in `requests` from 1, the row index, `{n}`) forever."""
+        return itertools.chain.from_iterable(self._generate_batches(rng))
+
+    def _generate_batches(self, rng: np.random.Generator) -> Iterator[Iterator[tuple[bytes, int, int, bytes]]]:
+        weights = np.array([request.weight for request in self.requests], dtype=float)
+        unique_numbers = map(b"%d".__mod__, itertools.count(choose_first_unique_number()))
+        while True:
+            choices = rng.choice(len(weights), BATCH_SIZE, p=weights / weights.sum())
+            rendered = []
+            for index, count in enumerate(np.bincount(choices).tolist()):
+                template = self.requests[index].template
+                rows = rng.integers(template.row_count, size=count).tolist()
+                numbers = list(itertools.islice(unique_numbers, count)) if template.is_numbered else [b""] * count
+                rendered.append(zip(template.render(rows, numbers), itertools.repeat(index + 1), rows, numbers))
+            yield map(next, map(rendered.__getitem__, choices.tolist()))
+
+    def make_result_checker(self) -> ResultCheck:
+        """Return a check that always passes: the connection compares the status, and any body is accepted."""
+        return lambda _result, _parameters: True
