@@ -36,6 +36,7 @@ _SHOWN = (
     *("lesson", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),
     *("replay", "over_time", "changes_chart", "throughput_chart", "frames", "tables"),
     *("LabkitError", "BadInput"),
+    "record",
 )
 
 

@@ -59,6 +59,8 @@ from .experiments.read_consistency.parameters import ReadConsistency as ReadCons
 from .experiments.read_consistency.runner import read_consistency as read_consistency
 from .experiments.read_scaling.parameters import ReadScaling as ReadScaling
 from .experiments.read_scaling.runner import read_scaling as read_scaling
+from .experiments.recording.recorder import Recording as Recording
+from .experiments.recording.recorder import record as record
 from .experiments.routing.parameters import Routing as Routing
 from .experiments.routing.runner import routing as routing
 from .experiments.run_analysis_methods import headline as headline

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, cast
 from labkit._internal import paths
 from labkit._internal.names import LOAD_TEST
 from labkit.kit.parameters.server_parameters import ServerParameters
-from labkit.results.schema import IMPORTED, Block, LoadBlock
+from labkit.results.schema import IMPORTED, RECORDING, Block, LoadBlock
 
 if TYPE_CHECKING:  # imports pandas, which the parameter modules must not load
     from labkit.analysis.report.run_summary import FindingsModule, SummaryModule
@@ -72,7 +72,7 @@ class Experiment(_RunKind):
 
 @dataclass(frozen=True)
 class NonExperimentRunKind(_RunKind):
-    """Metadata of runs that are not experiments: imported logs and load tests. Their report code is in `folder`."""
+    """Metadata of runs that are not experiments: imports, load tests and recordings. Their code is in `folder`."""
 
     folder: str
     question: str
@@ -88,4 +88,5 @@ RUN_KINDS = {
     LOAD_TEST: NonExperimentRunKind(
         "load_test", "How does this load perform?", ("workload", "on", "vus", "rate", "connections")
     ),
+    RECORDING: NonExperimentRunKind("recording", "How did the cluster perform during this recording?", ("log",)),
 }

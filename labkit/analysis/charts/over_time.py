@@ -83,7 +83,8 @@ def over_time(
             note = "; ".join(filter(None, ("0 throughout", metric_series.describe_missing_nodes(missing))))
             not_drawn.setdefault(note, []).append(metric.title)
         elif load.is_recorded_by_labkit and (missing or not metric.optional):
-            not_drawn.setdefault(f"not measured ({'; '.join(missing) or metric.why_absent})", []).append(metric.title)
+            reason = "; ".join(missing) or load.explain_absence(metric)
+            not_drawn.setdefault(f"not measured ({reason})", []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in not_drawn.items()]
     return ChartTabs("Over time", views, [*_describe_turns(load.runs), *footnotes], as_tabs=not metrics)
 
@@ -102,7 +103,7 @@ def build_overview_chart(run: Run) -> Chart:
             for workload, plots in panels.rows.items():
                 rows[workload].append(replace(panels, rows={workload: plots}))
         elif load.is_recorded_by_labkit and (run.record.provider == "docker" or metric.providers != ("docker",)):
-            reason = "; ".join(load.find_missing_nodes(metric, lines)) or metric.why_absent
+            reason = "; ".join(load.find_missing_nodes(metric, lines)) or load.explain_absence(metric)
             missing.setdefault(reason, []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: not measured ({reason})." for reason, titles in missing.items()]
     figures = {
@@ -162,6 +163,12 @@ class _LoadTimeSeries:
     @cached_property
     def node_labels(self) -> dict[str, str]:
         return node_roles.label_nodes_of_runs(self.runs)
+
+    def explain_absence(self, metric: MetricDefinition) -> str:
+        """Explain why a metric has no line, if the runs record no reason for any node."""
+        if metric.frame != "resources" and all(map(measured_blocks.has_only_samples, self.runs)):
+            return "the recording has no request log"
+        return metric.why_absent
 
     @cached_property
     def _not_measured(self) -> pd.DataFrame:

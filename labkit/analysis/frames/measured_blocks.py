@@ -23,7 +23,14 @@ from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.errors import RunUnreadable
 from labkit.results.parquet import RowGroupLocation, RunTables
-from labkit.results.schema import SQLSTATE_DROPPED, SQLSTATE_UNEXPLAINED, TIMEOUT_SQLSTATES, GeneratorSummary, LoadBlock
+from labkit.results.schema import (
+    RECORDING,
+    SQLSTATE_DROPPED,
+    SQLSTATE_UNEXPLAINED,
+    TIMEOUT_SQLSTATES,
+    GeneratorSummary,
+    LoadBlock,
+)
 from labkit.results.store import Run
 
 Float32Array = npt.NDArray[np.float32]
@@ -335,8 +342,13 @@ def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
     load_blocks = list_result_blocks(run)
     if not load_blocks:
         raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
-    has_requests = any(block.reported is None for block in load_blocks)
+    has_requests = any(block.reported is None for block in load_blocks) and not has_only_samples(run)
     return _read_blocks(load_blocks, run.tables.iter_batches_with_location("ops", _COLUMNS) if has_requests else ())
+
+
+def has_only_samples(run: Run) -> bool:
+    """Return whether the run is a recording without a request log."""
+    return run.experiment == RECORDING and not any(block.requests for block in run.blocks_of(LoadBlock))
 
 
 def list_result_blocks(run: Run) -> list[LoadBlock]:

@@ -8,7 +8,8 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit.analysis.frames import block_timeline, http_service, request_table
+from labkit.analysis.frames import block_timeline, http_service, request_stats, request_table
+from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
@@ -35,7 +36,13 @@ This is slightly more than 0.5, so that a sample exactly on the edge between two
 _MAX_SAMPLE_DISTANCE = 1.5
 """An empty time bin uses the nearest sample, if that sample is at most this many sampling intervals away."""
 
-per_second = cache_frame_per_run(request_table.tabulate_per_second)
+
+@cache_frame_per_run
+def per_second(run: Run) -> pd.DataFrame:
+    """Return the rows of `Run.per_second`. For a recording without requests, return its time bins with NaN values."""
+    if has_only_samples(run) and run.blocks:
+        return request_stats.per_second(run).assign(requests_per_s=np.nan, errors_per_minute=np.nan)
+    return request_table.tabulate_per_second(run)
 
 
 @cache_frame_per_run

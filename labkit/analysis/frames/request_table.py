@@ -13,11 +13,11 @@ import pandas as pd
 
 from labkit._internal.percentiles import percentiles
 from labkit.analysis.frames import block_timeline
-from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.measured_blocks import has_only_samples, list_result_blocks
 from labkit.analysis.frames.request_stats import per_second as load_per_second
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results import client_write_log
-from labkit.results.schema import ConsistencyBlock, LoadBlock, StreamingReplicationBlock
+from labkit.results.schema import ConsistencyBlock, ImportedBlock, LoadBlock, StreamingReplicationBlock
 from labkit.results.schema.events import CommitLatencies
 from labkit.results.store import Run
 
@@ -88,6 +88,8 @@ def explain_missing_requests(run: Run) -> str:
     """Explain why a run with finished blocks has no individual requests."""
     if block_timeline.tabulate_block_times(run).empty:
         return f"{run.experiment} generates no load"
+    if has_only_samples(run):
+        return run.blocks_of(ImportedBlock)[0].log_problem or "`labkit.record` was called without `log`"
     if any(isinstance(block, LoadBlock) and block.reported is not None for block in run.blocks):
         return "its load generator reports only a summary"
     return "individual requests were not stored"

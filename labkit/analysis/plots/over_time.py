@@ -17,6 +17,7 @@ from matplotlib.figure import Figure
 from labkit.analysis import frames
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
 from labkit.analysis.frames import metric_series, node_roles, node_time_series, request_table
+from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
 from labkit.analysis.plots.style import BLACK, GREY, FigureWithAltText, node_style, style_context, wrap_text
@@ -199,6 +200,8 @@ def _style_lines(metric: MetricDefinition, column: _FigureColumn) -> dict[str, t
 
 
 def _explain_missing_metric(metric: MetricDefinition, column: _FigureColumn) -> str:
+    if metric.frame == "per_second" and has_only_samples(column.run):
+        return f"not recorded: {request_table.explain_missing_requests(column.run)}"
     if metric.frame == "per_second":
         return metric.why_absent if metric.columns[0] in column.requests else "not recorded"
     if column.resources.empty:

@@ -44,11 +44,13 @@ def build_parsed_log(
     time_is_end: bool = False,
     errors_recorded: bool = True,
     appends: bool = False,
+    split: bool = True,
 ) -> ParsedLog:
     """Build a `ParsedLog` from parsed columns, with one recording per test in the file.
 
     `cause_columns` name the columns of the HTTP status, the error message and, optionally, an assertion's message.
     Set `appends` if the tool adds new tests to an existing file without a marker. The log is then split at long pauses.
+    If `split` is False, the whole log is one recording.
     """
     tick_ns = parsed_log.detect_coarse_clock_resolution_ns(time_ns)
     end_ns = time_ns + (tick_ns // 2 if tick_ns else 0 if time_is_end else latency_ns)
@@ -56,6 +58,8 @@ def build_parsed_log(
     workload = columns.parse_workload_names(by) if by else DEFAULT_WORKLOAD
     rows = parsed_log.build_request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
     unsplit = RequestRecording(rows, (columns.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
+    if not split:
+        return ParsedLog([unsplit], columns.left_out, columns.remarks)
     parts = [unsplit]
     if columns.test_start_lines:
         parts = _split_into_tests(unsplit, np.searchsorted(columns.test_start_lines, columns.rows.index, "right"))

@@ -44,7 +44,7 @@ _CONTROL_CHARACTER = re.compile(r"&#x(?:1?[0-9a-f]|fff[ef]);", re.IGNORECASE)
 _COARSE_LATENCY_NS = 10_000_000
 
 
-def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
+def read_jtl_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> ParsedLog:
     """Read a JTL file, with one request per sample. By default `timeStamp` is a sample's start. Raises BadInput."""
     lines = log_parsing.read_lines(file, text)
     first = next((line for line in lines if line.strip()), "")
@@ -80,7 +80,9 @@ def read_jtl_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
         counted &= ~rows
     times = start_ns[counted], latency_ns[counted]
     causes = "responsecode", "responsemessage", "failuremessage"
-    log = http_log_recordings.build_parsed_log(columns, by, *times, succeeded[counted], causes, appends=True)
+    log = http_log_recordings.build_parsed_log(
+        columns, by, *times, succeeded[counted], causes, appends=True, split=split
+    )
     if np.median(times[1]) < _COARSE_LATENCY_NS:
         log = log.with_warning("JMeter records whole milliseconds: too coarse for requests this short")
     if duplicates.warning:

@@ -33,7 +33,7 @@ def is_json_log(head: str) -> bool:
     return _JSON_LINE.search(head) is not None
 
 
-def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
+def read_k6_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> ParsedLog:
     """Read a k6 log. Each `http_req_duration` point is one request, with its end time. Raises BadInput."""
     lines = log_parsing.read_lines(file, text)
     head = list(itertools.islice(lines, _HEAD_LINES))
@@ -58,7 +58,14 @@ def read_k6_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     times = columns.parse_times_ns("timestamp"), columns.parse_latencies_ns("metric_value")
     causes = "status", "error"
     log = http_log_recordings.build_parsed_log(
-        columns, by, *times, succeeded[~outside_load], causes, time_is_end=True, errors_recorded=errors_recorded
+        columns,
+        by,
+        *times,
+        succeeded[~outside_load],
+        causes,
+        time_is_end=True,
+        errors_recorded=errors_recorded,
+        split=split,
     )
     if dropped:
         log = log.with_warning(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import hashlib
+import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -17,7 +18,7 @@ from labkit.experiments.imported.log_parsing import NotARequestLog
 from labkit.experiments.imported.parsed_log import DEFAULT_VARIANT_NAME, ParsedLog, RequestRecording, sanitize_name
 from labkit.results.store import Run
 
-READERS: dict[str, Callable[[Path, TextIO, str], ParsedLog]] = {
+READERS: dict[str, Callable[[Path, TextIO, str, bool], ParsedLog]] = {
     "pgbench": pgbench.read_pgbench_log,
     "k6": k6.read_k6_log,
     "jmeter": jmeter.read_jtl_log,
@@ -72,19 +73,22 @@ def import_logs(tool: str, arguments: Sequence[str], *, by: str = "", warmup_s: 
             names = ", ".join(list(skipped)[:5]) + (", …" if len(skipped) > 5 else "")
             remark = f"Files of {side} that were skipped because they are empty or not {tool} logs: {names}."
             tests[0] = replace(tests[0], remarks=(remark, *tests[0].remarks))
-        sides[side] = dict(enumerate(map(pgbench.warn_of_aborted_clients, _group_into_rounds(tests))))
+        sides[side] = dict(enumerate(map(pgbench.warn_of_aborted_clients, group_into_rounds(tests))))
     if problems := list(dict.fromkeys(problems)):
         more = [f"and {len(problems) - _MAX_PROBLEMS} more"] if len(problems) > _MAX_PROBLEMS else []
         raise BadInput([*problems[:_MAX_PROBLEMS], *more], subject="logs")
     return run_writer.store_run(sides, tool, warmup_s, left_out)
 
 
-def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> ParsedLog:
-    """Read one log file with the reader for `tool`. Raises BadInput."""
+def read_log(tool: str, file: Path, by: str = "", encoding: str = "", *, split: bool = True) -> ParsedLog:
+    """Read one log file with the reader for `tool`. Raises BadInput.
+
+    Set `split` to False if the caller selects a test by its time. The reader then does not guess where tests begin.
+    """
     with text_decoding.open_text(file, encoding) as opened:
         head = other_tools.peek_head(opened.stream)
         try:
-            log = READERS[tool](file, opened.stream, by)
+            log = READERS[tool](file, opened.stream, by, split)
         except BadInput as error:
             if refusal := other_tools.identify_other_tool(file, head):
                 raise refusal from error
@@ -93,6 +97,18 @@ def read_log(tool: str, file: Path, by: str = "", encoding: str = "") -> ParsedL
         return log
     guessed = f"Warning: the encoding of {sanitize_name(file.name)} was guessed as {opened.guessed_encoding}"
     return replace(log, remarks=(*log.remarks, f"{guessed}; if names look wrong, pass --encoding."))
+
+
+def detect_tool(file: Path, encoding: str = "") -> str:
+    """Return the key in `READERS` of the tool that wrote a log. Raises BadInput if the file cannot be read.
+
+    JMeter's format varies most, so its reader gets any unknown file, and explains what is wrong with it.
+    """
+    with text_decoding.open_text(file, encoding) as opened:
+        head = other_tools.peek_head(opened.stream)
+    if k6.is_json_log(head) or "metric_name" in head.lower():
+        return "k6"
+    return "pgbench" if re.match(r"\W*\d+[ \t]+\d+[ \t]+\w+[ \t]", head) else "jmeter"
 
 
 def split_variant_name_and_files(argument: str) -> tuple[str | None, str]:
@@ -132,7 +148,7 @@ def _group_files_by_variant(arguments: Sequence[str], problems: list[str]) -> di
     return sides
 
 
-def _group_into_rounds(recordings: Sequence[RequestRecording]) -> list[RequestRecording]:
+def group_into_rounds(recordings: Sequence[RequestRecording]) -> list[RequestRecording]:
     """Group recordings into rounds, in chronological order.
 
     Recordings that overlap for most of their time, such as those of pgbench threads or of several machines, form one

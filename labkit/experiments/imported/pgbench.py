@@ -59,7 +59,7 @@ class EmptyLog(log_parsing.NotARequestLog):
     """A log without transactions, as from a thread whose clients were all aborted in their first transaction."""
 
 
-def read_pgbench_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
+def read_pgbench_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> ParsedLog:
     """Read a log of one or more pgbench threads. `by="script"` makes each script a workload. Raises BadInput."""
     if by not in ("", "script"):
         raise BadInput(f"--by: pgbench's log can be grouped only by `script`, not {by!r}")
@@ -78,9 +78,8 @@ def read_pgbench_log(file: Path, text: TextIO, by: str = "") -> ParsedLog:
     if not 0 < run_of_line.max() < _MAX_RUNS:
         raise BadInput(f"{file} has a client's transaction twice; put each pgbench run in a separate file")
     runs = [_build_recording(file, lines[run_of_line == run], by) for run in range(run_of_line.max() + 1)]
-    return ParsedLog(
-        runs, left_out, (f"{sanitize_name(file.name)} has {len(runs)} runs; the time between them is not counted.",)
-    )
+    remark = f"{sanitize_name(file.name)} has {len(runs)} runs; the time between them is not counted."
+    return ParsedLog(runs, left_out, (remark,) if split else ())
 
 
 def _assign_lines_to_runs(client: Int64Array, number: Int64Array, end_us: Int64Array) -> Int64Array:

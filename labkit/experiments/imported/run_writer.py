@@ -153,7 +153,7 @@ def store_run(
         ArmComparison(arm=side, against=first, differs=[SettingDifference(thing="side", before=first, after=side)])
         for side in others
     ]
-    pauses = {id(test): _warn_of_long_pause(side, test) for side, rounds in sides.items() for test in rounds.values()}
+    pauses = {id(test): warn_of_long_pause(side, test) for side, rounds in sides.items() for test in rounds.values()}
     parameters = {"tool": tool, "warmup_s": float(warmup_s)}
     run = RunStore(paths.runs_folder()).create(
         IMPORTED, parameters, comparisons=comparisons, versions={"labkit": __version__}
@@ -162,12 +162,12 @@ def store_run(
         # Lock the run if this platform has file locks; an import also works without them.
         with run.hold_lock() if files.HAS_LOCKS else contextlib.nullcontext():
             blocks = [
-                _build_block(number, segment, zero_ns, pauses[id(segment.recording)])
+                build_block(number, segment, zero_ns, pauses[id(segment.recording)])
                 for number, segment in enumerate(segments)
             ]
             for block, segment in zip(blocks, segments, strict=True):
-                _write_requests(run, block.block, segment.rows, zero_ns)
-            blocks[0].remarks.insert(0, _describe_row_counts(_count_requests(sides), left_out))
+                write_requests(run, block.block, segment.rows, zero_ns)
+            blocks[0].remarks.insert(0, describe_row_counts(_count_requests(sides), left_out))
             run.update(blocks=blocks)
             run.set_status("complete")
     except BaseException:
@@ -180,7 +180,8 @@ def _count_requests(sides: Mapping[str, RecordingsByRound]) -> int:
     return sum(len(recording.rows) for rounds in sides.values() for recording in rounds.values())
 
 
-def _describe_row_counts(counted: int, left_out: Counter[str]) -> str:
+def describe_row_counts(counted: int, left_out: Counter[str]) -> str:
+    """Describe how many rows of the logs were counted, and why the others were left out."""
     reasons = "; ".join(f"{number:,}: {reason}" for reason, number in left_out.most_common())
     rows = (
         f"{format_quantity(counted + left_out.total(), 'row')} read, {counted:,} counted, {left_out.total():,} left out"
@@ -217,14 +218,15 @@ def _trim_and_validate(sides: Mapping[str, RecordingsByRound], warmup_s: float) 
         trimmed[side] = {number: recording.without_warmup(warmup_s) for number, recording in rounds.items()}
         for number, recording in trimmed[side].items():
             source = recording.files[0] if recording.files else f"side {side}, round {number + 1}"
-            if reason := _explain_if_unusable(recording, warmup_s):
+            if reason := explain_if_unusable(recording, warmup_s):
                 problems.append(f"{source}: {reason}")
     if problems:
         raise BadInput(problems[:20], subject="requests")
     return dict(trimmed)
 
 
-def _explain_if_unusable(recording: RequestRecording, warmup_s: float) -> str:
+def explain_if_unusable(recording: RequestRecording, warmup_s: float) -> str:
+    """Explain why no throughput can be computed from a recording; "" if it can."""
     if recording.rows.empty:
         return f"no request is left after a warm-up of {warmup_s:g} s"
     from_ns, to_ns = recording.span_ns
@@ -249,7 +251,7 @@ def _build_coarse_clock_remarks(recording: RequestRecording) -> list[str]:
     return [remark] if recording.tick_ns else []
 
 
-def _warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:
+def warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:
     """Return a warning if no request ended for a long time. The pause may be an outage, or a gap between two tests."""
     gaps = np.diff(np.sort(recording.rows["end_ns"].to_numpy()))
     threshold_ns = max(
@@ -261,7 +263,8 @@ def _warn_of_long_pause(side: str, recording: RequestRecording) -> list[str]:
     return [f"No request{of_side} ended for {math.floor(gaps.max() / SECOND_NS):,} s: that counts as measured time"]
 
 
-def _build_block(number: int, segment: RecordingSegment, zero_ns: int, pause_warnings: list[str]) -> ImportedBlock:
+def build_block(number: int, segment: RecordingSegment, zero_ns: int, pause_warnings: list[str]) -> ImportedBlock:
+    """Build the block of a segment. `zero_ns` is the run's epoch on the log's clock."""
     rows, recording = segment.rows, segment.recording
     failed = rows[rows["state"] != ""].groupby("state", observed=True)["error"]
     states = {str(state): int(n) for state, n in failed.size().items()}
@@ -292,7 +295,8 @@ def _build_block(number: int, segment: RecordingSegment, zero_ns: int, pause_war
     )
 
 
-def _write_requests(run: Run, block: int, requests: pd.DataFrame, zero_ns: int) -> None:
+def write_requests(run: Run, block: int, requests: pd.DataFrame, zero_ns: int) -> None:
+    """Write a block's requests to the table `ops`. `zero_ns` is the run's epoch on the log's clock."""
     requests = requests.sort_values("end_ns", kind="stable")
     with run.open_table_writer("ops", block) as part:
         for first in range(0, len(requests), _ROW_GROUP_SIZE):

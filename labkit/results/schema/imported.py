@@ -12,10 +12,15 @@ from labkit.results.schema.blocks import LoadBlock
 
 IMPORTED = "imported"
 """The experiment name recorded for imported runs."""
+RECORDING = "recording"
+"""The experiment name recorded for runs of `labkit.record`: labkit's samples, and another load generator's requests."""
 
 
 class ImportedBlock(LoadBlock):
-    """The imported requests of one workload, arm and round. Times are ns since the first request began."""
+    """The imported requests of one workload, arm and round. Times are ns since the first request began.
+
+    In a recording, times are ns since the run started, and a block without requests covers the whole recording.
+    """
 
     generator_cpu_percent: float = math.nan
     pool_busy_fraction: float = math.nan
@@ -31,6 +36,7 @@ class ImportedBlock(LoadBlock):
     undecided: dict[str, str] = {}
     doubts: list[str] = []  # warnings about the reliability of the log's measurements
     remarks: list[str] = []  # notes on how the log was parsed and what was left out
+    log_problem: str = ""  # recordings only: why the requests of the log could not be used
 
     @property
     def sample_weight(self) -> float:

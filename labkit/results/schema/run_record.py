@@ -22,7 +22,7 @@ from labkit.results.schema.blocks import (
     StreamingReplicationBlock,
 )
 from labkit.results.schema.consistency import ConsistencyBlock
-from labkit.results.schema.imported import IMPORTED, ImportedBlock
+from labkit.results.schema.imported import IMPORTED, RECORDING, ImportedBlock
 from labkit.results.schema.interleaved_time_slices import InterleavedResult
 from labkit.results.schema.managed_failover import FaultKind, ManagedFailoverBlock, ManagerPreset, SkippedCase
 from labkit.results.schema.routing import RouteBlock
@@ -250,6 +250,7 @@ class RunRecord(StoredModel, Generic[B]):
     cluster: str | None = None
     postgresql: PostgresqlInstallation | None = None
     nodes: list[ServerRoleAndSettings] = []
+    containers: list[str] = []  # the sampled containers of a Compose project, other than the nodes
     setting_changes: list[SettingChange] = []
     load_writes: bool | None = None  # whether the workload of the load blocks writes; None: not recorded
     configured: dict[str, ServerConfiguration] = {}  # read loads only: node -> its configuration
@@ -302,6 +303,7 @@ class UpdatableRunFields(TypedDict, total=False):
     cluster: str
     postgresql: PostgresqlInstallation
     nodes: Sequence[ServerRoleAndSettings]
+    containers: Sequence[str]
     setting_changes: Sequence[SettingChange]
     load_writes: bool
     configured: Mapping[str, ServerConfiguration]
@@ -356,6 +358,7 @@ BLOCK_CLASSES: dict[str, type[Block]] = {
     # end of generated
     IMPORTED: ImportedBlock,
     LOAD_TEST: LoadBlock,
+    RECORDING: ImportedBlock,
 }
 """Experiment -> its block class. Unlisted experiments use the base class Block, which keeps unknown fields."""
 

@@ -1,0 +1,42 @@
+"""The tables and the validity check for the report of a recording."""
+
+from __future__ import annotations
+
+import numpy as np
+import pandas as pd
+
+from labkit.analysis import frames
+from labkit.analysis.formatting import NotebookOnlyPlaceholder, UntruncatedTable, build_placeholder_table
+from labkit.analysis.frames.measured_blocks import has_only_samples
+from labkit.analysis.frames.utilisation_and_validity import validity_problems
+from labkit.analysis.report import tables
+from labkit.results.schema import ImportedBlock
+from labkit.results.store import Run
+
+
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
+    """Return one row per label of the request log, with the label as its workload; without a log, one row of NaN."""
+    (block,) = run.blocks_of(ImportedBlock)
+    if has_only_samples(run):
+        row = {"workload": block.workload, "arm": block.arm, "measured_s": block.measured_s}
+        return pd.DataFrame([row | {"requests_per_s": np.nan, "p99_ms": np.nan}])
+    labels = frames.scripts(run).drop(columns="workload").rename(columns={"script": "workload"})
+    errors = (labels.pop("error_share") * labels["requests"]).round().astype(int) if block.errors_recorded else np.nan
+    labels = labels.assign(measured_s=block.measured_s, errors=errors)
+    return labels[[name for name in frames.headline(run) if name in labels]]
+
+
+def tabulate_results(run: Run) -> pd.DataFrame:
+    """Tabulate the throughput, latency and errors of each label."""
+    if has_only_samples(run):
+        return NotebookOnlyPlaceholder(build_placeholder_table("requests", "not recorded"))
+    frame = tabulate_main_metrics(run).set_index("workload").rename_axis("label")
+    names = ("requests", "requests_per_s", "p50_ms", "p95_ms", "p99_ms", "errors")
+    return UntruncatedTable(tables.figures(frame, *names))
+
+
+def find_validity_problems(run: Run) -> list[str]:
+    """List the problems of a load test, or the reason why the request log could not be used."""
+    if not has_only_samples(run):
+        return frames.validity(run)
+    return [*filter(None, [run.blocks_of(ImportedBlock)[0].log_problem]), *validity_problems(run)]

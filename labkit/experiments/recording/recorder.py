@@ -1,0 +1,174 @@
+"""`labkit.record`: sample a cluster and record its operations, as a load test does, without sending load."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from labkit._internal import interrupts, text_decoding
+from labkit._internal.progress import log as logger
+from labkit.clusters import config_snapshot, connection_reuse, operation_events
+from labkit.clusters.cluster import Cluster
+from labkit.errors import BadInput, LabkitError, RunError
+from labkit.experiments.imported.parsed_log import sanitize_name
+from labkit.experiments.recording import request_log
+from labkit.kit.measuring.metrics_sampling import sample_all_metrics
+from labkit.kit.measuring.run_setup import run_on_existing_cluster, save_logs
+from labkit.kit.parameters.base import param, param_with_new_default
+from labkit.kit.parameters.load_parameters import ReadLoadParameters
+from labkit.kit.parameters.server_parameters import ServerParameters
+from labkit.results import run_labels
+from labkit.results.schema import RECORDING, ImportedBlock
+from labkit.results.schema.events import UserOperation
+from labkit.results.store import Run
+
+_LOG_LINES = 1000
+
+
+class RecordingOptions(ServerParameters):
+    """The options that are stored with a recording."""
+
+    experiment = RECORDING
+
+    log: str = param("", "the file name of the load generator's request log")
+    sample_interval_s: float = param_with_new_default(ReadLoadParameters, "sample_interval_s", 1.0)
+
+
+def record(
+    cluster: Cluster,
+    log: str | os.PathLike[str] | None = None,
+    *,
+    encoding: str = "",
+    sample_interval_s: float = 1.0,
+    label: str = "",
+    note: str = "",
+) -> Recording:
+    """Sample a cluster and record its operations while another tool, such as JMeter or k6, sends the load.
+
+    For example::
+
+        with labkit.record(stack, log="before.jtl") as recording:
+            subprocess.run("jmeter -n -t reads.jmx -l before.jtl".split(), check=True)
+        recording.run.plot(["throughput", "latency", "cpu", "memory"])
+
+    Args:
+        cluster: from `labkit.compose()`, `labkit.up()` or `labkit.cluster()`.
+        log: the request log of JMeter, k6 or pgbench, or a pattern such as "pgbench_log.*". It is read when the
+            recording stops, and only requests within the recording count. The run's tables and plots then cover the
+            time from the first of these requests to the last, and `table()` has a row for each label.
+        encoding: the log's encoding, if labkit guesses it wrongly.
+        sample_interval_s: the seconds between two samples.
+        label, note: a name and a note for the run.
+
+    Raises BadInput listing all invalid arguments. A log that cannot be used raises nothing: the run keeps its samples,
+    a warning is logged, and `run.problem` has the reason.
+    """
+    if not isinstance(cluster, Cluster):
+        raise BadInput(f"cluster: {cluster!r:.60} is not a cluster; `labkit.compose()` or `labkit.up()` returns one")
+    problems, path = run_labels.validate_label_and_note(label, note), None
+    if isinstance(log, str | os.PathLike) and os.fspath(log):
+        path = Path(log).expanduser().absolute()
+    elif log is not None:
+        problems.append(f"log: {log!r:.60} is not the path of a file")
+    values = {"provider": cluster.provider, "cluster": cluster.name, "sample_interval_s": sample_interval_s}
+    try:
+        options = RecordingOptions.build(values | {"log": sanitize_name(path.name) if path else ""})
+        text_decoding.check_encoding(encoding)
+    except BadInput as error:
+        problems += error.problems
+    if problems:
+        raise BadInput(problems, subject="arguments")
+    return Recording(_record_run(cluster, options, path, encoding, label, note))
+
+
+class Recording:
+    """A recording of a cluster; from `labkit.record`.
+
+    Use it in a with-block, or call `start()` in one notebook cell and `stop()` in a later one.
+    """
+
+    def __init__(self, recorder: contextlib.AbstractContextManager[Run]) -> None:
+        self._recorder, self._exit_stack = recorder, contextlib.ExitStack()
+        self._run: Run | None = None
+
+    def __repr__(self) -> str:
+        return f"<Recording: {self._run.state if self._run else 'not started'}>"
+
+    @property
+    def run(self) -> Run:
+        """The recorded run. Its results are available once the recording has stopped."""
+        if self._run is None:
+            raise RunError("the recording has not started: use it in a with-block, or call its start()")
+        return self._run
+
+    def start(self) -> Self:
+        """Start the recording, and return when the first samples have been taken."""
+        if self._run is not None:
+            raise RunError("this recording has already started: call labkit.record again for another one")
+        self._run = self._exit_stack.enter_context(self._recorder)
+        # Stop when Python exits. An `atexit` handler would be too late: the sampler can then use no thread pool.
+        threading._register_atexit(self._stop_at_exit, os.getpid())  # type: ignore[attr-defined]
+        return self
+
+    def stop(self) -> Run:
+        """Stop the recording, read the request log, and return the run."""
+        self._exit_stack.close()
+        return self.run
+
+    def _stop_at_exit(self, pid: int) -> None:
+        if os.getpid() == pid:  # A forked child inherits this exit hook, but does not own the recording.
+            self._exit_stack.close()
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._exit_stack.__exit__(kind, error, trace)
+
+
+@contextlib.contextmanager
+def _record_run(
+    cluster: Cluster, p: RecordingOptions, log: Path | None, encoding: str, label: str, note: str
+) -> Iterator[Run]:
+    """Yield a new run while sampling. On exit, even after an error, store its one block with the log's requests."""
+    with contextlib.ExitStack() as stack:
+        with connection_reuse.reuse_connections(), run_labels.label_new_runs(label, note):
+            run = stack.enter_context(run_on_existing_cluster(p, cluster))
+            running = [server.name for server in run.record.nodes if server.role]
+            run.update(configured=config_snapshot.read_configurations([cluster.node(name) for name in running]))
+            sampler = stack.enter_context(sample_all_metrics(run, cluster, p.sample_interval_s, []))
+
+        def record_operation(operation: str, at_ns: int) -> None:
+            run.record_event(UserOperation(what=operation, at_ns=at_ns - run.epoch_ns))
+
+        stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_operation))
+        from_ns = run.now_ns()
+        epoch_unix_ns = time.time_ns() - from_ns
+        sampler.sample_now()
+        try:
+            yield run
+        finally:
+            with interrupts.defer_sigterm():
+                sampler.sample_now()
+                times = {"from_ns": from_ns, "warm_until_ns": from_ns, "to_ns": run.now_ns()}
+                names = {"workload": request_log.WORKLOAD, "arm": request_log.ARM, "nodes": running}
+                block = ImportedBlock(block=0, round=0, requests=0, errors_recorded=False, **names, **times)
+                run.record_blocks(block)
+                if run.events_of(UserOperation):
+                    with contextlib.suppress(LabkitError):
+                        save_logs(run, cluster, lines=_LOG_LINES)
+            if log is not None:
+                try:
+                    request_log.store_requests(run, block, log, encoding, epoch_unix_ns)
+                except BadInput as error:
+                    problem = "; ".join(error.problems)
+                    logger.warning("%s has its samples, but no requests: %s", run.id, problem)
+                    run.record_blocks(block.with_changes(log_problem=problem.replace(f"{log.parent}{os.sep}", "")))
