@@ -72,7 +72,8 @@ def _latency_percentiles(values_ms: npt.ArrayLike) -> Measurement:
     }
 
 
-def _throughput_and_cpu(result: LoadStats) -> Measurement:
+def summarize_load_stats(result: LoadStats) -> Measurement:
+    """Return the measured requests, seconds and CPU seconds of a load. Exit if a request failed."""
     if result.sqlstates:
         raise SystemExit(f"requests failed: {result.problems}")
     seconds = (result.to_ns - result.warm_until_ns) / 1e9
@@ -86,7 +87,7 @@ def run_labkit(job: HttpJob) -> Measurement:
     """
     with tempfile.TemporaryDirectory() as folder:
         result = run_load(job.load_spec(Path(folder)))
-        totals, rows = _throughput_and_cpu(result), RunTables(Path(folder)).read_table("ops")
+        totals, rows = summarize_load_stats(result), RunTables(Path(folder)).read_table("ops")
     done_ns = rows["start_ns"] + rows["latency_ns"]
     measured = rows[(done_ns >= result.warm_until_ns) & (done_ns < result.to_ns)]
     latency_ms = measured["latency_ns"].to_numpy() / 1e6
@@ -113,7 +114,7 @@ def run_k6(job: HttpJob) -> Measurement:
     with tempfile.TemporaryDirectory() as folder:
         result = k6_load.run_load(job.load_spec(Path(folder)))
     assert result.reported is not None
-    return _throughput_and_cpu(result) | {f"p{q}_ms": result.reported.percentiles_ms[str(q)] for q in PERCENTILES}
+    return summarize_load_stats(result) | {f"p{q}_ms": result.reported.percentiles_ms[str(q)] for q in PERCENTILES}
 
 
 def run_locust(job: HttpJob) -> Measurement:

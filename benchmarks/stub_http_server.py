@@ -40,7 +40,7 @@ class _StubProtocol(asyncio.Protocol):
         self._write = self._transport.write
 
     def data_received(self, data: bytes) -> None:
-        if not data.endswith(b"\r\n\r\n"):
+        if not data.endswith((b"\r\n\r\n", b"}")):  # the end of the headers, or of a JSON body
             return
         if not self._delay_s:
             self._write(self._response)

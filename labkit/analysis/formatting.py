@@ -96,6 +96,7 @@ _ARM_LABELS = {
     names.PRIMARY_ONLY: "primary alone",
     names.REPLICAS: "replicas",
     names.ALL_NODES: "all nodes",
+    names.API: "your API",
     names.PRIMARY_ONLY_MORE_CONNECTIONS: "primary alone with more connections",
     names.REPLICAS_MORE_CONNECTIONS: "replicas with more connections",
     names.replica_count_arm_name(1): "one replica",

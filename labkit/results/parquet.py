@@ -60,8 +60,8 @@ SCHEMAS: dict[Table, pa.Schema] = {
             "way_out_ns": pa.int64(),  # from when the service had its response ready until the client read it
         }
     ),
-    # The table `scripts` is missing for remote load generators and for the routing experiment's fault trials.
-    "scripts": pa.schema(  # each request's script, in a load of several scripts; "" if it was never sent
+    # The table `scripts` is missing for the routing experiment's fault trials.
+    "scripts": pa.schema(  # each request's script or HTTP request name, in a mix; "" if it was never sent
         {"block": pa.int32(), "script": TEXT, "start_ns": pa.int64(), "latency_ns": pa.int64(), "outcome": TEXT}
     ),
     "writes": pa.schema(

@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from labkit._internal.names import INSERT
+from labkit._internal.names import API, INSERT
 from labkit._internal.number_formatting import format_duration
 from labkit.analysis.frames.operation_effects import RECONNECT_NS, list_operation_effects
 from labkit.analysis.frames.per_run_cache import cache_per_run
@@ -169,7 +169,7 @@ def _measure_downtime(run: Run, block: LoadBlock, tenure: Tenure, span: _Unreach
     if from_ns >= to_ns or is_handover or is_before_promotion:
         return None
     down_since_ns = span.earliest_ns - _PROBE_TIMEOUT_NS
-    if block.pools or block.reported is not None:
+    if block.pools or block.reported is not None or API in block.connections:
         down_ns = to_ns - max(from_ns, (span.earliest_ns + span.noticed_ns) // 2)
         is_injected = _is_injected(run, span.node, down_since_ns, span.noticed_ns)
         return _Downtime(span.node, down_ns, is_injected) if down_ns > 0 else None

@@ -15,6 +15,7 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.faults import NODE_FAULTS
+from labkit._internal.names import API
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.service_periods import list_tenures
 from labkit.results.schema import CANNOT_CONNECT, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES, LoadBlock
@@ -31,6 +32,7 @@ _TIMEOUTS = (*TIMEOUT_SQLSTATES, SQLSTATE_DROPPED, "LK004", "55P03", "53300", CA
 """Errors from waiting: timeouts, dropped requests, a cancelled wait for a replica, and connections that run out."""
 _UNAVAILABLE = ("08", "57P01", "57P02", "57P03", *_TIMEOUTS)
 _READ_ONLY = ("25006",)
+_HTTP_5XX = "LK5"
 _ERRORS_BY_SETTING = {
     "statement_timeout": ("57014",),
     "lock_timeout": ("55P03",),
@@ -104,12 +106,13 @@ def count_explained_errors(run: Run, block: LoadBlock) -> Counter[str]:
 
 
 def _select_affected_requests(failed: pd.DataFrame, effect: OperationEffect) -> pd.Series[bool]:
-    sqlstates = [state for state in failed["sqlstate"].unique() if state.startswith(effect.sqlstates)]
+    """Select the failures that `effect` explains. A user's API may query any node, and reports its errors as 5xx."""
+    sqlstates = [state for state in failed["sqlstate"].unique() if state.startswith((*effect.sqlstates, _HTTP_5XX))]
     # Allow as much time for working off the queued requests as they had to accumulate.
     recovery_ns = max(RECONNECT_NS, effect.to_ns - effect.from_ns)
     return (
         failed["sqlstate"].isin(sqlstates)
-        & failed.filter(["node", "primary"]).isin(list(effect.nodes)).any(axis="columns")
+        & failed.filter(["node", "primary"]).isin([*effect.nodes, API]).any(axis="columns")
         & (failed["start_ns"] + failed["latency_ns"] >= effect.from_ns)
         & (failed["start_ns"] <= min(effect.to_ns + recovery_ns, _NEVER))
     )

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from labkit._internal import names
 from labkit._internal.percentiles import find_neighbour_indices, interpolate_percentiles, percentiles
 from labkit.analysis.frames.measured_blocks import (
     LatencyKind,
@@ -28,7 +29,9 @@ from labkit.results.schema import SQLSTATE_DROPPED, TIMEOUT_SQLSTATES
 from labkit.results.store import Run
 
 _SCRIPT_COLUMNS = ("block", "script", "start_ns", "latency_ns", "outcome")
-_SCRIPT_PERCENTILES = (50, 95, 99)
+_SCRIPT_PERCENTILES = {"p50_ms": 50, "p90_ms": 90, "p95_ms": 95, "p99_ms": 99, "max_ms": 100}
+NOT_SENT = "(not sent)"
+"""The name of the requests that never got a connection, and so belong to no script or HTTP request."""
 
 _ScriptKey = tuple[str, str, str]
 """The key that identifies one script's requests: (workload, arm, script)."""
@@ -230,7 +233,6 @@ def compute_latency_distribution(blocks: Sequence[MeasuredBlock], points: int = 
     return pd.DataFrame({"latency_ms": latency, "share": share}).dropna()
 
 
-@cache_frame_per_run
 def scripts(run: Run) -> pd.DataFrame:
     """Return one row per workload, arm and script, with all rounds pooled; empty unless the load mixes scripts.
 
@@ -239,36 +241,66 @@ def scripts(run: Run) -> pd.DataFrame:
     - error_share (float): the fraction of the script's requests that failed.
 
     A request that was never sent belongs to no script. All other frames treat the mix of scripts as one workload.
+    For a list of HTTP requests, `script` is the request's name.
     """
+    frame = _tabulate_by_script(run)
+    frame = frame[frame["script"] != ""].assign(error_share=lambda rows: rows["errors"] / rows["requests"])
+    columns = ["workload", "arm", "script", "requests", "requests_per_s", "error_share", "p50_ms", "p95_ms", "p99_ms"]
+    return frame[columns].reset_index(drop=True)
+
+
+def is_api_load(run: Run) -> bool:
+    """Return whether the run is a load test with the requests of `labkit.http`."""
+    return run.experiment == names.LOAD_TEST and "url" in run.parameters
+
+
+def tabulate_by_request_name(run: Run) -> pd.DataFrame:
+    """Return `headline`, but for a list of HTTP requests with a row per request name, which is in `workload`.
+
+    These rows lack the service times. Requests that never got a connection have a row of their own, if there are any.
+    """
+    if not (is_api_load(run) and run.has_table("scripts")):
+        return headline(run)
+    frame = _tabulate_by_script(run)
+    frame = frame[(frame["script"] != "") | (frame["requests"] > 0)]
+    frame = frame.assign(workload=frame["script"].replace("", NOT_SENT)).drop(columns="script")
+    return frame.sort_values("workload", key=lambda labels: labels == NOT_SENT, kind="stable", ignore_index=True)
+
+
+@cache_frame_per_run
+def _tabulate_by_script(run: Run) -> pd.DataFrame:
+    """Return the statistics of each workload, arm and script. The script of unsent requests is ""."""
     requests = Counter[_ScriptKey]()
     failures = Counter[_ScriptKey]()
     responses = defaultdict[_ScriptKey, float](float)
+    total_ms = defaultdict[_ScriptKey, float](float)
     counts = dict[_ScriptKey, BucketCounts]()
     for key, due, failed, responded, latency_ms in _read_script_chunks(run):
         requests[key] += due
         failures[key] += failed
         responses[key] += responded
+        total_ms[key] += float(latency_ms.sum(dtype=np.float64))
         new_counts = BucketCounts.from_values(latency_ms)
         counts[key] = BucketCounts.merge([counts[key], new_counts]) if key in counts else new_counts
     timed = {key: int(histogram.counts.sum()) for key, histogram in counts.items()}
-    ranks = {key: find_neighbour_indices(count, _SCRIPT_PERCENTILES) for key, count in timed.items() if count}
+    percents = list(_SCRIPT_PERCENTILES.values())
+    ranks = {key: find_neighbour_indices(count, percents) for key, count in timed.items() if count}
     selectors = {key: RankSelector(counts[key], indexes) for key, (indexes, _) in ranks.items()}
     for key, *_, latency_ms in _read_script_chunks(run):
         if key in selectors:
             selectors[key].add(latency_ms)
-    names = [f"p{percent}_ms" for percent in _SCRIPT_PERCENTILES]
     rows = []
     for key, count in requests.items():
         latencies = (
             interpolate_percentiles(selectors[key].get_selected_values(), ranks[key][1])
             if key in selectors
-            else np.full(len(names), np.nan)
+            else np.full(len(percents), np.nan)
         )
         seconds = sum(block.measured_s for block in list_result_blocks(run) if (block.workload, block.arm) == key[:2])
-        error_share = failures[key] / count if count else np.nan
-        rows.append((*key, count, responses[key] / seconds, error_share, *latencies.tolist()))
-    columns = ["workload", "arm", "script", "requests", "requests_per_s", "error_share", *names]
-    return pd.DataFrame(rows, columns=columns)
+        mean_ms = total_ms[key] / timed[key] if timed[key] else np.nan
+        rows.append((*key, seconds, count, responses[key] / seconds, mean_ms, *latencies.tolist(), failures[key]))
+    figures = ["measured_s", "requests", "requests_per_s", "mean_ms", *_SCRIPT_PERCENTILES, "errors"]
+    return pd.DataFrame(rows, columns=["workload", "arm", "script", *figures])
 
 
 def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, int, float, Float32Array]]:
@@ -281,7 +313,7 @@ def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, int, float,
     blocks = {block.block: block for block in list_result_blocks(run)}
     for batch in run.iter_table_batches("scripts", _SCRIPT_COLUMNS) if run.has_table("scripts") else ():
         for (number, script), rows in batch.groupby(["block", "script"], observed=True):
-            if script and number in blocks:
+            if number in blocks:
                 facts, ok = blocks[number], (rows["outcome"] == "ok").to_numpy()
                 start_ns, latency_ns = rows["start_ns"].to_numpy(), rows["latency_ns"].to_numpy()
                 due, weights = (

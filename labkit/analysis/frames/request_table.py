@@ -14,6 +14,7 @@ import pandas as pd
 from labkit._internal.percentiles import percentiles
 from labkit.analysis.frames import block_timeline
 from labkit.analysis.frames.measured_blocks import has_only_samples, list_result_blocks
+from labkit.analysis.frames.request_stats import NOT_SENT, is_api_load
 from labkit.analysis.frames.request_stats import per_second as load_per_second
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.results import client_write_log
@@ -112,6 +113,10 @@ def _read_measured_requests(run: Run, blocks: pd.DataFrame) -> pd.DataFrame | No
 
 def _read_load_requests(run: Run) -> pd.DataFrame:
     ops = run.table("ops", ["block", "node", "start_ns", "latency_ns", "outcome"])
+    if is_api_load(run) and run.has_table("scripts"):
+        names = run.table("scripts", ["script"])["script"]
+        if len(names) == len(ops):  # Both tables have the same rows in the same order, unless a file is missing.
+            ops["workload"] = names.cat.rename_categories({"": NOT_SENT}).array
     start_ns = ops["start_ns"].to_numpy()
     latency_ns = ops["latency_ns"].to_numpy()
     indexes_by_block = ops.groupby("block").indices

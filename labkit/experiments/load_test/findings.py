@@ -7,17 +7,26 @@ import pandas as pd
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
 from labkit.analysis.formatting import NotebookOnlyPlaceholder, UntruncatedTable, build_placeholder_table
+from labkit.analysis.frames import request_stats
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
 
-tabulate_main_metrics = frames.headline
+tabulate_main_metrics = request_stats.tabulate_by_request_name
 tabulate_differences = compare.arms
 find_validity_problems = frames.validity
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:
-    """Tabulate all metrics of each target."""
+    """Tabulate all metrics of each target, or of each HTTP request in a list."""
+    if request_stats.is_api_load(run) and run.has_table("scripts"):
+        rows = pd.concat([tabulate_main_metrics(run), frames.headline(run).assign(workload="all requests")])
+        figures = rows.set_index("workload")[list(tables.FIGURES)].rename(columns=tables.FIGURES)
+        texts = {
+            label: values.map("{:,}".format if values.dtype.kind == "i" else format_measurement)
+            for label, values in figures.items()
+        }
+        return UntruncatedTable(pd.DataFrame(texts).rename_axis(None))
     frame = tables.headline(run, compact=True)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
     return UntruncatedTable(frame.rename_axis(columns="targets: all requests"))

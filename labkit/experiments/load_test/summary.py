@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 
+from labkit._internal.names import API
 from labkit._internal.number_formatting import (
     finite_or_none,
     format_duration,
@@ -16,6 +17,7 @@ from labkit.analysis.charts import ChangeChart, Chart
 from labkit.analysis.formatting import arm_label, capitalize_first, format_arm_with_article, format_row_interval
 from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.node_outages import find_outages
+from labkit.analysis.frames.request_stats import is_api_load
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
@@ -67,7 +69,16 @@ def _summarize_single_target(run: Run) -> Answer:
         rows=tuple(rows),
         # After a cluster operation, such as a kill, omit the warnings that assume a steady state.
         doubts=tuple(caveats.warn_about_busy_generator(run) if operations_text else caveats.collect_load_warnings(run)),
+        notes=tuple(_describe_http_failures(run)) if is_api_load(run) else (),
     )
+
+
+def _describe_http_failures(run: Run) -> list[str]:
+    """Return a sentence for each status or kind of failure, with its count and the start of one response body."""
+    return [
+        f"{format_quantity(row.requests, 'request')} failed: {row.message.removeprefix(f'{API}: ') or row.sqlstate}"
+        for row in iter_rows(frames.errors(run))
+    ]
 
 
 def _describe_operations(run: Run, arm: str) -> str:

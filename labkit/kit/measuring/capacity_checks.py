@@ -48,7 +48,8 @@ def check_resource_limits(p: ServerParameters) -> None:
         )
     tasks = processes * _PROCESS_TASKS
     if p.provider == "embedded":  # each connection is a backend process on this machine
-        connections = values.get("connections", values.get("writers", 0))
+        # The connections of a load on a `url` go to the user's backend instead.
+        connections = 0 if "url" in values else values.get("connections", values.get("writers", 0))
         per_cluster = _SERVER_TASKS * (1 + values.get("replicas", 0)) + connections
         tasks += per_cluster * values.get("at_once", 1)
     if limits.tasks and tasks > limits.tasks:
