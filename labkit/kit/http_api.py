@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 _SEND_TIMEOUT_S = 30.0
 _SUCCESS_STATUSES = frozenset(range(200, 300))
 _MAX_NAME_LENGTH = 100
+# Narrower than `is_secret_name`, which would also refuse ordinary keys such as "key" and "token_id".
+_SECRET_KEY_FIELD = re.compile(r"(pass(word|wd)?|pwd|secret|token|jwt|api.?key)$", re.IGNORECASE)
 
 
 class RequestOptions(TypedDict, total=False):
@@ -133,7 +135,7 @@ class HttpApi:
         """
         template = self._compile(TemplateCompiler(), "POST", path, _validate_headers(headers), json)
         try:
-            response = self._send(template)
+            response = send_once(self.origin, template)
         except LoadError as error:
             raise BadInput(f"login: {error.reason}") from None
         if not response.ok:
@@ -143,7 +145,7 @@ class HttpApi:
             document = response.json()
         value = find_field(document, str(token))
         if not isinstance(value, str) or not value.strip():
-            fields = mask_known_secrets(", ".join(_list_fields(document)), template.list_secrets())
+            fields = mask_known_secrets(", ".join(list_json_fields(document)), template.list_secrets())
             found = f"its fields are {fields:.200}" if fields else "it is not a JSON object"
             remedy = make_text_remedy('name the field, as in token="jwt", or pass the token in labkit.http(headers=…)')
             raise BadInput(f"login: the response has no token in the field {token!r}; {found}", remedy=remedy)
@@ -165,8 +167,9 @@ class HttpApi:
             headers: added to the headers of the API.
             weight: the request's relative frequency in a list of requests; 1 by default.
             expect: the status or statuses that count as success; 200 to 299 by default.
-            key: for `labkit.audit`, the field of a write's response that identifies the row, such as "data.id".
-            sent_key: in place of `key`, a field of `json` whose value is unique.
+            key: for `labkit.audit`, the field of a write's response that identifies the row, such as "data.id". A
+                load first sends one such write, to check that the response has the field.
+            sent_key: in place of `key`, a field of `json` whose value contains `{n}`.
         """
         return ApiRequest(self, "GET", path, rows, options)
 
@@ -195,27 +198,28 @@ class HttpApi:
         template = compiler.compile_request(method, self._path_prefix, path, self._headers, headers, body)
         return template.add_secrets(self._login_secrets)
 
-    def _send(self, template: RequestTemplate, expected: frozenset[int] = _SUCCESS_STATUSES) -> ApiResponse:
-        """Send one request with a random row, on a connection of its own. Raises BadInput and LoadError."""
-        row, number = random.randrange(template.row_count), b"%d" % choose_first_unique_number()
-        secrets = template.list_secrets([row], number)
-        with self.origin.connect() as connection, HTTPResponse(connection) as response:
-            try:
-                connection.settimeout(_SEND_TIMEOUT_S)
-                connection.sendall(template.render([row], [number])[0])
-                response.begin()
-                body = response.read()
-            except (OSError, HTTPException) as error:
-                reason = excerpt_body(f"{type(error).__name__}: {error}".encode(), secrets)
-                raise LoadError(f"{self.origin.url} sent no complete HTTP response: {reason}") from None
-        is_expected = response.status in expected
-        return ApiResponse(response.status, is_expected, response.headers, body, excerpt_body(body, secrets))
+
+def send_once(origin: Origin, template: RequestTemplate, expected: frozenset[int] = _SUCCESS_STATUSES) -> ApiResponse:
+    """Send one request with a random row, on a connection of its own. Raises BadInput and LoadError."""
+    row, number = random.randrange(template.row_count), b"%d" % choose_first_unique_number()
+    secrets = template.list_secrets([row], number)
+    with origin.connect() as connection, HTTPResponse(connection) as response:
+        try:
+            connection.settimeout(_SEND_TIMEOUT_S)
+            connection.sendall(template.render([row], [number])[0])
+            response.begin()
+            body = response.read()
+        except (OSError, HTTPException) as error:
+            reason = excerpt_body(f"{type(error).__name__}: {error}".encode(), secrets)
+            raise LoadError(f"{origin.url} sent no complete HTTP response: {reason}") from None
+    is_expected = response.status in expected
+    return ApiResponse(response.status, is_expected, response.headers, body, excerpt_body(body, secrets))
 
 
-def _list_fields(document: Any, prefix: str = "") -> list[str]:
+def list_json_fields(document: Any, prefix: str = "") -> list[str]:
     """List the fields of a JSON object, with nested ones in the form "data.token"."""
     members = document.items() if isinstance(document, dict) else ()
-    return [path for name, value in members for path in _list_fields(value, f"{prefix}{name}.") or [prefix + name]]
+    return [path for name, value in members for path in list_json_fields(value, f"{prefix}{name}.") or [prefix + name]]
 
 
 @dataclass(frozen=True, repr=False)
@@ -275,7 +279,7 @@ class ApiRequest:
 
         Raises BadInput if the server cannot be reached, and LoadError if it sends no complete response.
         """
-        return self.api._send(self._compile(), self.expect)
+        return send_once(self.api.origin, self._compile(), self.expect)
 
     def prepare_for_load(self) -> NamedRequest:
         """Return the request in the form that a load generator needs, with the API's current token."""
@@ -297,11 +301,16 @@ class ApiRequest:
                 problems.append(f"{option}: expected the name of a JSON field")
             elif value and self.method == "GET":
                 problems.append(f"{option}: applies only to a write, such as `post`")
+            elif value and _SECRET_KEY_FIELD.search(value):
+                problems.append(f"{option}: {value!r} looks like a secret, and keys are stored; name another field")
         if self.key and self.sent_key:
             problems.append("key and sent_key exclude each other; use key if the response has the row's id")
-        if isinstance(self.sent_key, str) and self.sent_key and find_field(self._json, self.sent_key) is None:
-            fields = ", ".join(_list_fields(self._json)) or "none"
-            problems.append(f"sent_key: `json` has no field {self.sent_key!r}; its fields are {fields}")
+        if isinstance(self.sent_key, str) and self.sent_key:
+            if (sent_value := find_field(self._json, self.sent_key)) is None:
+                fields = ", ".join(list_json_fields(self._json)) or "none"
+                problems.append(f"sent_key: `json` has no field {self.sent_key!r}; its fields are {fields}")
+            elif not isinstance(sent_value, str) or None not in self._compiler.compile_json(sent_value).columns:
+                problems.append(f"sent_key: {self.sent_key!r} must differ in every request; put {{n}} into its text")
         return problems
 
 

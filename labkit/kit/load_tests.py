@@ -24,6 +24,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
 from labkit.kit.arguments import LoadTestOptions, Targets, ValidatedLoadTest, WorkloadArgument, validate_load_test
+from labkit.kit.keyed_writes import prepare_key_logging
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
 from labkit.kit.measuring.measured_rounds import plan_rounds
@@ -114,6 +115,8 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[Pr
         with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
             run = stack.enter_context(run_on_existing_cluster(p, cluster))
         stack.callback(_save_logs_after_operation_or_error, run, request)
+        if request.api_workload and request.api_workload.logs_keys:
+            prepare_key_logging(run, cluster, request.api_workload)
         own_workload: Workload | None = request.api_workload
         serving = request.serving
         if own_workload is None:

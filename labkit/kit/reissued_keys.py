@@ -30,7 +30,7 @@ _CONSEQUENCE = (
 # Unlike pg_postmaster_start_time(), the start of the checkpointer also changes when a backend crashes.
 _STARTED_SQL = """
 SELECT coalesce(extract(epoch FROM max(backend_start))::text, '') FROM pg_stat_activity
-WHERE backend_type = 'checkpointer'"""
+WHERE backend_type = CASE WHEN pg_is_in_recovery() THEN 'walreceiver' ELSE 'checkpointer' END"""
 
 
 def are_uuids(keys: Iterable[str]) -> bool:
@@ -39,7 +39,7 @@ def are_uuids(keys: Iterable[str]) -> bool:
 
 
 def read_start_time(connection: sql.Connection) -> str:
-    """Return when the server last started or recovered from a crash; "" if the role may not see that."""
+    """Return the start time of a process that ends if the primary crashes; "" if none is visible."""
     return str(sql.fetch_row(connection, _STARTED_SQL)[0])
 
 
@@ -57,9 +57,9 @@ def check_rows(
         return (xid - target.oldest_xid + 2**31) % 2**32 - 2**31  # transaction IDs wrap around
 
     found = [(write, count_xids_since_start(rows[write.key].xmin)) for write in acknowledged if write.key in rows]
-    is_same_primary = node.name == target.primary and target.started == read_start_time(connection) != ""
+    is_uninterrupted = target.started.get(node.name) == read_start_time(connection) != ""
     try:
-        forks = {} if is_same_primary else timeline_history.read_server_history(connection).forks
+        forks = {} if is_uninterrupted else timeline_history.read_server_history(connection).forks
     except psycopg.errors.InsufficientPrivilege:
         return True, [f"only a superuser can read the timeline history of {node.name}, {_CONSEQUENCE}"]
     forks = {timeline: fork for timeline, fork in forks.items() if timeline > target.timeline}
@@ -68,8 +68,10 @@ def check_rows(
     if len(other_primaries) > len(forks) - promoted_after_load:
         primaries = " and ".join(sorted(other_primaries - {node.name})) or node.name
         return True, [f"{primaries} became a primary on a timeline that {node.name} does not follow, {_CONSEQUENCE}"]
-    if target.commits_asynchronously and not is_same_primary:
-        return True, [f"synchronous_commit was off, and {target.primary} may have crashed, {_CONSEQUENCE}"]
+    # Without synchronous_commit, crash recovery loses commits and reissues ids too, and leaves no fork to compare with.
+    is_loss_explained = bool(forks) and len(found) < len(acknowledged)
+    if target.commits_asynchronously and not is_uninterrupted and not is_loss_explained:
+        return True, [f"synchronous_commit was off, and {target.primary} may have restarted, {_CONSEQUENCE}"]
 
     last_shared_xid = -math.inf if forks else math.inf
     for timeline, fork in forks.items():

@@ -120,7 +120,7 @@ def audit(
         _wait_for_replay(node, connection)
         if isinstance(target, KeyedWritesTarget):
             key_column = key_lookup.find_key_column(connection, str(table), str(column))
-            request = request or next(iter(target.response_keys | target.sent_keys))
+            request = request or target.requests[0]
             return _audit_http_writes(run, target, request, node, connection, key_column)
         present: Keys = np.empty(0, np.int64)
         if connection.execute("SELECT to_regclass(%s)", [target.table]).fetchone() != (None,):
@@ -138,7 +138,7 @@ def _check_http_arguments(target: KeyedWritesTarget, table: object, column: obje
         for argument, value, example in (("table", table, "users"), ("column", column, "id"))
         if not isinstance(value, str) or not value
     ]
-    requests = list(target.response_keys | target.sent_keys)
+    requests = target.requests
     if request not in requests and (request is not None or len(requests) > 1):
         problems.append(f"request: name the request to audit, one of {', '.join(map(repr, requests))}")
     return problems

@@ -116,13 +116,13 @@ class KeyedWritesTarget(Event):
     """The HTTP requests whose keys are logged, and the state of the primary before the first of them was sent."""
 
     kind: str = "logging_keys"
-    response_keys: dict[str, str]  # the field of the response that has the key, by request name
-    sent_keys: dict[str, str]  # the field of the request that has the key, by request name
+    requests: list[str]  # their names
+    response_keys: dict[str, str]  # each `key` by request name; the other requests have a `sent_key`
     system_identifier: str
     primary: str
     timeline: int
     oldest_xid: int  # no row that the load writes on this timeline has an older xmin
-    started: str  # when the primary last started or recovered from a crash
+    started: dict[str, str]  # by node, the start time of the primary's checkpointer or of a replica's WAL receiver
     commits_asynchronously: bool  # synchronous_commit is off for the server, or for some role or database
 
 

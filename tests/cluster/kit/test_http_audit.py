@@ -1,0 +1,222 @@
+"""`labkit.audit` for rows that are written through an HTTP API, on real servers."""
+
+import contextlib
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import psycopg
+import pytest
+
+import labkit
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput
+
+TABLE = '"App"."user"'
+CREATE = f"""
+CREATE SCHEMA "App";
+CREATE TABLE {TABLE} (id serial PRIMARY KEY, "Uuid" uuid DEFAULT gen_random_uuid(), name varchar(60), city text);
+CREATE TABLE "App".posts AS SELECT generate_series(1, 10000) AS id"""
+SERIAL = {"table": "App.user", "column": "id"}
+BRIEF = {"rate": 60, "duration_s": 0.5, "warmup_s": 0.1}
+
+
+class Backend(ThreadingHTTPServer):
+    """An API that inserts a row for each POST on `node`, and keeps its own record of what it answered."""
+
+    def __init__(self, node):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.node, self.lock, self.sessions = node, threading.Lock(), {}
+        self.acknowledged, self.failed_after_commit = [], []
+        self.respond = lambda row: (200, {"data": {"id": row[0]}, "uuid": str(row[1]).upper()})
+        self.api = labkit.http(f"http://127.0.0.1:{self.server_port}")
+
+    def register(self, **key):
+        return self.api.post("/register", json={"name": "O'Ann-{n}", "password": "hunter2"}, **key)
+
+    def insert(self, name):
+        with self.lock:
+            node = self.node
+            try:
+                session = self.sessions[node.name] = self.sessions.get(node.name) or node.connect()
+                query = f'INSERT INTO {TABLE} (name) VALUES (%s) RETURNING id, "Uuid", name'
+                row = session.execute(query, [name]).fetchone()
+            except psycopg.Error:
+                return 503, {}
+            status, response = self.respond(row)
+            (self.acknowledged if status == 200 else self.failed_after_commit).append(row)
+            return status, response
+
+    def wait_for(self, more, rows=None):
+        rows = self.acknowledged if rows is None else rows
+        wanted = len(rows) + more
+        wait_until(lambda: len(rows) >= wanted, 60, "writes")
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_POST(self):
+        status, response = self.server.insert(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["name"])
+        body = json.dumps(response).encode()
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
+
+
+@contextlib.contextmanager
+def serve(cluster):
+    cluster.primary().sql(CREATE)
+    cluster.wait_for_catchup()
+    with Backend(cluster.primary()) as backend:
+        threading.Thread(target=backend.serve_forever, args=[0.02], daemon=True).start()
+        try:
+            yield backend
+        finally:
+            backend.shutdown()
+            for session in backend.sessions.values():
+                session.close()
+
+
+@pytest.fixture
+def backend(cluster):
+    with serve(cluster) as backend:
+        yield backend
+    cluster.primary().sql('DROP SCHEMA "App" CASCADE')
+
+
+def disconnect(replicas):
+    for replica in replicas:
+        replica.configure({"primary_conninfo": ""})
+        wait_until(lambda node=replica: node.sql("SELECT pid FROM pg_stat_wal_receiver").empty, 30, "disconnection")
+
+
+def test_synchronous_replication_loses_no_serial_id_before_or_after_a_failover(own_cluster):
+    own_cluster.synchronous("ANY", 1)
+    with serve(own_cluster) as backend:
+        with labkit.background_load(own_cluster, backend.register(key="data.id"), rate=60) as writes:
+            backend.wait_for(40)
+            backend.node.kill()
+            backend.node = own_cluster.failover()
+            backend.wait_for(10)
+        own_cluster.wait_for_catchup()
+        for node in (backend.node, *own_cluster.replicas()):
+            audit = labkit.audit(writes.run, on=node, **SERIAL)
+            assert (audit.passed, audit.lost) == (True, 0), audit.reason
+            assert list(audit.acknowledged_keys) == sorted(row[0] for row in backend.acknowledged)
+
+
+def test_asynchronous_replication_loses_exactly_the_rows_that_the_table_lacks(own_cluster):
+    with serve(own_cluster) as backend:
+        keys = {"serial": {"key": "data.id"}, "uuid": {"key": "uuid"}, "sent": {"sent_key": "name"}}
+        requests = [backend.register(name=name, **key) for name, key in keys.items()]
+        with labkit.background_load(own_cluster, requests, rate=100) as writes:
+            backend.wait_for(30)
+            disconnect(own_cluster.replicas())
+            backend.wait_for(80)
+            backend.node.kill()
+        new = own_cluster.node("pg2")
+        new.promote()
+        present = set(new.sql(f"SELECT id FROM {TABLE}").id)
+        lost = [row for row in backend.acknowledged if row[0] not in present]
+        assert len(lost) >= 80
+        found = []
+        for request, column, index in (("serial", "id", 0), ("uuid", "Uuid", 1), ("sent", "name", 2)):
+            audit = labkit.audit(writes.run, on=new, table=TABLE, column=column, request=request)
+            assert not audit.passed
+            assert not audit.warnings
+            ids = {str(row[index]).upper(): row[0] for row in lost}
+            found += [ids[str(key).upper()] for key in audit.lost_keys]
+        assert sorted(found) == [row[0] for row in lost]
+        with pytest.raises(BadInput, match="'serial', 'uuid', 'sent'"):
+            labkit.audit(writes.run, on=new, **SERIAL)
+
+
+@pytest.mark.parametrize("reissued_to", ["acknowledged writes", "unknown writes", "another client"])
+def test_reissued_serial_ids_do_not_hide_a_loss(make_cluster, reissued_to):
+    cluster = make_cluster(replicas=1)
+    cluster.primary().configure({"synchronous_commit": "on"})
+    with serve(cluster) as backend:
+        old, new = cluster.nodes
+        disconnect([new])  # The sequence is unused, so the new primary starts at 1 again and leaves no gap.
+        with labkit.background_load(cluster, backend.register(key="data.id"), rate=100) as writes:
+            backend.wait_for(10)
+            old.kill()
+            with backend.lock:
+                lost = len(backend.acknowledged)
+            if reissued_to != "another client":
+                new.promote()
+                if reissued_to == "unknown writes":
+                    backend.respond = lambda _: (500, {})
+                backend.node = new
+                backend.wait_for(lost + 1, backend.failed_after_commit if reissued_to == "unknown writes" else None)
+        if reissued_to == "another client":
+            new.promote()
+            new.sql(f"INSERT INTO {TABLE} (name) SELECT 'other' FROM generate_series(1, %s)", [lost])
+        audit = labkit.audit(writes.run, on=new, **SERIAL)
+        assert set(audit.acknowledged_keys) <= set(new.sql(f"SELECT id FROM {TABLE}").id)
+        assert not audit.passed
+        if reissued_to == "acknowledged writes":
+            assert list(audit.lost_keys) == list(range(1, lost + 1))
+        else:
+            assert "after the promotion" in str(audit)
+
+
+def test_a_crash_without_synchronous_commit_makes_serial_ids_untrusted(make_cluster):
+    cluster = make_cluster(replicas=0)
+    cluster.primary().configure({"synchronous_commit": "off"})
+    with serve(cluster) as backend:
+        run = labkit.load_test(cluster, backend.register(key="data.id"), **BRIEF)
+        backend.node.sql("CHECKPOINT")
+        backend.node.kill()
+        backend.node.start()
+        audit = labkit.audit(run, on=cluster, **SERIAL)
+    assert (audit.passed, audit.lost) == (False, 0)
+    assert "sent_key" in str(audit)
+
+
+def test_writes_that_got_500_but_committed_are_recovered(cluster, backend):
+    backend.respond = lambda row: (500 if row[0] % 3 == 0 else 200, "done")
+    run = labkit.load_test(cluster, backend.register(sent_key="name"), processes=2, **BRIEF)
+    cluster.wait_for_catchup()
+    audit = labkit.audit(run, on=cluster.replicas()[0], table="app.USER", column="name")
+    assert audit.passed, audit.reason
+    assert list(audit.acknowledged_keys) == sorted(row[2] for row in backend.acknowledged)
+    assert list(audit.recovered_keys) == sorted(row[2] for row in backend.failed_after_commit) != []
+    assert not [file for file in run.path.rglob("*") if file.is_file() and b"hunter2" in file.read_bytes()]
+
+
+def test_wrong_tables_columns_and_responses_never_pass(cluster, backend):
+    run = labkit.load_test(cluster, backend.register(key="data.id"), **BRIEF)
+    cluster.wait_for_catchup()
+    for node in cluster.nodes:
+        audit = labkit.audit(run, on=node, **SERIAL)
+        assert (audit.passed, audit.acknowledged) == (True, len(backend.acknowledged)), audit.reason
+    for table, column in (("App.posts", "id"), ("App.user", "city")):
+        audit = labkit.audit(run, on=cluster, table=table, column=column)
+        assert not audit.passed
+        assert "check the table and the column" in str(audit)
+    for table, column in (("user; SELECT 1", "id"), ("App.user", "%s"), ("App.user", "Uuid"), (None, None)):
+        with pytest.raises(BadInput):
+            labkit.audit(run, on=cluster, table=table, column=column)
+
+    before = len(backend.acknowledged)
+    backend.respond = lambda row: (200, {"id": row[0]} if row[0] % 2 or row[0] == before + 1 else {})
+    audit = labkit.audit(labkit.load_test(cluster, backend.register(key="id"), **BRIEF), on=cluster, **SERIAL)
+    assert (audit.passed, audit.lost) == (False, 0)
+    assert 0 < audit.unknown == len(backend.acknowledged) - before - audit.acknowledged
+
+
+def test_unusable_keys_are_refused_before_the_load(cluster, backend):
+    with pytest.raises(BadInput, match=r"data\.id"):
+        labkit.load_test(cluster, backend.register(key="user_id"), **BRIEF)
+    assert len(backend.acknowledged) == 1
+    for key in ({"sent_key": "name"}, {"sent_key": "age"}, {"key": "token"}, {"key": "id", "sent_key": "name"}):
+        with pytest.raises(BadInput):
+            labkit.load_test(cluster, backend.api.post("/register", json={"name": "Ann"}, **key), **BRIEF)
+    assert len(backend.acknowledged) == 1
