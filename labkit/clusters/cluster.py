@@ -181,22 +181,22 @@ class Cluster(UserFacing):
         """Return the replay lag of every node but the primary, in node order. Raises ClusterError."""
         primary = self.primary()
         with primary.session() as connection:
-            connected = {row["application_name"]: row for row in sql.read_pg_stat_replication(connection)}
+            connected = replica_lag.match_replication_rows(self.nodes, sql.read_pg_stat_replication(connection))
             written_lsn = sql.read_wal_position(connection).written or 0
         responsive: list[Node] = []
-        if any(node is not primary and node.application_name not in connected for node in self.nodes):
+        if any(node is not primary and node.name not in connected for node in self.nodes):
             for replica in (responsive := self.replicas()):
                 with contextlib.suppress(ClusterError), replica.session() as connection:
                     downstream = sql.read_cascading_replica_lag(connection, written_lsn)
-                    connected = {row["application_name"]: row for row in downstream} | connected
+                    connected = replica_lag.match_replication_rows(self.nodes, downstream) | connected
         lags = []
         for node in self.nodes:
-            row = connected.get(node.application_name)
+            row = connected.get(node.name)
             if node is primary:
                 continue
             if row is None:
                 lag: tuple[int | None, float | None] = None, None
-                if node.application_name is not None:
+                if node.application_name is not None or node.list_client_addresses():
                     lag = replica_lag.measure_disconnected_lag(primary, written_lsn, node, responds=node in responsive)
                 lags.append(ReplicaLag(node.name, *lag, "disconnected", None))
                 continue

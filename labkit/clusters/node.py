@@ -55,7 +55,7 @@ class Node(UserFacing):
     _UNLISTED = (
         *("addresses", "application_name", "build_replication_settings", "cluster_nodes", "own_conninfo", "passfile"),
         *("peer", "relay", "replication_address", "repoint_without_waiting", "session", "source", "wait_following"),
-        *("identity", "wait_ready"),
+        *("identity", "list_client_addresses", "wait_ready"),
     )
     _honours_pgservice = False
 
@@ -117,6 +117,10 @@ class Node(UserFacing):
     def addresses(self) -> set[tuple[str, int]]:
         """Every host and port that a replica's primary_conninfo may use for this node."""
         return {self.peer, self.replication_address}
+
+    def list_client_addresses(self) -> list[str]:
+        """Return the values of client_addr that identify this node in pg_stat_replication; empty if none does."""
+        return []
 
     @property
     def url(self) -> Url:

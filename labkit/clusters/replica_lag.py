@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Collection, Iterable
+from typing import Any
 
 from labkit._internal.lsn import parse_lsn
 from labkit.clusters import server_log, wal
@@ -19,7 +21,7 @@ _OVERDUE_FEEDBACK_S = 11.0  # An idle replica reports every wal_receiver_status_
 _TRANSACTION_END = re.compile(r"desc: (?:COMMIT|ABORT)\D*(?:\d+: )?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ UTC")
 _FEEDBACK_QUERY = """
 SELECT replay_lsn::text, extract(epoch FROM clock_timestamp() - reply_time)::float8
-FROM pg_stat_replication WHERE application_name = %s AND replay_lsn IS NOT NULL"""
+FROM pg_stat_replication WHERE (application_name = %s OR host(client_addr) = ANY(%s)) AND replay_lsn IS NOT NULL"""
 _REPLAY_QUERY = """
 SELECT pg_last_wal_replay_lsn()::text, CASE WHEN NOT EXISTS (SELECT FROM pg_stat_wal_receiver)
        THEN extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp())::float8 END
@@ -31,10 +33,27 @@ SELECT pg_current_wal_flush_lsn()::text, left(pg_walfile_name(pg_current_wal_lsn
 FROM pg_settings WHERE name = 'wal_segment_size'"""
 
 
+def match_replication_rows(nodes: Collection[Node], rows: Iterable[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return each node's row of pg_stat_replication, matched by client_addr if possible, or else by application_name.
+
+    Rows of other clients are skipped. If a node has several rows, the last one counts.
+    """
+    addresses = {node.name: node.list_client_addresses() for node in nodes}
+    matched = {}
+    for row in rows:
+        senders = [node for node in nodes if row["client_addr"] in addresses[node.name]]
+        if len(senders) != 1:
+            senders = [node for node in senders or nodes if node.application_name == row["application_name"]]
+        matched |= {node.name: row for node in senders}
+    return matched
+
+
 def measure_connected_lag_s(primary: Node, replica: Node, replay_lag_s: float | None) -> float | None:
     """Return the lag in seconds of a replica that pg_stat_replication shows as behind, with this `replay_lag_s`."""
     with primary.session() as connection:
-        row = connection.execute(_FEEDBACK_QUERY, [replica.application_name]).fetchone()
+        row = connection.execute(
+            _FEEDBACK_QUERY, [replica.application_name, replica.list_client_addresses()]
+        ).fetchone()
     if row is None or row[1] is None or row[1] < _RECENT_FEEDBACK_S:
         return replay_lag_s
     replay_lsn, feedback_age_s = parse_lsn(row[0]), float(row[1])

@@ -232,7 +232,7 @@ def read_cascading_replica_lag(connection: Connection, primary_lsn: int) -> list
     The lag in seconds is NULL, because this replica measures the delay only from itself, not from the primary.
     """
     query = """
-        SELECT application_name, state, sync_state, NULL AS replay_lag_s,
+        SELECT application_name, host(client_addr) AS client_addr, state, sync_state, NULL AS replay_lag_s,
                pg_wal_lsn_diff(greatest(%s::pg_lsn, replay_lsn), replay_lsn)::bigint AS replay_lag_bytes
         FROM pg_stat_replication
     """

@@ -15,7 +15,7 @@ from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.state import ClusterState
 from labkit.clusters.providers.interface import ClusterSpec
-from labkit.clusters.providers.provider_metadata import EMBEDDED, ProviderName
+from labkit.clusters.providers.provider_metadata import COMPOSE, EMBEDDED, ProviderName
 from labkit.clusters.reservation import (
     cancel_teardown,
     mark_as_user_owned,
@@ -25,7 +25,7 @@ from labkit.clusters.reservation import (
     was_started_by_user,
 )
 from labkit.clusters.system import background_agents, local_ports
-from labkit.errors import BadInput, ClusterError
+from labkit.errors import BadInput, ClusterError, Declined
 from labkit.ha import managers
 from labkit.ha.managers import manager_record as record
 from labkit.ha.managers.managed_cluster import ManagedClusterSpec
@@ -45,7 +45,7 @@ def up(
     timings: Mapping[str, int] | None = None,
     stores: int | None = None,
     makes_tables: bool = True,
-    seeds: bool = True,
+    seeds: bool | None = None,
 ) -> Cluster:
     """Start a cluster of one primary `pg1` and its replicas `pg2` …, or return it if it is already running.
 
@@ -65,7 +65,8 @@ def up(
     that a new `preset` resets `timings`.
 
     On attached servers, `makes_tables` checks the privilege to create labkit's tables, and `seeds` checks the privilege
-    to fill the users table.
+    to fill the users table. By default, a database with its own `users` table is accepted, and only `labkit.seed`
+    refuses it.
 
     Raises BadInput for invalid arguments, ClusterError if the cluster cannot be started, or ProviderUnavailable if this
     machine cannot run servers or lacks the manager.
@@ -164,6 +165,9 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
 
     Raises ClusterError while an experiment is using the cluster.
     """
+    if provider == COMPOSE.name or getattr(name, "provider", None) == COMPOSE.name:
+        remedy = make_text_remedy(f"run `docker compose -p {getattr(name, 'name', name)} down`")
+        raise Declined("labkit never takes down or deletes your Compose project", remedy=remedy)
     cluster_provider = providers.get_provider(provider)
     provider_name = cluster_provider.declaration.name
     with reserve_cluster(provider_name, name):

@@ -7,6 +7,7 @@ pg_ls_waldir(). The server's provider measures CPU, memory, I/O and the size of 
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -16,6 +17,7 @@ import psycopg
 
 from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
+from labkit.clusters.replica_lag import match_replication_rows
 from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
@@ -30,7 +32,8 @@ WITH clients AS (
     SELECT state FROM pg_stat_activity
     WHERE backend_type = 'client backend' AND application_name <> '{APPLICATION_NAME}'
 ), feedback AS (
-    SELECT application_name, coalesce(flush_lsn, replay_lsn) - '0/0' AS flush_lsn, replay_lsn - '0/0' AS replay_lsn,
+    SELECT pid, application_name, host(client_addr) AS client_addr,
+           coalesce(flush_lsn, replay_lsn) - '0/0' AS flush_lsn, replay_lsn - '0/0' AS replay_lsn,
            extract(epoch FROM replay_lag)::float8 AS replay_lag_s
     FROM pg_stat_replication WHERE replay_lsn IS NOT NULL
 )
@@ -140,11 +143,18 @@ class ServerStatisticsProbe(Probe):
         on_settings: Callable[[str, str, Mapping[str, str]], None] = lambda *_: None,
     ) -> None:
         self.node, self._lags, self._on_settings = node.name, lags or LagTracker(), on_settings
-        self._replicas = {other.application_name: other.name for other in others if other.application_name}
+        # A replica without an application_name of its own is recognized by its address, if it has one.
+        self._replicas = [other for other in others if other.application_name or other.list_client_addresses()]
+        self._replica_by_pid: dict[int, str | None] = {}
         # Set client-side timeouts, because statement_timeout has no effect if the server is frozen.
-        self._conninfo = node.own_conninfo(
-            application_name=APPLICATION_NAME, connect_timeout=2, tcp_user_timeout=5000, target_session_attrs="any"
+        self._build_conninfo = functools.partial(
+            node.own_conninfo,
+            application_name=APPLICATION_NAME,
+            connect_timeout=2,
+            tcp_user_timeout=5000,
+            target_session_attrs="any",
         )
+        self._conninfo: str | None = self._build_conninfo()
         self._connection: psycopg.AsyncConnection[Any] | None = None
         self._wal_bytes: float | None = None
         self._wal_size_due_s = 0.0
@@ -155,6 +165,7 @@ class ServerStatisticsProbe(Probe):
         except psycopg.errors.IdleSessionTimeout:
             row = await self._query_statistics()
         assert row is not None
+        sampled_s = time.monotonic()
         clients, *counts, settings, replay_lsn, primary_state = row
         role = "replica" if primary_state is None else "primary"
         self._on_settings(self.node, role, dict(zip(DECISIVE_SETTINGS, settings, strict=True)))
@@ -167,26 +178,37 @@ class ServerStatisticsProbe(Probe):
         if self._wal_bytes is not None:
             readings.append((self.node, "pg_wal_bytes", self._wal_bytes))
         if primary_state is not None:
-            return readings + self._read_lags(primary_state)
+            await self._identify_replicas(primary_state["feedback"] or [])
+            return readings + self._read_lags(primary_state, sampled_s)
         self._lags.record_replica(self.node, replay_lsn)
         return readings
 
-    def _read_lags(self, state: dict[str, Any]) -> list[Reading]:
+    async def _identify_replicas(self, rows: list[dict[str, Any]]) -> None:
+        """Find the node behind each new WAL sender. Looking up a container's address must not block other probes."""
+        if any(row["pid"] not in self._replica_by_pid for row in rows):
+            matched = await asyncio.to_thread(match_replication_rows, self._replicas, rows)
+            names = {row["pid"]: name for name, row in matched.items()}
+            self._replica_by_pid = {row["pid"]: names.get(row["pid"]) for row in rows}
+
+    def _read_lags(self, state: dict[str, Any], sampled_s: float) -> list[Reading]:
         feedback = {
-            self._replicas[row["application_name"]]: ReplicaFeedback(*(row[name] for name in ReplicaFeedback._fields))
+            replica: ReplicaFeedback(*(row[name] for name in ReplicaFeedback._fields))
             for row in state["feedback"] or ()
-            if row["application_name"] in self._replicas  # Skip clients that are not nodes, such as pg_basebackup.
+            if (replica := self._replica_by_pid[row["pid"]])  # Skip clients that are not nodes, such as pg_basebackup.
         }
         slot_lsns = {
-            name: (state["slot_lsns"] or {}).get(name) for name in self._replicas.values() if name not in feedback
+            node.name: (state["slot_lsns"] or {}).get(node.name) for node in self._replicas if node.name not in feedback
         }
-        sample = PrimarySample(time.monotonic(), state["written_lsn"], state["flushed_lsn"])
+        sample = PrimarySample(sampled_s, state["written_lsn"], state["flushed_lsn"])
         return self._lags.record_primary(self.node, sample, feedback, slot_lsns)
 
     async def _query_statistics(self) -> tuple[Any, ...] | None:
         try:
             if (connection := self._connection) is None:
-                connection = await psycopg.AsyncConnection.connect(self._conninfo, autocommit=True, prepare_threshold=0)
+                conninfo = self._conninfo or await asyncio.to_thread(self._build_conninfo)
+                self._conninfo = None  # A container may have another address by the time of the next connection.
+                connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True, prepare_threshold=0)
+                self._replica_by_pid = {}  # A restarted server may reuse process IDs.
                 self._connection = connection
                 await connection.execute(_SET_TIMEOUT)
             await self._refresh_wal_size(connection)

@@ -34,4 +34,5 @@ def get_provider(name: str) -> Provider:
     try:
         return PROVIDERS[name]()
     except KeyError:
-        raise BadInput(f"there is no provider {name!r}; there are: {', '.join(PROVIDERS)}") from None
+        hint = "; `labkit.compose(project)` finds the cluster of a Compose project" if name == "compose" else ""
+        raise BadInput(f"there is no provider {name!r}; there are: {', '.join(PROVIDERS)}{hint}") from None

@@ -20,7 +20,8 @@ class ClusterSpec:
         settings: PostgreSQL settings of an experiment, applied to every node on top of configs/postgresql/. They
             replace the settings of an existing cluster; None keeps those.
         makes_tables: whether labkit will create tables. On attached servers, `up` then checks the privilege to do so.
-        seeds: whether labkit will fill the table `users`, which also needs the privilege to run CHECKPOINT.
+        seeds: whether labkit will fill the table `users`, which also needs the privilege to run CHECKPOINT. None
+            means that it may do so later, unless the database has a `users` table of its own.
     """
 
     name: str = "lab"
@@ -28,7 +29,7 @@ class ClusterSpec:
     base_port: int = 0
     settings: Mapping[str, str] | None = None
     makes_tables: bool = True
-    seeds: bool = True
+    seeds: bool | None = True
 
     @property
     def node_names(self) -> list[str]:

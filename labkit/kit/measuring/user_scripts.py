@@ -12,7 +12,7 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import stall_diagnosis, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import COMPOSE, PROVIDER_DECLARATIONS
 from labkit.errors import BadInput, ClusterError
 from labkit.kit import up_down
 from labkit.kit.measuring.capacity_checks import (
@@ -98,9 +98,8 @@ def _add_safety_settings(
 
 def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
     if _is_attached(p):
-        print_notice(
-            f"sends the attached servers {p.rate_description}; Ctrl-C stops all load from this machine within a second"
-        )
+        servers = f"the servers of {cluster.name}" if cluster.provider == COMPOSE.name else "the attached servers"
+        print_notice(f"sends {servers} {p.rate_description}; Ctrl-C stops all load from this machine within a second")
         for message in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
             print_notice(message)
 
@@ -128,6 +127,9 @@ def _save_scripts_and_create_tables(p: ScriptParameters, run: Run, cluster: Clus
     for name, text in p.script_mix.texts:
         save_script(run, name, text)
     if setup := _choose_table_source(p, cluster):
+        if cluster.provider == COMPOSE.name:
+            remedy = make_text_remedy("create the tables with `primary().sql()`, and set `setup` to none")
+            raise BadInput("setup: labkit creates no tables for a script in your Compose project", remedy=remedy)
         if _is_attached(p):
             print_notice(f"creates tables on {cluster.primary().name} and leaves them there: {setup}")
         with show_step_in_notebook("creating the tables", about_s=3):

@@ -18,7 +18,7 @@ from labkit._internal.number_formatting import GIB, format_gib, format_quantity
 from labkit._internal.progress import Progress
 from labkit._internal.remedies import make_env_variable_remedy, make_text_remedy
 from labkit.clusters import sql, stall_diagnosis, table_ownership
-from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
+from labkit.clusters.providers.provider_metadata import COMPOSE, PROVIDER_DECLARATIONS
 from labkit.clusters.table_ownership import check_replaceable, is_created_by_labkit, mark_as_created_by_labkit
 from labkit.errors import ClusterError, Declined
 from labkit.loadgen.dataset.rows import BLOCK_ROWS, DatasetSpec, generate_copy_text
@@ -113,6 +113,8 @@ def _seed_primary(
     connection.execute("SET synchronous_commit = local")
     connection.execute(SQL("SET lock_timeout = {}").format(_LOCK_TIMEOUT))
     connection.execute("SELECT pg_advisory_lock(hashtext('labkit_dataset'))")
+    if cluster.provider == COMPOSE.name and _read_recorded_fingerprint(connection) != spec.fingerprint:
+        _check_users_table_is_absent(connection)
     check_replaceable(connection, "users")
     if _read_recorded_fingerprint(connection) == spec.fingerprint:
         if not _have_replicas_caught_up(cluster, connection):
@@ -166,6 +168,17 @@ def _seed_primary(
         checkpoint_s=checkpoint_s,
         catchup_s=stopwatch.lap(),
     )
+
+
+def _check_users_table_is_absent(connection: psycopg.Connection[Any]) -> None:
+    """Raise Declined if the table `users` exists, whoever created it."""
+    if is_created_by_labkit(connection, "users") is not None:
+        remedies = [
+            make_text_remedy("load your own rows through `labkit.http` or an SQL script"),
+            make_text_remedy("pass another `database` to `labkit.compose`"),
+            make_text_remedy("run `DROP TABLE users` yourself, if you no longer need its rows"),
+        ]
+        raise Declined("seeding would replace the table `users` of your Compose project", remedy=remedies)
 
 
 def warm_caches(nodes: Iterable[Node], *, is_own: bool = False) -> None:

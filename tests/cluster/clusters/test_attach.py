@@ -232,13 +232,18 @@ def test_same_server_under_two_host_names_is_refused(owned: Cluster, monkeypatch
     ]
 
 
-def test_existing_users_table_not_created_by_labkit_is_refused(
+def test_foreign_users_table_is_accepted_until_something_would_replace_it(
     stranger: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with stranger.primary().connect() as connection:
         connection.execute("CREATE TABLE users (id int)")
     refused = refusal(monkeypatch, own_uri(stranger, "pg1"))
     assert re.search("pg1: .*table `users`", str(refused))
+    cluster = labkit.up(provider="attach", replicas=0)
+    cluster.primary().sql("INSERT INTO users VALUES (7)")
+    with pytest.raises(ClusterError, match="`users`"):
+        labkit.seed(cluster, users=100)
+    assert cluster.primary().sql("SELECT id FROM users").id.tolist() == [7]
 
 
 def test_dataset_remove_drops_only_tables_that_labkit_created(attached: Cluster, owned: Cluster) -> None:

@@ -12,6 +12,7 @@ import pytest
 from labkit.clusters import capabilities, fault_injection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedNode, AttachProvider
+from labkit.clusters.providers.compose.containers import ServerControl
 from labkit.clusters.providers.docker.container import ContainerServer
 from labkit.clusters.providers.docker.provider import ComposeProvider
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
@@ -57,6 +58,18 @@ def test_declared_capabilities_match_the_node_control_of_each_provider(name: Pro
     )
     assert isinstance(control(name), capabilities.NodeControl)
     assert declared.capabilities <= {*NODE_CAPABILITIES, capabilities.SupportsReplicaRebuild, SupportsServerControl}
+
+
+def test_compose_nodes_can_be_controlled_but_give_no_access_to_their_files() -> None:
+    node_control, declared = ServerControl(MagicMock(), "shop", "db", MagicMock()), PROVIDER_DECLARATIONS["compose"]
+    assert {each for each in NODE_CAPABILITIES if isinstance(node_control, each)} == declared.capabilities
+    assert not declared.owns_servers
+
+
+@pytest.mark.parametrize("name", EXPERIMENTS)
+def test_no_experiment_accepts_the_provider_compose(name: str) -> None:
+    with pytest.raises(BadInput, match="provider"):
+        EXPERIMENTS[name].parameters.build({"provider": "compose"})
 
 
 def test_clusters_of_the_same_name_have_a_separate_folder_per_provider(

@@ -227,7 +227,8 @@ def _find_privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec)
         )
     if server.in_recovery or not spec.makes_tables:
         return problems
-    if spec.seeds and not server.may_checkpoint:
+    may_seed = server.labkit_created_users is not False if spec.seeds is None else spec.seeds
+    if may_seed and not server.may_checkpoint:
         remedy = f'GRANT pg_checkpoint TO "{server.user}"' if major >= 15 else f'ALTER ROLE "{server.user}" SUPERUSER'
         problems.append(
             f"{name}: user {server.user} may not run CHECKPOINT, which seeding needs; have an admin run {remedy}"

@@ -67,7 +67,7 @@ def compose(
     servers = _choose_cluster(name, containers, service)
     members = [containers[member] for member in servers]
     clients = [container for other, container in containers.items() if other not in servers]
-    mentioned = _list_logins(members, clients)
+    mentioned = _list_logins(members, servers.values(), clients)
     secrets = {password or "", *(login.password for login in mentioned)}
     controls = [ServerControl(source, name, member, server, secrets) for member, server in servers.items()]
     control, login, first_database = _log_in(controls, _apply_arguments(mentioned, user, password), database)
@@ -110,11 +110,11 @@ def _choose_cluster(project: str, containers: Mapping[str, Container], service: 
     return wanted[0]
 
 
-def _list_logins(members: Sequence[Container], clients: Iterable[Container]) -> list[Login]:
+def _list_logins(members: Sequence[Container], servers: Iterable[Server], clients: Iterable[Container]) -> list[Login]:
     """Return the logins that the project mentions for this cluster, those of the servers first."""
     hosts = {host for member in members for host in list_host_names(member)}
     return [
-        *(login for member in members for login in logins.list_server_logins(member)),
+        *(login for pair in zip(members, servers, strict=True) for login in logins.list_server_logins(*pair)),
         *(login for client in clients for login in logins.list_client_logins(client, hosts)),
     ]
 

@@ -9,6 +9,7 @@ from urllib.parse import unquote
 
 from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.project import read_environment
+from labkit.clusters.providers.compose.servers import Server
 from labkit.clusters.providers.docker.engine import Container
 
 DEFAULT_USER = "postgres"
@@ -26,9 +27,9 @@ _DATABASE_VARIABLE = re.compile(r"(DB|DATABASE)(_?NAME)?$", re.IGNORECASE)
 _SECRET_VARIABLE = re.compile(r"PASS|SECRET|TOKEN", re.IGNORECASE)
 # A password in a connection string, which may itself be inside an SQL literal; in CREATE ROLE; and in a URL.
 _PASSWORD_IN_TEXT = re.compile(
-    r"""(password\s*=\s*)(?:''(?:\\.|[^'])+''|'(?:\\.|[^'])*'|(?:\\.|\S)+)"""
+    r"""(password\s*=\s*)(?:'.*?(?:'(?=\s+\w+=)|$)|(?:\\.|\S)+)"""
     r"""|(password\s+E?)'(?:''|[^'])*'|(://[^:/@\s]*:)[^@\s]+(?=@)""",
-    re.IGNORECASE,
+    re.IGNORECASE | re.MULTILINE,
 )
 _MIN_SECRET_LENGTH = 4
 
@@ -47,13 +48,13 @@ def read_variable(container: Container, name: str) -> str:
     return environment.get(name, "")
 
 
-def list_server_logins(container: Container) -> Iterator[Login]:
+def list_server_logins(container: Container, server: Server) -> Iterator[Login]:
     """Yield the logins that a server's variables, secrets and Patroni configuration mention."""
     for user_variable, password_variable in _LOGIN_VARIABLES:
         user, password = read_variable(container, user_variable), read_variable(container, password_variable)
         if user or password:
             yield Login(user or DEFAULT_USER, password)
-    if superuser := (servers.read_patroni_settings(container).get("authentication") or {}).get("superuser"):
+    if superuser := (server.patroni_settings.get("authentication") or {}).get("superuser"):
         yield Login(str(superuser.get("username", DEFAULT_USER)), str(superuser.get("password", "")))
 
 

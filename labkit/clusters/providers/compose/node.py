@@ -36,6 +36,10 @@ class ComposeNode(AttachedNode):
     def identity(self) -> Hashable:
         return self.control.cluster, self.name
 
+    def list_client_addresses(self) -> list[str]:
+        """Return the container's IP addresses, which identify a replica even if it has no application_name."""
+        return self.control.list_ip_addresses()
+
     def _update_address(self) -> None:
         # Never keep a stopped container's address: Docker gives it to the next container that starts.
         self.host, self.port = self.control.find_address() or (_NO_HOST, self.control.server.port)
@@ -51,8 +55,6 @@ class ComposeNode(AttachedNode):
 
     def connect(self, user: User = "admin", **kwargs: Any) -> sql.Connection:
         """Open a connection in autocommit mode; `kwargs` are passed to psycopg.connect. Raises ClusterError."""
-        if not self.control.running():
-            raise ClusterError("its container is not running", node=self.name)
-        if self.control.is_paused():
-            raise ClusterError("its container is frozen", node=self.name)
+        if (status := self.control.container().status) != "running":
+            raise ClusterError(f"its container is {'frozen' if status == 'paused' else 'not running'}", node=self.name)
         return super().connect(user, **kwargs)

@@ -6,9 +6,9 @@ import contextlib
 import posixpath
 import re
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import yaml
@@ -19,14 +19,17 @@ from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import ClusterError
 
 _CHECKPOINTER = re.compile(r"^postgres: (.*: )?checkpointer")
+_STARTER = re.compile(r"patroni|pg_autoctl|repmgrd|^\S*postgres( |$)")
+"""The processes of a running container whose server may be down or starting."""
 _DATA_VARIABLES = ("PGDATA", "PATRONI_POSTGRESQL_DATA_DIR", "POSTGRESQL_DATA_DIR")
 _PORT_VARIABLES = ("PGPORT", "POSTGRESQL_PORT_NUMBER")
-_FIND_CHECKPOINTER = """
-for process in /proc/[0-9]*; do
-    if grep -qa '^postgres: .*checkpointer' $process/cmdline 2>/dev/null; then stat -c '%n %u' $process; exit; fi
-done; exit 1"""
-# A server process works in the data directory. pg_control begins with the system identifier.
-_DESCRIBE_SERVER = 'cd -P "$0/cwd" && pwd && sed -n 4p postmaster.pid && od -An -tx1 -N8 global/pg_control'
+# A server process works in the data directory, and pg_control begins with the system identifier. In a container, even
+# root cannot see the working directory of another user's process, so the script may print only the user's ID.
+_DESCRIBE_SERVER = """
+set -- $(grep -la '^postgres: .*checkpointer' /proc/[0-9]*/cmdline 2>/dev/null)
+process=${1%/cmdline}
+stat -c %u "$process" || exit
+if cd -P "$process/cwd" 2>/dev/null; then pwd; sed -n 4p postmaster.pid; od -An -tx1 -N8 global/pg_control; fi"""
 
 
 @dataclass(frozen=True)
@@ -37,28 +40,33 @@ class Server:
         system_identifier: the same on a primary and its replicas.
         port: the port inside the container.
         os_user: the user who can read the data directory.
+        patroni_settings: the section `postgresql` of Patroni's configuration; empty if there is none.
     """
 
     system_identifier: int
     data_directory: str
     port: int
-    os_user: str = "0"
+    os_user: str
+    patroni_settings: Mapping[str, Any] = field(repr=False)
 
 
 def find_servers(containers: Mapping[str, Container]) -> dict[str, Server]:
     """Return the servers by service name, including those that are stopped or frozen."""
     with ThreadPoolExecutor(8) as pool:
-        inspected = dict(zip(containers, pool.map(_inspect_running_server, containers.values()), strict=True))
-    servers = {name: server for name, server in inspected.items() if server}
-    known_directories = [server.data_directory for server in servers.values()]
+        commands = dict(zip(containers, pool.map(list_commands, containers.values()), strict=True))
+        running = pool.map(_inspect_running_server, containers.values(), commands.values())
+        servers = {name: server for name, server in zip(containers, running, strict=True) if server}
+        known_directories = [server.data_directory for server in servers.values()]
+        others = {
+            name: pool.submit(_inspect_data_directories, container, commands[name], known_directories)
+            for name, container in containers.items()
+            if name not in servers and (container.status != "running" or any(map(_STARTER.search, commands[name][1:])))
+        }
     taken = {_locate_on_host(containers[name], server.data_directory) for name, server in servers.items()}
     # A job that ran pg_basebackup shares its volume with a server. The server is the one that started later.
-    for name in sorted(containers, key=lambda name: containers[name].attrs["State"]["StartedAt"], reverse=True):
-        container = containers[name]
-        if name in servers or (container.status == "running" and not _may_start_server(container)):
-            continue
-        server = _inspect_data_directories(container, known_directories)
-        if server and (location := _locate_on_host(container, server.data_directory)) not in taken:
+    for name in sorted(others, key=lambda name: containers[name].attrs["State"]["StartedAt"], reverse=True):
+        server = others[name].result()
+        if server and (location := _locate_on_host(containers[name], server.data_directory)) not in taken:
             servers[name] = server
             taken.add(location)
     return dict(sorted(servers.items()))
@@ -74,11 +82,10 @@ def list_commands(container: Container) -> list[str]:
     return commands
 
 
-def read_patroni_settings(container: Container) -> Mapping[str, Any]:
-    """Return the section `postgresql` of the container's Patroni configuration; empty if there is none."""
+def _read_patroni_settings(container: Container, commands: Iterable[str]) -> Mapping[str, Any]:
     environment = read_environment(container)
     texts = [environment.get("PATRONI_CONFIGURATION"), environment.get("SPILO_CONFIGURATION")]
-    for path in dict.fromkeys(re.findall(r"[\w./-]+\.ya?ml\b", " ".join(list_commands(container)))):
+    for path in dict.fromkeys(re.findall(r"[\w./-]+\.ya?ml\b", " ".join(commands))):
         texts.append(read_file(container, path).decode(errors="replace"))
     for text in filter(None, texts):
         with contextlib.suppress(yaml.YAMLError, TypeError, KeyError, ValueError):
@@ -97,36 +104,31 @@ def _make_absolute(container: Container, path: str) -> str:
     return posixpath.normpath(posixpath.join(container.attrs["Config"].get("WorkingDir") or "/", path))
 
 
-def _inspect_running_server(container: Container) -> Server | None:
-    if container.status != "running" or not any(map(_CHECKPOINTER.match, list_commands(container))):
+def _inspect_running_server(container: Container, commands: Sequence[str]) -> Server | None:
+    if container.status != "running" or not any(map(_CHECKPOINTER.match, commands)):
         return None
     with contextlib.suppress(ClusterError, ValueError):  # the server may have exited meanwhile
-        process, user = engine.execute_in_container(container, ["sh", "-c", _FIND_CHECKPOINTER], "").split()
-        output = engine.execute_in_container(container, ["sh", "-c", _DESCRIBE_SERVER, process], user)
-        directory, port, identifier = output.splitlines()
-        return Server(int.from_bytes(bytes.fromhex(identifier), sys.byteorder), directory, int(port), user)
+        lines = engine.execute_in_container(container, ["sh", "-c", _DESCRIBE_SERVER], "").splitlines()
+        if len(lines) == 1:
+            lines = engine.execute_in_container(container, ["sh", "-c", _DESCRIBE_SERVER], lines[0]).splitlines()
+        user, directory, port, control = lines
+        identifier = int.from_bytes(bytes.fromhex(control), sys.byteorder)
+        return Server(identifier, directory, int(port), user, _read_patroni_settings(container, commands))
     return None
 
 
-def _may_start_server(container: Container) -> bool:
-    """Return whether a running container has a server that is down or starting, as under an HA manager."""
-    return any(
-        re.search(r"patroni|pg_autoctl|repmgrd|^\S*postgres( |$)", each) for each in list_commands(container)[1:]
-    )
-
-
-def _inspect_data_directories(container: Container, known_directories: Iterable[str]) -> Server | None:
+def _inspect_data_directories(
+    container: Container, commands: Sequence[str], known_directories: Iterable[str]
+) -> Server | None:
     """Look for the data directory of a server that is not running, in the places that its configuration suggests."""
-    environment, command = read_environment(container), list_commands(container)[0]
-    patroni = read_patroni_settings(container)
-    mounts = [mount["Destination"] for mount in container.attrs["Mounts"] if mount["RW"]]
-    candidates = [
-        *re.findall(r"(?:-D|--pgdata)[ =]?['\"]?(/[^\s'\";]+)", command),
+    environment, patroni = read_environment(container), _read_patroni_settings(container, commands)
+    configured = [
+        *re.findall(r"(?:-D|--pgdata)[ =]?['\"]?(/[^\s'\";]+)", commands[0]),
         patroni.get("data_dir"),
         *map(environment.get, _DATA_VARIABLES),
-        *known_directories,
-        *(f"{mount}{folder}" for mount in mounts for folder in ("", "/data", "/pgdata")),
     ]
+    mounts = [] if any(configured) else [mount["Destination"] for mount in container.attrs["Mounts"] if mount["RW"]]
+    candidates = [*configured, *known_directories, *mounts]
     for directory in dict.fromkeys(_make_absolute(container, path) for path in candidates if path):
         # A base backup has no postmaster.opts until a server has started on it.
         options = read_file(container, f"{directory}/postmaster.opts").decode(errors="replace")
@@ -138,7 +140,7 @@ def _inspect_data_directories(container: Container, known_directories: Iterable[
                 *(environment.get(name, "") for name in _PORT_VARIABLES),
             ]
             port = next((int(port) for port in ports if port.isdecimal()), 5432)
-            return Server(int.from_bytes(control[:8], sys.byteorder), directory, port)
+            return Server(int.from_bytes(control[:8], sys.byteorder), directory, port, "0", patroni)
     return None
 
 

@@ -1,0 +1,192 @@
+"""`labkit.compose()` finds and controls the cluster of the user's project, and never deletes from it."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pandas as pd
+import pytest
+from fixtures.compose_stacks import AWKWARD, READY_S, SERVER_SCRIPT, Project, running
+from fixtures.optional_programs import needs
+
+import labkit
+from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError, Declined
+from labkit.results.schema.events import UserOperation
+
+pytestmark = [needs("docker"), pytest.mark.usefixtures("docker_engine", "lab_data")]
+NODES = ["db-master", "db-slave1", "dbSlave2"]
+AS_POSTGRES = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]  # The container's user is root.
+FILE_PASSWORD = "it's a s3cret"
+
+
+@pytest.fixture(scope="module")
+def project(docker_engine: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
+    """Start the awkward project, plus a server with a secret, an unpublished port, and a shell as process 1."""
+    with running(AWKWARD, tmp_path_factory.mktemp("project")) as started:
+        (secret := started.folder / "password.txt").write_text(f"{FILE_PASSWORD}\n")
+        secret.chmod(0o644)
+        script = SERVER_SCRIPT.replace("exec postgres", "postgres; exit")
+        volume = {"image": docker_engine, "volumes": ["billing:/var/lib/postgresql"]}
+        services = {
+            "billing": volume
+            | {
+                "command": [*AS_POSTGRES, "sh", "-euc", f"POSTGRES_PASSWORD=$(cat $POSTGRES_PASSWORD_FILE){script}"],
+                "restart": "always",
+                "secrets": ["password"],
+                "depends_on": {"billing-init": {"condition": "service_completed_successfully"}},
+                "environment": {
+                    "PGPORT": "5544",
+                    "POSTGRES_USER": "otus",
+                    "POSTGRES_DB": "unused",
+                    "POSTGRES_PASSWORD_FILE": "/run/secrets/password",
+                    "INIT_SQL": "CREATE DATABASE unused; CREATE DATABASE bills;\n\\c bills\nCREATE TABLE t ();",
+                },
+            },
+            "billing-init": volume | {"command": ["true"]},
+        }
+        content = {"services": services, "volumes": {"billing": {}}, "secrets": {"password": {"file": "password.txt"}}}
+        (started.folder / "compose.override.yaml").write_text(json.dumps(content).replace("$", "$$"))
+        started.compose("up", "--detach", "billing")
+        for service in ("billing", "zabbix-postgres"):
+            wait_until(lambda name=service: accepts_tcp(started, name), READY_S, service, interval_s=0.3)  # type: ignore[misc]
+        yield started
+
+
+@pytest.fixture(scope="module")
+def stack(project: Project) -> ComposeCluster:
+    return labkit.compose(project.name)
+
+
+def accepts_tcp(project: Project, service: str) -> bool:
+    command = ["docker", "exec", project.container(service), "pg_isready", "-qh", "127.0.0.1"]
+    return subprocess.run(command, check=False).returncode == 0
+
+
+def inspect(project: Project, service: str) -> Any:
+    return json.loads(subprocess.check_output(["docker", "inspect", project.container(service)]))[0]
+
+
+def test_replicated_cluster_is_found_among_decoys_and_unrelated_servers(stack: ComposeCluster) -> None:
+    assert stack.roles() == dict(zip(NODES, ["primary", "replica", "replica"], strict=True))
+    assert stack.primary().sql("SELECT count(*) FROM users").iloc[0, 0] == AWKWARD.rows
+    others = {"postgres-exporter", "postgres-migrate", "zabbix-postgres", "billing", "billing-init"}
+    assert set(stack.containers) == others
+    with pytest.raises(ClusterError, match="postgres-exporter"):
+        stack.containers["backend"]
+
+
+def test_lag_tells_apart_replicas_without_an_application_name(stack: ComposeCluster) -> None:
+    stack.node("dbSlave2").sql("SELECT pg_wal_replay_pause()")
+    try:
+        stack.primary().sql("UPDATE users SET city = 'Lund'")
+
+        def is_behind() -> list[tuple[str, str, bool]]:
+            return [(lag.name, lag.state, bool(lag.lag_bytes)) for lag in stack.lag()]
+
+        expected = [("db-slave1", "streaming", False), ("dbSlave2", "streaming", True)]
+        wait_until(lambda: is_behind() == expected, READY_S, "only the paused replica to lag")
+    finally:
+        stack.node("dbSlave2").sql("SELECT pg_wal_replay_resume()")
+
+
+def test_service_selects_a_server_with_a_secret_file_and_an_unpublished_port(project: Project) -> None:
+    billing = labkit.compose(project.folder, service="billing")
+    (node,) = billing.nodes
+    assert node.sql("SELECT current_user, current_database()").iloc[0].tolist() == ["otus", "bills"]
+    node.sql("CREATE DATABASE second")
+    with node.connect(dbname="second") as connection:
+        connection.execute("CREATE TABLE t ()")
+    with pytest.raises(BadInput, match=r"bills.*second.*`database`"):
+        labkit.compose(project.name, service="billing")
+
+    with node.connect():  # A smart shutdown would wait for this client.
+        node.stop()
+    assert inspect(project, "billing")["State"]["Status"] == "exited"
+    assert "database system is shut down" in node.control.log_tail()
+
+
+def test_unclear_arguments_are_named_with_what_was_found(project: Project) -> None:
+    with pytest.raises(BadInput, match=f"project: .*{project.name}"):
+        labkit.compose(project.folder / "elsewhere")
+    with pytest.raises(BadInput, match=r"db-master, db-slave1, dbSlave2.*zabbix-postgres.*`service`"):
+        labkit.compose(project.name, service="postgres-exporter")
+    with pytest.raises(BadInput, match="`password`") as refused:
+        labkit.compose(project.name, password="wrong-s3cret")
+    assert "s3cret" not in str(refused.value)
+
+
+def test_operations_that_would_delete_data_are_refused(stack: ComposeCluster, project: Project) -> None:
+    with pytest.raises(Declined, match="DROP TABLE"):
+        labkit.seed(stack, users=100)
+    with pytest.raises(Declined, match="pg_basebackup"):
+        stack.rejoin("db-slave1")
+    with pytest.raises(Declined, match="docker compose"):
+        labkit.down(project.name, provider="compose", purge=True)
+    with pytest.raises(BadInput, match=r"labkit\.compose"):
+        labkit.up(project.name, provider="compose")
+    with pytest.raises(BadInput, match="setup"):
+        labkit.load_test(stack, "select-only", setup="1")
+    assert project.psql("db-master", "SELECT string_agg(relname, ' ') FROM pg_stat_user_tables") == "users"
+    assert project.psql("db-master", "SELECT count(*) FROM users") == str(AWKWARD.rows)
+
+
+def test_next_call_shows_and_undoes_a_freeze_and_a_cpu_limit(
+    stack: ComposeCluster, project: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
+    subprocess.run(["docker", "update", "--cpus=0.9", project.container("dbSlave2")], check=True)
+    stack.node("db-slave1").freeze()
+    stack.node("dbSlave2").limit_cpu(0.5)
+    assert inspect(project, "dbSlave2")["HostConfig"]["NanoCpus"] == 500_000_000
+
+    again = labkit.compose(project.name)
+    assert "db-slave1 (frozen), dbSlave2 (limited to 0.5 CPU)" in repr(again)
+    printed = "".join(capsys.readouterr())
+    assert "resume()" in printed
+    assert "limit_cpu(None)" in printed
+    again.node("db-slave1").resume()
+    again.node("dbSlave2").limit_cpu(None)
+    assert inspect(project, "db-slave1")["State"]["Status"] == "running"
+    assert inspect(project, "dbSlave2")["HostConfig"]["NanoCpus"] == 900_000_000, "the user's own limit"
+
+
+def test_load_records_usage_and_operations_across_a_restart_of_the_primary(
+    stack: ComposeCluster, project: Project
+) -> None:
+    primary = stack.primary()
+    with pytest.raises(ClusterError):  # The server logs a failed statement.
+        primary.sql(f"CREATE ROLE replicator PASSWORD 'other-s3cret' /* {AWKWARD.password} */")
+    script = "SELECT count(*) FROM users;"
+    with labkit.background_load(stack, script, on="db-slave1", rate=20, sample_interval_s=0.2) as load:
+        stack.containers["postgres-exporter"].kill()
+        primary.kill()
+        without_primary = labkit.compose(project.name)
+        assert without_primary.roles() == dict(zip(NODES, [None, "replica", "replica"], strict=True))
+        assert inspect(project, "db-master")["State"]["Status"] == "exited", "despite its restart policy"
+        stack.containers["postgres-exporter"].start()
+        without_primary.node("db-master").start()
+        assert stack.primary() is primary
+        project.wait_for_replicas("db-master", 2)
+    run = load.run
+    assert [event.what for event in run.events_of(UserOperation)] == [
+        *("kill postgres-exporter", "kill db-master", "start postgres-exporter"),
+        "start db-master",
+    ]
+    samples = pd.read_parquet(run.path / "samples")
+    measured = set(zip(samples.node, samples.metric, strict=True))
+    metrics = ("cpu_seconds_total", "memory_bytes", "sent_bytes_total", "data_directory_bytes")
+    assert measured >= {(node, metric) for node in NODES for metric in metrics}
+    assert measured >= {(node, "lag_bytes") for node in NODES[1:]}
+    files = [file for file in run.path.rglob("*") if file.is_file()]
+    assert any(b"CREATE ROLE replicator" in file.read_bytes() for file in files)
+    assert [file for file in files if b"s3cret" in file.read_bytes()] == []
+    assert "s3cret" not in f"{stack!r} {stack.nodes} {stack.containers} {primary.url!r}"
+
+    program = "import sys; sys.modules['docker'] = None; import labkit; labkit.open_run(sys.argv[1]).table()"
+    subprocess.run([sys.executable, "-c", program, run.path], env=os.environ, check=True)
