@@ -26,9 +26,9 @@ JOIN pg_type base ON base.oid = coalesce(nullif(declared.typbasetype, 0), declar
 JOIN pg_namespace n ON n.oid = base.typnamespace
 WHERE attrelid = %s AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 _LOOKUP_SQL = SQL("""
-SELECT wanted.key, stored.xmin::text::bigint
-FROM unnest({keys}::text[]) AS wanted (key) JOIN {table} AS stored ON stored.{column} = wanted.key::{type}""")
-_COUNT_SQL = SQL("SELECT key, count(*), max(xid) FROM ({rows}) AS matches (key, xid) GROUP BY key")
+SELECT wanted.position, count(*), max(stored.xmin::text::bigint)
+FROM unnest({keys}::{type}[]) WITH ORDINALITY AS wanted (key, position)
+JOIN {table} AS stored ON stored.{column} = wanted.key GROUP BY 1""")
 
 
 @dataclass(frozen=True)
@@ -92,9 +92,9 @@ def look_up_keys(connection: sql.Connection, column: KeyColumn, keys: Sequence[s
             # With row_security off, a policy that would hide rows raises an error instead.
             connection.execute("SET TRANSACTION READ ONLY; SET LOCAL row_security = off")
             for start in range(0, len(distinct), _KEYS_PER_QUERY):
-                rows = _LOOKUP_SQL.format(keys=Literal(distinct[start : start + _KEYS_PER_QUERY]), **names)
-                for key, count, xmin in connection.execute(_COUNT_SQL.format(rows=rows)):
-                    found[key] = FoundRows(count, xmin)
-    except (psycopg.DataError, psycopg.errors.UndefinedFunction) as error:
+                batch = distinct[start : start + _KEYS_PER_QUERY]
+                for position, count, xmin in connection.execute(_LOOKUP_SQL.format(keys=Literal(batch), **names)):
+                    found[batch[position - 1]] = FoundRows(count, xmin)
+    except (psycopg.DataError, psycopg.errors.UndefinedFunction, psycopg.errors.UndefinedObject) as error:
         raise BadInput(f"column: {column.name} cannot hold the run's keys: {error.diag.message_primary}") from None
     return found

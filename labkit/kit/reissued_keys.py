@@ -22,6 +22,7 @@ from labkit.results.key_log import LoggedWrite
 from labkit.results.schema.events import KeyedWritesTarget, UserOperation
 from labkit.results.store import Run
 
+_SAMPLE_DELAY_NS = 10**9
 _UUID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 _CONSEQUENCE = (
     "so the audit cannot be trusted: the id of a lost row may have been issued again, which hides the loss; "
@@ -100,8 +101,11 @@ def _read_primary_changes(run: Run, first_primary: str) -> tuple[set[str], float
     primaries = samples[(samples["metric"] == "in_recovery") & (samples["value"] == 0)]
     is_first = primaries["node"] == first_primary
     last_seen_ns = max(primaries.loc[is_first, "t_ns"], default=0)
-    shutdowns = (f"kill {first_primary}", f"stop {first_primary}")
-    times_ns = [event.t_ns for event in run.events_of(UserOperation) if event.what in shutdowns][-1:]
-    times_ns += list(primaries.loc[~is_first, "t_ns"])
-    gone_ns = min((t_ns for t_ns in times_ns if t_ns > last_seen_ns), default=math.inf)
+    times_ns = [t_ns for t_ns in primaries.loc[~is_first, "t_ns"] if t_ns > last_seen_ns]
+    verbs = {f"{verb} {first_primary}": verb for verb in ("kill", "stop", "start")}
+    operations = [event for event in run.events_of(UserOperation) if event.what in verbs]
+    if times_ns and operations and verbs[operations[-1].what] != "start":
+        # A sample can be stamped just after the kill. A later one shows a restart that labkit did not make.
+        times_ns += [event.t_ns for event in operations[-1:] if event.t_ns > last_seen_ns - _SAMPLE_DELAY_NS]
+    gone_ns = min(times_ns, default=math.inf)
     return set(primaries.loc[~is_first, "node"]), gone_ns
