@@ -145,4 +145,6 @@ def choose_strictest_setting(settings: Sequence[SyncReplicationSetting]) -> Sync
 
 def list_standby_names(standby_names: str) -> list[str]:
     """Return the names in a value of synchronous_standby_names, without their quotation marks."""
-    return re.findall(r'[^\s,()"]+', standby_names.rpartition("(")[2])
+    tokens = re.findall(r'"(?:[^"]|"")*"|[^\s,()"]+|\(', standby_names)
+    names = tokens[tokens.index("(") + 1 :] if "(" in tokens else tokens
+    return [name[1:-1].replace('""', '"') if name.startswith('"') else name for name in names]

@@ -58,7 +58,7 @@ def apply_sync_setting(
     with (
         primary.session() as connection,
         restore_sync_settings_on_timeout(running) as previous,
-        _restore_primary_on_abort(primary, replicas),
+        restore_primary_on_abort(primary, replicas),
     ):
         states_before = {row["application_name"]: row["sync_state"] for row in sql.read_pg_stat_replication(connection)}
         flushed_lsn = sql.read_wal_position(connection).flushed or 0
@@ -183,7 +183,7 @@ def _is_sync_candidate(row: Mapping[str, object]) -> bool:
 
 
 @contextlib.contextmanager
-def _restore_primary_on_abort(primary: Node, replicas: Sequence[Node]) -> Iterator[None]:
+def restore_primary_on_abort(primary: Node, replicas: Sequence[Node]) -> Iterator[None]:
     """Restore the previous synchronous replication settings if the block is interrupted, or a node rejects a change.
 
     A replica must never require more replicas than the primary enforces. So the replicas are restored first, and one

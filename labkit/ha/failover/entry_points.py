@@ -26,6 +26,12 @@ def fail_over(
 
     `failed` names the failed primary; if it is empty, that node is identified automatically.
     """
+    steps_class = FailoverSteps
+    if cluster.provider == "compose":
+        from labkit.ha.failover import compose_steps  # imported late, because it loads the Docker SDK
+
+        compose_steps.discard_outdated_journal(cluster)
+        steps_class = compose_steps.ComposeFailoverSteps
     with contextlib.ExitStack() as frozen:
 
         def handle_promotion(new: Node) -> None:
@@ -43,7 +49,7 @@ def fail_over(
         if successor:
             cluster.check_not_partitioned(cluster.node(successor), "no replica could follow it")
             cluster.node(successor).role()  # raises if it does not respond
-        with contextlib.closing(FailoverSteps(reachable, failed or None, policy, log=_log_step)) as steps:
+        with contextlib.closing(steps_class(reachable, failed or None, policy, log=_log_step)) as steps:
             if steps.is_old_primary_serving_again():
                 steps.abort()
                 unresponsive = [cluster.node(name) for name, role in reachable.roles().items() if role is None]

@@ -134,6 +134,10 @@ class OldPrimary:
         self._last_activity = ("", b"")
         self._evidence = FailedPrimaryEvidence()
         self.diverged: set[str] = set()
+        self.standby_names: Sequence[str] = ()
+        """The replicas' values of application_name, if they differ from the names of the nodes."""
+        self.shares_sync_setting = True
+        """Whether all nodes should have one synchronous replication setting. If not, the primary's files decide."""
 
     def mark_diverged_replicas(
         self, cluster: Cluster, survivors: Sequence[SurveyedReplica], sessions: Mapping[str, sql.Connection]
@@ -184,10 +188,11 @@ class OldPrimary:
         if self.was_monitored and self.sync_setting is not None:
             settings = [self.sync_setting]
         else:
-            setting_on_disk = offline_state.read_sync_setting(self.node) or (
-                SyncReplicationSetting("off") if was_sync_lowered or unresponsive else None
-            )
-            replica_settings = {name: sync_replication.read_sync_setting(session) for name, session in sessions.items()}
+            setting_on_disk = offline_state.read_sync_setting(self.node)
+            stand_ins = sessions if self.shares_sync_setting or setting_on_disk is None else {}
+            replica_settings = {name: sync_replication.read_sync_setting(each) for name, each in stand_ins.items()}
+            if setting_on_disk is None and (was_sync_lowered or unresponsive):
+                setting_on_disk = SyncReplicationSetting("off")
             primary_settings = [setting_on_disk] if setting_on_disk is not None else []
             settings = [*replica_settings.values(), *primary_settings]
             intended = [
@@ -250,7 +255,8 @@ class OldPrimary:
             return SyncReplicationHistory(), lambda: ""
         log, reported = log_completeness.read_log_since_start(primary), self._logging if primary is self.node else None
         override = next(filter(None, map(log_completeness.explain_role_overrides, sessions.values())), "")
-        history = offline_state.parse_sync_history(log, [node.name for node in cluster.nodes], needed)
+        names = [*(node.name for node in cluster.nodes), *self.standby_names]
+        history = offline_state.parse_sync_history(log, [name.lower() for name in names], needed)
         return history, cache(lambda: override or log_completeness.explain_incomplete_log(primary, log, reported))
 
     def has_restarted(self) -> bool:

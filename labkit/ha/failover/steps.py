@@ -323,7 +323,7 @@ class FailoverSteps(UserFacing):
     def abort(self) -> None:
         """Abort the failover because the old primary is back, and point the replicas at it again."""
         surviving_replicas.connect_to_responsive_nodes(self._surviving_nodes, self._sessions)
-        surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
+        self._reattach_replicas()
         progress_journal.remove_failover_progress(self.cluster)
 
     def run(self, on_promoted: Callable[[Node], None] | None = None) -> Node:
@@ -398,14 +398,17 @@ class FailoverSteps(UserFacing):
         """Stop the WAL receivers, read each survivor's state, and find the old primary's last LSN and sync setting."""
         others = self._surviving_nodes
         surviving_replicas.connect_to_responsive_nodes(others, self._sessions)
-        self._apply_to_nodes_or_refuse(
-            [self.old],
-            lambda old: surviving_replicas.stop_wal_receivers(old, others, self._sessions, self.policy.deadline_s),
-        )
+        self._apply_to_nodes_or_refuse([self.old], lambda _: self._stop_wal_receivers())
         surveyed = surviving_replicas.read_node_states(others, self._sessions, self.policy.priorities)
         self._survivors = self._old_primary.mark_diverged_replicas(self.cluster, surveyed, self._sessions)
         self._old_primary.gather_evidence(self.cluster, self._survivors, self._sessions)
         self.primary_lsn, self.replication = self._old_primary.lsn, self._old_primary.sync_setting
+
+    def _stop_wal_receivers(self) -> None:
+        surviving_replicas.stop_wal_receivers(self.old, self._surviving_nodes, self._sessions, self.policy.deadline_s)
+
+    def _reattach_replicas(self) -> None:
+        surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
 
     def _decide_on_candidate(self) -> PromotionDecision:
         decision = self._old_primary.choose_successor(self._survivors, self.policy.max_lag_bytes, self.policy.to)
@@ -497,7 +500,7 @@ class FailoverSteps(UserFacing):
 
     def _undo_and_refuse(self, reasons: list[str], *, overridable: bool, remedies: Sequence[Remedy] = ()) -> NoReturn:
         """Undo the failover's changes and raise Refused. Nodes stay fenced if a promotion was already requested."""
-        surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
+        self._reattach_replicas()
         if self._progress.promoting is None:
             fenced_nodes = {*self._fenced_nodes, *([self.old] if self._progress.fenced else [])}
             if self.old in {node for node in fenced_nodes if fencing.remove_standby_signal(node)}:

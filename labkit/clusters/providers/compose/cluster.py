@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import NoReturn
 
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
+from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.operation_events import mark_effect
+from labkit.clusters.providers.compose import managers, primaries, replication
 from labkit.clusters.providers.compose.containers import ServiceContainer
 from labkit.clusters.providers.compose.node import ComposeNode
 from labkit.clusters.providers.compose.project import ProjectEngine
@@ -94,7 +98,76 @@ class ComposeCluster(Cluster):
 
     def check_may_be_changed(self, verb: str) -> None:
         """Raise ClusterError: this operation needs more control over the servers than labkit has in a project."""
-        raise ClusterError(f"cluster {self.name} belongs to your Compose project, so it cannot be {verb} from here")
+        if verb != "failed over":
+            raise ClusterError(f"cluster {self.name} belongs to your Compose project, so it cannot be {verb} from here")
+
+    def primary(self) -> Node:
+        """Return the node that is not in recovery. Raises ClusterError if there is none, or more than one."""
+        try:
+            return super().primary()
+        except ClusterError as error:
+            raise primaries.describe_several_primaries(self.nodes) or error from None
+
+    def synchronous(
+        self,
+        mode: StandbySelectionMode | str = "ANY",
+        k: int = 1,
+        level: SyncCommitLevel = "on",
+        deadline_s: float = 15.0,
+        *,
+        wait: bool = True,
+    ) -> dict[str, str]:
+        """Make commits wait for `FIRST k` or `ANY k` replicas, or for none (`off`), as `Cluster.synchronous` does.
+
+            stack.synchronous("ANY", 1)
+
+        Sets synchronous_standby_names on every running node, to the replicas' quoted application names, or to `*` if
+        a replica has no name of its own. Raises Declined if an HA manager runs the cluster.
+        """
+        wanted = SyncReplicationSetting.from_arguments(mode, k, level)
+        managers.check_unmanaged(self.nodes, "synchronous")
+        with self._operation(f"synchronous {wanted}"):
+            return replication.apply_sync_setting(self.nodes, self.primary(), wanted, deadline_s, wait=wait)
+
+    def failover(
+        self,
+        to: Node | str | None = None,
+        *,
+        accept_data_loss: bool = False,
+        old: Node | str | None = None,
+        fence: bool = True,
+        on_promoted: Callable[[Node], None] | None = None,
+    ) -> Node:
+        """Replace a primary that is down or frozen, with the rules and arguments of `Cluster.failover`.
+
+            stack.primary().kill()
+            new = stack.failover()
+
+        Fencing kills the old primary and creates standby.signal in its data directory, so that it can restart only as a
+        read-only server. No data is deleted or rewound.
+
+        If an HA manager such as Patroni runs the cluster, this only waits until the manager has promoted a node, and
+        returns that node. `lost_commits` is then None, and `to` is refused.
+        """
+        if error := primaries.describe_several_primaries(self.nodes):
+            raise error
+        if manager := managers.find_manager(self.nodes):
+            if to:
+                managers.check_unmanaged(self.nodes, "promotion")
+            with self._operation("failover"):
+                new = managers.wait_for_promotion(self.nodes, manager, self.node(old) if old else None)
+                mark_effect()
+            self.lost_commits = None
+            if on_promoted is not None:
+                on_promoted(new)
+            return new
+        with contextlib.ExitStack() as sidecars:
+            for node in self.nodes:
+                node.conninfo()  # forgets a stopped container's address, which another server may have by now
+                sidecars.enter_context(replication.get_control(node).reuse_sidecar())
+            return super().failover(
+                to, accept_data_loss=accept_data_loss, old=old, fence=fence, on_promoted=on_promoted
+            )
 
     def rejoin(self, node: Node | str) -> str:
         """Raise Declined with the steps to take by hand: labkit never rewinds or replaces your data directories."""

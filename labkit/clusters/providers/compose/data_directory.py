@@ -1,0 +1,125 @@
+"""Access to the data directory of a Compose project's server, running or not, for `configure` and `failover`."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import posixpath
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NoReturn
+
+from labkit.clusters.providers.compose.containers import ServerControl
+from labkit.clusters.providers.docker import engine
+from labkit.clusters.providers.docker.engine import Container
+from labkit.errors import ClusterError, Declined
+
+# A sidecar removes itself after this time, in case labkit is killed.
+_SIDECAR_LIFETIME_S = 600
+# A sidecar sees only volumes, so check that it sees the data directory. $1 is the folder of PostgreSQL's programs.
+_RUN_IN_DATA_DIRECTORY = 'cd "$0" && test -e PG_VERSION && PATH="$1:$PATH" && shift && exec "$@"'
+
+
+class ServerControlWithFiles(ServerControl):
+    """A server's controller that also implements SupportsOfflineFileAccess, except for copying and deleting data.
+
+    Programs run in the server's container, or in a sidecar container with its volumes if it is stopped or frozen.
+    """
+
+    _sidecars: dict[str | None, Container] | None = None  # by the ID of the server's container
+
+    @property
+    def data_directory_path(self) -> str:
+        return self.server.data_directory
+
+    def write_file(self, name: str, text: str, *, append: bool = False) -> None:
+        container = self.container()
+        existing_text = (engine.read_text(container, f"{self.data_directory_path}/{name}") or "") if append else ""
+        owner, _ = self._read_server_command(container)
+        engine.write_file(container, self.data_directory_path, name, existing_text + text, owner=owner)
+
+    def remove_file(self, name: str) -> None:
+        self.run_program("rm", "-f", name)
+
+    def list_files(self, folder: str) -> list[str]:
+        return self.run_program("ls", f"{folder}/").split()
+
+    def read_file(self, name: str, offset: int, length: int) -> bytes:
+        content = engine.read_bytes(self.container(), f"{self.data_directory_path}/{name}") or b""
+        return content[offset : offset + length]
+
+    def has_standby_signal(self) -> bool:
+        """Return whether the server would start as a replica. False if its container has been removed."""
+        container = self._engine.find_container(self.cluster, self.name)
+        return container is not None and engine.file_exists(container, f"{self.data_directory_path}/standby.signal")
+
+    def read_setting(self, name: str) -> str:
+        """Read a setting from the configuration files and the server's last command line. Raises ClusterError."""
+        _, command = self._read_server_command(self.container())
+        output = self.run_program("postgres", "-C", name, "-D", self.data_directory_path, *command[1:])
+        return output.removesuffix("\n").rpartition("\n")[2]  # warnings about the configuration come first
+
+    def run_program(self, name: str, *arguments: str, password: str = "") -> str:  # noqa: ARG002
+        """Run a program in the data directory as the server's user, and return its output. Raises ClusterError."""
+        container = self.container()
+        owner, server_command = self._read_server_command(container)
+        programs = posixpath.dirname(server_command[0])
+        command = ["sh", "-c", _RUN_IN_DATA_DIRECTORY, self.data_directory_path, programs, name, *arguments]
+        if container.status == "running":
+            return engine.execute_in_container(container, command, str(owner))
+        with self.reuse_sidecar() as sidecars:
+            if container.id not in sidecars:
+                sidecars[container.id] = _start_sidecar(container)
+            return engine.execute_in_container(sidecars[container.id], command, str(owner))
+
+    @contextlib.contextmanager
+    def reuse_sidecar(self) -> Iterator[dict[str | None, Container]]:
+        """Keep any sidecar until the with-block ends. Starting one for each program would slow a failover down."""
+        if self._sidecars is not None:
+            yield self._sidecars
+            return
+        self._sidecars = sidecars = {}
+        try:
+            yield sidecars
+        finally:
+            self._sidecars = None
+            for sidecar in sidecars.values():
+                with contextlib.suppress(ClusterError), engine.translate_errors():
+                    sidecar.remove(force=True, v=True)  # Docker keeps the volumes that the server's container uses
+
+    def _read_server_command(self, container: Container) -> tuple[int, list[str]]:
+        """Return the server's user ID and last command line, from postmaster.opts. Raises ClusterError."""
+        with engine.translate_errors(self.name):
+            chunks, _ = container.get_archive(f"{self.data_directory_path}/postmaster.opts")
+            with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as archive:
+                entry = archive.getmembers()[0]
+                text = (archive.extractfile(entry) or io.BytesIO()).read().decode(errors="replace")
+        # PostgreSQL puts each argument in double quotes, and escapes nothing.
+        program, _, arguments = text.rstrip("\n").partition(' "')
+        return entry.uid, [program, *(arguments[:-1].split('" "') if arguments else ())]
+
+    def copy_data_directory_to(self, folder: Path) -> NoReturn:  # noqa: ARG002
+        raise Declined("labkit does not copy the data directories of your Compose project", node=self.name)
+
+    def delete_data_directory(self) -> NoReturn:
+        raise Declined("labkit never deletes the data directories of your Compose project", node=self.name)
+
+
+def _start_sidecar(container: Container) -> Container:
+    assert container.client is not None
+    with engine.translate_errors():
+        sidecar: Container = container.client.containers.run(
+            container.attrs["Image"],
+            [str(_SIDECAR_LIFETIME_S)],
+            entrypoint=["sleep"],
+            volumes_from=[str(container.id)],
+            # An image that Compose has built carries the service's labels, and the sidecar is not that service.
+            labels={"com.docker.compose.oneoff": "True", engine.SIDECAR_LABEL: str(container.name)},
+            healthcheck={"test": ["NONE"]},
+            network_mode="none",
+            network_disabled=True,
+            auto_remove=True,
+            detach=True,
+        )
+    return sidecar

@@ -1,0 +1,102 @@
+"""The operations that change a node of a Compose project: configure, promote and repoint."""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+from collections.abc import Mapping
+
+from labkit._internal.progress import log
+from labkit._internal.remedies import make_text_remedy
+from labkit.clusters import reconfiguration, sql
+from labkit.clusters.node import Node, query_role_or_none
+from labkit.clusters.providers.compose import managers, primaries, replication
+from labkit.clusters.providers.compose.node import ComposeNode
+from labkit.errors import BadInput, ClusterError
+
+_MANAGED_SETTINGS: Mapping[str, managers.Task] = {
+    "synchronous_standby_names": "synchronous",
+    "primary_conninfo": "upstream",
+    "primary_slot_name": "upstream",
+}
+
+
+class OperableNode(ComposeNode):
+    """A server of a Compose project, named after its service. It can be configured, promoted and repointed."""
+
+    def start(self, deadline_s: float = 60.0) -> None:
+        """Start the container, and wait up to `deadline_s` until its server is ready. Raises ClusterError.
+
+        Warns if the node comes back as a second primary, or as a replica that follows no primary.
+        """
+        super().start(deadline_s)
+        if primaries.warn_about_several_primaries(self.cluster_nodes):
+            return
+        with self.session() as connection:
+            query = "SELECT FROM pg_settings WHERE name = 'primary_conninfo' AND setting = '' AND pg_is_in_recovery()"
+            if connection.execute(query).rowcount and not managers.find_manager([self]):
+                log.warning("%s follows no primary, so it serves outdated rows; `repoint()` makes it follow", self.name)
+
+    def resume(self) -> None:
+        """Resume a frozen server, and warn if it is a second primary. Raises ClusterError if it is not running."""
+        super().resume()
+        primaries.warn_about_several_primaries(self.cluster_nodes)
+
+    def reload(self) -> None:
+        """Reload the server's configuration files, with pg_reload_conf()."""
+        Node.reload(self)
+
+    def configure(self, settings: Mapping[str, reconfiguration.SettingValue], *, restart: bool = False) -> None:
+        """Change `settings` with ALTER SYSTEM, and reload, as `Node.configure` does. `restart` restarts the container.
+
+        Under an HA manager, raises Declined for a restart and for the replication settings.
+        """
+        for name in settings if isinstance(settings, Mapping) else ():
+            if task := _MANAGED_SETTINGS.get(str(name).strip().lower()):
+                managers.check_unmanaged(self.cluster_nodes, task)
+        if restart:
+            managers.check_unmanaged(self.cluster_nodes, "restart")
+        with replication.hide_passwords():
+            messages = reconfiguration.configure_node(self, settings, restart=restart)
+        for message in messages:
+            warnings.warn(message, stacklevel=2)
+
+    def promote(self, deadline_s: float = 30.0) -> None:
+        """Promote this replica, without the safety rules of `failover()`, and warn if that makes a second primary.
+
+        Raises Declined under an HA manager, ClusterError if the preflight checks find a problem, and WaitTimeout.
+        """
+        managers.check_unmanaged(self.cluster_nodes, "promotion")
+        Node.promote(self, deadline_s)
+        primaries.warn_about_several_primaries(self.cluster_nodes)
+        for node in self.cluster_nodes:
+            if query_role_or_none(node) is None and not replication.get_control(node).has_standby_signal():
+                primaries.warn_about_return(node.name, is_fenced=False)
+
+    def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
+        """Make this replica stream from `to`, and wait until it does. Only the address in primary_conninfo changes.
+
+        If the replica uses a replication slot, the slot is created on `to`. Raises Declined under an HA manager,
+        ClusterError if this node is a primary or has WAL that `to` lacks, and WaitTimeout.
+        """
+        others = {node.identity for node in self.cluster_nodes} - {self.identity}
+        if not isinstance(to, Node) or to.identity not in others:
+            raise BadInput(f"to: {to!r} is not another node of this cluster, such as `stack.primary()`")
+        managers.check_unmanaged(self.cluster_nodes, "upstream")
+        if self.role() == "primary":
+            remedy = make_text_remedy(f"rebuild it with `pg_basebackup -R` from {to.name}")
+            raise ClusterError("a primary cannot be repointed", node=self.name, remedy=remedy)
+        Node.repoint(self, to, deadline_s)
+        replication.read_standby_names([node for node in self.cluster_nodes if node.control.running()])
+
+    def repoint_without_waiting(
+        self, to: Node, connection: sql.Connection, source: sql.Connection | None = None
+    ) -> None:
+        with contextlib.nullcontext(source) if source else to.session() as upstream:
+            replication.point_replica_at(self, to, connection, upstream)
+
+    def wait_following(
+        self, to: Node, connection: sql.Connection, deadline_s: float = 30.0, source: sql.Connection | None = None
+    ) -> None:
+        with contextlib.nullcontext(source) if source else to.session() as upstream:
+            replication.wait_until_following(self, to, connection, upstream, deadline_s)

@@ -1,0 +1,214 @@
+"""Replication settings on the servers of a Compose project, whose names, slots and logins the user has chosen."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from labkit._internal.progress import log
+from labkit._internal.remedies import make_text_remedy
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
+from labkit.clusters import sql, sync_replication, timeline_history
+from labkit.clusters.node import Node, query_role_or_none
+from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
+from labkit.clusters.providers.compose.logins import redact_passwords
+from labkit.clusters.providers.compose.project import list_host_names, read_environment
+from labkit.clusters.streaming_check import StreamingCheck, describe_divergence
+from labkit.clusters.waiting import wait_until
+from labkit.errors import ClusterError
+
+DEFAULT_STANDBY_NAME = "walreceiver"
+_NAME_SETTINGS = ("primary_conninfo", "cluster_name")
+
+
+def get_control(node: Node) -> ServerControlWithFiles:
+    assert isinstance(node.control, ServerControlWithFiles)
+    return node.control
+
+
+@contextlib.contextmanager
+def hide_passwords() -> Iterator[None]:
+    """Remove passwords from a ClusterError, which may quote a value of primary_conninfo."""
+    try:
+        yield
+    except ClusterError as error:
+        error.reason = redact_passwords(error.reason)
+        error.args = (error.reason,)
+        raise error from None
+
+
+def is_set_on_command_line(connection: sql.Connection, name: str) -> bool:
+    """Return whether the server's command line has a setting, and so overrides ALTER SYSTEM."""
+    return bool(
+        connection.execute("SELECT FROM pg_settings WHERE name = %s AND source = 'command line'", [name]).rowcount
+    )
+
+
+# --- synchronous_standby_names ------------------------------------------------------------------------------------
+
+
+def read_standby_names(nodes: Sequence[Node]) -> dict[str, str | None]:
+    """Map each node to its application_name as a replica, or None if it is unknown. Update `Node.application_name`."""
+    names = {node.name: _read_standby_name(node) for node in nodes}
+    counts = Counter(name.lower() for name in names.values() if name)  # PostgreSQL ignores their case
+    for node in nodes:
+        if name := names[node.name]:
+            node.application_name = name if counts[name.lower()] == 1 else None
+    return names
+
+
+def _read_standby_name(node: Node) -> str | None:
+    control = get_control(node)
+    with contextlib.suppress(ClusterError), control.reuse_sidecar():
+        role = query_role_or_none(node)
+        values = (
+            node.settings(_NAME_SETTINGS) if role else {name: control.read_setting(name) for name in _NAME_SETTINGS}
+        )
+        if role == "primary" or not values["primary_conninfo"]:
+            return node.name  # the name that `repoint` would give it
+        name = conninfo_to_dict(values["primary_conninfo"]).get("application_name")
+        name = name or read_environment(control.container()).get("PGAPPNAME")
+        return str(name or values["cluster_name"] or DEFAULT_STANDBY_NAME)
+    return None
+
+
+def quote_standby_names(names: Sequence[str | None]) -> list[str]:
+    """Return the items of synchronous_standby_names: quoted names, or `*` unless each replica has a name of its own."""
+    known = [name for name in names if name and name != DEFAULT_STANDBY_NAME]
+    if len({name.lower() for name in known}) < len(names):
+        return ["*"]
+    return ['"{}"'.format(name.replace('"', '""')) for name in known]
+
+
+def apply_sync_setting(
+    nodes: Sequence[Node], primary: Node, wanted: SyncReplicationSetting, deadline_s: float, *, wait: bool
+) -> dict[str, str]:
+    """Set synchronous replication on every node that responds. See `Cluster.synchronous` for the result and errors."""
+    names = read_standby_names(nodes)
+    replicas = [node for node in nodes if node is not primary and query_role_or_none(node)]
+
+    def configure_node(node: Node, setting: SyncReplicationSetting) -> None:
+        others = quote_standby_names([name for other, name in names.items() if other != node.name])
+        node.configure(sync_replication.build_node_settings(setting, others))
+
+    with primary.session() as connection:
+        streaming = list(_read_sync_states(replicas, connection))
+        absent = [node.name for node in nodes if node is not primary and node.name not in streaming]
+        wanted.check_satisfiable(*((len(streaming), absent) if wait else (len(nodes) - 1,)))
+        with (
+            sync_replication.restore_sync_settings_on_timeout([*replicas, primary]) as previous,
+            sync_replication.restore_primary_on_abort(primary, replicas),
+        ):
+            # If a failover cannot read the primary's files, it relies on the replicas' setting. So a replica must never
+            # require more standbys than the primary enforces.
+            for node in replicas:
+                if previous[node.name].guaranteed_replicas >= wanted.guaranteed_replicas:
+                    configure_node(node, wanted)
+            configure_node(primary, wanted)
+            if not wait:
+                return {}
+            deadline, expected = time.monotonic() + deadline_s, Counter(wanted.expected_sync_states(streaming).values())
+
+            def is_applied() -> bool:
+                states = Counter(_read_sync_states(replicas, connection).values())
+                return states >= expected and sync_replication.read_sync_setting(connection) == wanted
+
+            wait_until(is_applied, deadline_s, f"pg_stat_replication to show {wanted}", primary)
+            sync_replication.wait_until_enforced(primary, connection, wanted, max(0.0, deadline - time.monotonic()))
+            for node in replicas:
+                if previous[node.name].guaranteed_replicas < wanted.guaranteed_replicas:
+                    configure_node(node, wanted)
+        return _read_sync_states(replicas, connection)
+
+
+def _read_sync_states(replicas: Iterable[Node], primary: sql.Connection) -> dict[str, str]:
+    """Return the sync_state of each streaming replica. Those that share an application_name are matched by address."""
+    rows = [row for row in sql.read_pg_stat_replication(primary) if row["state"] == "streaming"]
+    states = {}
+    for node in replicas:
+        if node.application_name:
+            matches = [row for row in rows if row["application_name"] == node.application_name]
+        else:
+            addresses = get_control(node).list_ip_addresses()
+            matches = [row for row in rows if row["client_addr"] in addresses]
+            if not matches and _has_wal_receiver(node):  # it connects through the host's network
+                matches = [row for row in rows if row["application_name"] == _read_standby_name(node)]
+        if matches:
+            states[node.name] = matches[0]["sync_state"]
+            rows.remove(matches[0])
+    return states
+
+
+def _has_wal_receiver(node: Node) -> bool:
+    with node.session() as connection:
+        return sql.read_upstream_address(connection) is not None
+
+
+# --- primary_conninfo ---------------------------------------------------------------------------------------------
+
+
+def point_replica_at(node: Node, to: Node, connection: sql.Connection, source: sql.Connection) -> None:
+    """Change the address in a replica's primary_conninfo to that of `to`, and create its slot there if it uses one.
+
+    `connection` is to the replica, and `source` to the node `to`. Raises ClusterError, with nothing changed.
+    """
+    # A diverged replica would report the end of its own WAL, and so acknowledge commits that it has not received.
+    replayed = sql.read_wal_position(connection).replayed or 0
+    if problem := describe_divergence(replayed, timeline_history.find_common_wal_end(source, connection), to.name):
+        remedy = make_text_remedy(f"rebuild it with `pg_basebackup -R` from {to.name}")
+        raise ClusterError(problem, node=node.name, remedy=remedy)
+    if is_set_on_command_line(connection, "primary_conninfo"):
+        remedy = make_text_remedy(f"change its host to {to.name} in the Compose file")
+        raise ClusterError("its command line sets primary_conninfo", node=node.name, remedy=remedy)
+    own = sql.read_settings(connection, ["primary_conninfo", "primary_slot_name"])
+    keywords = conninfo_to_dict(own["primary_conninfo"]) or _borrow_conninfo(node)
+    keywords.pop("hostaddr", None)
+    conninfo = make_conninfo("", **keywords | _find_upstream_address(to))
+    if own["primary_slot_name"]:
+        sql.create_slot(source, own["primary_slot_name"])
+    with hide_passwords():
+        sql.alter_system_and_reload(connection, {"primary_conninfo": conninfo})
+    if "password" in keywords and conninfo != own["primary_conninfo"]:
+        log.warning("%s: PostgreSQL logs the new primary_conninfo, so `docker logs` now shows its password", node.name)
+
+
+def _borrow_conninfo(node: Node) -> dict[str, str | int | None]:
+    """Return another node's primary_conninfo for a replica that has none, such as a fenced old primary."""
+    for other in node.cluster_nodes:
+        with contextlib.suppress(ClusterError):
+            if keywords := conninfo_to_dict(other.settings(["primary_conninfo"])["primary_conninfo"]):
+                return keywords | {"application_name": node.name}
+    remedy = make_text_remedy("set primary_conninfo with its `configure()`")
+    raise ClusterError("no node has a primary_conninfo with the replication login", node=node.name, remedy=remedy)
+
+
+def _find_upstream_address(to: Node) -> Mapping[str, str | int]:
+    """Return the keywords `host` and `port` with which the project's other containers reach `to`."""
+    container, (service, port) = get_control(to).container(), to.peer
+    if container.attrs["HostConfig"]["NetworkMode"] == "host":
+        return {"host": "127.0.0.1", "port": port}
+    # The further containers of a scaled service have no service name of their own.
+    return {"host": service if service.lower() in list_host_names(container) else str(container.name), "port": port}
+
+
+def wait_until_following(
+    node: Node, to: Node, connection: sql.Connection, source: sql.Connection, deadline_s: float
+) -> None:
+    """Wait until a replica streams from `to` and has its WAL so far. Raises WaitTimeout, or ClusterError if it cannot.
+
+    Only the replica is queried, because the primary's pg_stat_replication may show one name for several replicas.
+    """
+    host, port = _find_upstream_address(to).values()
+    check, target = StreamingCheck(node.name, connection, source, set()), sql.read_wal_position(source)
+
+    def is_streaming() -> bool:
+        if problem := check.explain_failure(to.name):
+            raise ClusterError(problem, node=node.name, log_tail=node.control.log_tail())
+        has_wal = sql.read_wal_position(connection).highest_lsn >= (target.flushed or target.replayed or 0)
+        return has_wal and sql.read_upstream_address(connection) == (host, port)
+
+    wait_until(is_streaming, deadline_s, f"WAL streaming from {to.name}", node)

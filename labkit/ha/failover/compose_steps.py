@@ -1,0 +1,88 @@
+"""The failover of a Compose project: the usual steps and rules, on servers that the user has named and configured."""
+
+from __future__ import annotations
+
+import contextlib
+from functools import cached_property
+
+from labkit._internal import files
+from labkit._internal.remedies import Remedy, make_text_remedy
+from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.compose import primaries, replication
+from labkit.clusters.providers.provider_metadata import COMPOSE
+from labkit.clusters.waiting import becomes_true_within
+from labkit.ha.failover import progress_journal
+from labkit.ha.failover.steps import FailoverSteps
+
+_RECEIVER_EXIT_S = 2.0
+
+
+class ComposeFailoverSteps(FailoverSteps):
+    """The steps of a failover in a Compose project. A replica's primary_conninfo is never cleared, only repointed."""
+
+    @cached_property
+    def _standby_names(self) -> dict[str, str | None]:
+        return replication.read_standby_names(self.cluster.nodes)
+
+    def repoint(self) -> list[str]:
+        """Point the other replicas at the new primary, and explain how to keep the old primary down."""
+        followers = super().repoint()
+        if self.weakened:
+            self.weakened = f"{self.weakened.partition(';')[0]}; `synchronous()` raises it again"
+        primaries.warn_about_return(self.old.name, is_fenced=replication.get_control(self.old).has_standby_signal())
+        return followers
+
+    def _survey_nodes(self) -> None:
+        earlier_names = [node.application_name for node in self.cluster.nodes]
+        self._old_primary.standby_names = [name for name in (*earlier_names, *self._standby_names.values()) if name]
+        self._old_primary.shares_sync_setting = False
+        super()._survey_nodes()
+
+    def _stop_wal_receivers(self) -> None:
+        """Let the WAL receivers write what they have been sent, and exit.
+
+        Those of a hung primary keep running. The fence step kills that primary, and then surveys the replicas again.
+        """
+        if not self.old.control.running():
+            sessions = self._sessions.values()
+            becomes_true_within(lambda: not any(map(sql.has_wal_receiver, sessions)), _RECEIVER_EXIT_S)
+
+    def _reattach_replicas(self) -> None:
+        """Do nothing, because the replicas still point at the old primary."""
+
+    def _order_sync_standby_names(self) -> list[str]:
+        return replication.quote_standby_names([self._standby_names[n] for n in super()._order_sync_standby_names()])
+
+    def _run_preflight_checks(self, new: Node) -> tuple[list[str], list[Remedy]]:
+        """Also refuse a candidate whose commits would hang, because labkit cannot lower its synchronous setting."""
+        problems, remedies = super()._run_preflight_checks(new)
+        session, name = self._get_session(new), "synchronous_standby_names"
+        if replication.is_set_on_command_line(session, name) and (value := sql.read_settings(session, [name])[name]):
+            listed = {standby.lower() for standby in list_standby_names(value)}
+            others = [self._standby_names[s.name] or "" for s in self._survivors if s.answers and s.name != new.name]
+            available = sum("*" in listed or other.lower() in listed for other in others)
+            if available < SyncReplicationSetting.from_standby_names(value).k:
+                problems.append(f"commits on {new.name} would hang: its command line sets {name} to {value!r}")
+                remedies.append(make_text_remedy(f"remove that option from the command of {new.name}, and restart it"))
+        return problems, remedies
+
+
+def discard_outdated_journal(cluster: Cluster) -> None:
+    """Delete what the journal says about an earlier project of this name, or about nodes that were since repaired.
+
+    Users recreate projects and rebuild nodes without labkit. Divergence of a running node is detected afresh.
+    """
+    identifier = str(replication.get_control(cluster.nodes[0]).server.system_identifier)
+    file = COMPOSE.root() / cluster.name / "system_identifier"
+    with contextlib.suppress(FileNotFoundError):
+        if file.read_text(encoding="utf-8") != identifier:
+            progress_journal.remove_failover_progress(cluster)
+            file.unlink()
+    for name, role in cluster.roles().items():
+        if role or not file.exists():
+            progress_journal.remove_rejoin_state(cluster, name)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    files.write_atomically(file, identifier, durable=False)

@@ -1,0 +1,145 @@
+"""configure, synchronous, promote, repoint and failover on Compose projects. psql in the containers checks them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from fixtures.compose_stacks import AWKWARD, PATRONI, UNPUBLISHED, Project, running
+from fixtures.optional_programs import needs
+
+import labkit
+from labkit._internal.progress import log
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError, Declined
+from labkit.ha.failover import Refused
+
+pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def logged() -> Iterator[list[str]]:
+    """Collect labkit's warnings."""
+    messages: list[str] = []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: messages.append(record.getMessage())  # type: ignore[method-assign]
+    log.addHandler(handler)
+    yield messages
+    log.removeHandler(handler)
+
+
+def insert_row(project: Project, service: str, name: str) -> None:
+    project.psql(service, f"INSERT INTO \"{project.layout.table}\" (first_name, second_name) VALUES ('{name}', 'x')")
+
+
+def count_rows(project: Project, service: str, name: str) -> int:
+    return int(project.psql(service, f"SELECT count(*) FROM \"{project.layout.table}\" WHERE first_name = '{name}'"))
+
+
+def test_failover_without_application_names_fences_and_lowers_the_quorum(tmp_path: Path, logged: list[str]) -> None:
+    with running(AWKWARD, tmp_path) as project:
+        stack, containers = labkit.compose(project.name), project.compose("ps", "--all", "--quiet")
+        old = stack.primary()
+        stack.node("dbSlave2").configure({"work_mem": "5MB", "shared_buffers": "8MB"}, restart=True)
+        assert project.psql("dbSlave2", "SHOW work_mem; SHOW shared_buffers").split() == ["5MB", "8MB"]
+        project.wait_for_replicas(old.name, 2)
+        with pytest.raises(BadInput):
+            stack.synchronous("ANY", 3)
+        assert stack.synchronous("ANY", 2) == {"db-slave1": "quorum", "dbSlave2": "quorum"}
+        assert {project.psql(node.name, "SHOW synchronous_standby_names") for node in stack.nodes} == {"ANY 2 (*)"}
+        with pytest.raises(ClusterError, match="nothing to fail over"):
+            stack.failover()
+        insert_row(project, old.name, "before")
+        before = project.psql("dbSlave2", "SHOW primary_conninfo")
+
+        old.freeze()
+        new = stack.failover("db-slave1")
+
+        assert (stack.lost_commits, stack.roles()[old.name], old.control.running()) == (0, None, False)
+        assert project.psql(new.name, "SHOW synchronous_standby_names") == "ANY 1 (*)"
+        insert_row(project, new.name, "after")  # would hang under ANY 2
+        assert count_rows(project, new.name, "before") == 1
+        after = project.psql("dbSlave2", "SHOW primary_conninfo")
+        assert set(after.replace("'", "").split()) ^ set(before.replace("'", "").split()) == {
+            "host=db-master",
+            "host=db-slave1",
+        }
+        assert any("docker compose up -d" in message for message in logged)
+        assert AWKWARD.replication_password not in "".join([*logged, stack.node("dbSlave2").control.log_tail(200)])
+
+        project.compose("up", "--detach")
+        old.wait_ready()
+        assert project.psql(old.name, "SELECT pg_is_in_recovery()") == "t"
+        assert stack.primary() is new
+        assert sorted(project.compose("ps", "--all", "--quiet").split()) == sorted(containers.split())
+
+
+def test_stale_replica_is_not_promoted_and_two_primaries_are_reported(tmp_path: Path, logged: list[str]) -> None:
+    with running(UNPUBLISHED, tmp_path) as project:
+        stack = labkit.compose(project.name)
+        old, stale, current = map(stack.node, ("pgmaster", "pgasyncslave", "pgslave"))
+        assert stack.synchronous("ANY", 1) == {"pgslave": "quorum", "pgasyncslave": "quorum"}
+        assert project.psql(old.name, "SHOW synchronous_standby_names") == 'ANY 1 ("replica 2", "Replica-1")'
+        stale.stop()
+        insert_row(project, old.name, "acknowledged")
+        old.kill()
+        current.stop()
+        stale.start()  # may get the address of a stopped node
+
+        with pytest.raises(Refused):
+            stack.failover()
+        assert stack.roles() == {"pgmaster": None, "pgslave": None, "pgasyncslave": "replica"}
+        current.start()
+        stack = labkit.compose(project.name)  # while the primary is down
+        new = stack.failover(fence=False)
+
+        assert (new.name, stack.lost_commits) == ("pgslave", 0)
+        assert project.psql(new.name, "SELECT slot_name, active FROM pg_replication_slots") == "pgasyncslave_slot|t"
+        assert (
+            project.psql(new.name, "SELECT application_name, sync_state FROM pg_stat_replication") == "replica 2|quorum"
+        )
+        wait_until(lambda: count_rows(project, stale.name, "acknowledged"), 60, "the row", interval_s=0.2)
+
+        for report in (old.start, lambda: labkit.compose(project.name)):
+            logged.clear()
+            report()
+            assert any("more than one primary" in message for message in logged)
+        for call in (stack.primary, stack.failover, lambda: labkit.load_test(stack, "SELECT 1", duration_s=1)):
+            with pytest.raises(labkit.errors.LabkitError, match="more than one primary"):
+                call()
+
+        # The replica has replayed WAL of the new timeline, so it must not acknowledge the old primary's commits.
+        insert_row(project, new.name, "new timeline")
+        wait_until(lambda: count_rows(project, stale.name, "new timeline"), 60, "the row", interval_s=0.2)
+        with pytest.raises(ClusterError, match="never"):
+            stale.repoint(old)
+        assert "host=pgslave" in project.psql(stale.name, "SHOW primary_conninfo")
+
+
+def test_promote_and_repoint_by_hand(tmp_path: Path, logged: list[str]) -> None:
+    with running(UNPUBLISHED, tmp_path) as project:
+        stack = labkit.compose(project.name)
+        old, new, replica = map(stack.node, ("pgmaster", "pgslave", "pgasyncslave"))
+        old.stop()
+        new.promote()
+        replica.repoint(new)
+        assert any("pgmaster" in message and "second primary" in message for message in logged)
+        assert project.psql(new.name, "SELECT application_name FROM pg_stat_replication") == "replica 2"
+        with pytest.raises(BadInput):
+            replica.repoint(replica)
+
+
+@needs("patroni")
+def test_patroni_promotes_and_labkit_waits(tmp_path: Path) -> None:
+    with running(PATRONI, tmp_path) as project:
+        stack = labkit.compose(project.name)
+        old, replica = stack.primary(), stack.replicas()[0]
+        for call in (replica.promote, lambda: replica.repoint(old), stack.synchronous, lambda: stack.failover(replica)):
+            with pytest.raises(Declined, match="patronictl"):
+                call()
+        old.stop()  # After a kill, Patroni would wait 20 s for the leader key to expire.
+        new = stack.failover()
+        assert (new.name in PATRONI.replicas, stack.lost_commits) == (True, None)
+        insert_row(project, new.name, "after")
