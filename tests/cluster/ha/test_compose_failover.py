@@ -106,8 +106,12 @@ def test_stale_replica_is_not_promoted_and_two_primaries_are_reported(tmp_path: 
             logged.clear()
             report()
             assert any("more than one primary" in message for message in logged)
-        for call in (stack.primary, stack.failover, lambda: labkit.load_test(stack, "SELECT 1", duration_s=1)):
-            with pytest.raises(labkit.errors.LabkitError, match="more than one primary"):
+        logged.clear()
+        with pytest.raises(BadInput):
+            labkit.load_test(stack, "SELECT 1", duration_s=1)
+        assert any("more than one primary" in message for message in logged)
+        for call in (stack.primary, stack.failover):
+            with pytest.raises(ClusterError, match="more than one primary"):
                 call()
 
         # The replica has replayed WAL of the new timeline, so it must not acknowledge the old primary's commits.

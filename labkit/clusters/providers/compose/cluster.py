@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import time
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -16,8 +18,10 @@ from labkit.clusters.providers.compose.containers import ServiceContainer
 from labkit.clusters.providers.compose.node import ComposeNode
 from labkit.clusters.providers.compose.project import ProjectEngine
 from labkit.clusters.providers.provider_metadata import COMPOSE
+from labkit.clusters.sql import Role
 from labkit.errors import ClusterError, Declined
 
+_WARNING_INTERVAL_S = 10.0
 _REBUILD_BY_HAND = (
     "stop {node}, empty its data directory, fill it with `pg_basebackup -R` from the primary, and start {node} again"
 )
@@ -46,6 +50,7 @@ class ComposeCluster(Cluster):
     ) -> None:
         super().__init__(project, COMPOSE.name, [*nodes], binaries=image, version=version)
         self.database, self._engine, self._compose_nodes = database, source, nodes
+        self._warned_at = -math.inf
         self._containers: dict[str, ServiceContainer] = {}
 
     @property
@@ -100,6 +105,14 @@ class ComposeCluster(Cluster):
         """Raise ClusterError: this operation needs more control over the servers than labkit has in a project."""
         if verb != "failed over":
             raise ClusterError(f"cluster {self.name} belongs to your Compose project, so it cannot be {verb} from here")
+
+    def roles(self) -> dict[str, Role | None]:
+        """Return node name -> role, or None for an unresponsive server. Warn if there is more than one primary."""
+        roles = super().roles()
+        if list(roles.values()).count("primary") > 1 and time.monotonic() > self._warned_at + _WARNING_INTERVAL_S:
+            self._warned_at = time.monotonic()
+            primaries.warn_about_several_primaries(self.nodes)
+        return roles
 
     def primary(self) -> Node:
         """Return the node that is not in recovery. Raises ClusterError if there is none, or more than one."""
