@@ -120,19 +120,16 @@ def test_stale_replica_is_not_promoted_and_two_primaries_are_reported(tmp_path: 
         with pytest.raises(ClusterError, match="never"):
             stale.repoint(old)
         assert "host=pgslave" in project.psql(stale.name, "SHOW primary_conninfo")
-
-
-def test_promote_and_repoint_by_hand(tmp_path: Path, logged: list[str]) -> None:
-    with running(UNPUBLISHED, tmp_path) as project:
-        stack = labkit.compose(project.name)
-        old, new, replica = map(stack.node, ("pgmaster", "pgslave", "pgasyncslave"))
-        old.stop()
-        new.promote()
-        replica.repoint(new)
-        assert any("pgmaster" in message and "second primary" in message for message in logged)
-        assert project.psql(new.name, "SELECT application_name FROM pg_stat_replication") == "replica 2"
         with pytest.raises(BadInput):
-            replica.repoint(replica)
+            stale.repoint(stale)
+        stale.repoint(new)
+
+        new.kill()
+        logged.clear()
+        stale.promote()
+        assert project.psql(stale.name, "SELECT pg_is_in_recovery()") == "f"
+        assert any("more than one primary" in message for message in logged)
+        assert any(f"would start {new.name} again" in message for message in logged)
 
 
 @needs("patroni")
