@@ -13,6 +13,8 @@ from labkit._internal.number_formatting import MIB
 
 _DIVISORS = {"MiB": MIB, "MiB/s": MIB, "KiB of WAL": 1024, "% of requests": 0.01}
 _OWN, _DOCKER = ("embedded", "docker"), ("docker",)  # the providers of labkit's own servers, and of containers
+CONTAINER_PROVIDERS = ("docker", "compose")
+"""The providers whose nodes are measured with `docker stats`."""
 
 
 @dataclass(frozen=True)

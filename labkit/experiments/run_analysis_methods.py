@@ -15,6 +15,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import SentenceList, describe_validity_problems
 from labkit.analysis.frames import block_timeline, disk_write_counter, request_table
+from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.request_stats import tabulate_sweep_steps
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
 from labkit.experiments import catalogue
@@ -160,7 +161,7 @@ def headline(run: Run) -> pd.DataFrame:
 
     Unlike `run.table()`, this combines all rates of a max-throughput run, or all steps of a sweep, in one row per arm.
     """
-    is_load = any(isinstance(block, LoadBlock) for block in run.blocks)
+    is_load = any(isinstance(block, LoadBlock) for block in run.blocks) and not has_only_samples(run)
     return _compute_figures_or_block_medians(run, frames.headline) if is_load else _build_experiment_headline(run)
 
 

@@ -15,7 +15,7 @@ import threading
 import time
 from array import array
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Self
 
 import psutil
@@ -114,7 +114,7 @@ class Sampler:
     `pids` maps the name of a process group, such as `generator`, to its process ids. The caller may add ids later. The
     group's name appears in the table's `node` column. The CPU time of this process and its children, apart from those
     groups and the servers, appears under the name `lab`. `probes` are extra probes to read at every tick, such as a
-    ServicePoolProbe.
+    ServicePoolProbe. `published_ports` are those of other containers, whose docker-proxy processes are also sampled.
 
     A sample is due every `interval_s`. One that cannot be taken in time is skipped and counted. `align_to_block`
     schedules samples at the start and end of a block, so that even a short block has the two samples needed to compute
@@ -136,6 +136,7 @@ class Sampler:
         *,
         probes: Sequence[Probe] = (),
         cpu_only: bool = False,
+        published_ports: Collection[int] = (),
     ) -> None:
         self.interval_s, self._run, self._cpu_only = interval_s, run, cpu_only
         self.ticks = self.rows = 0
@@ -151,7 +152,7 @@ class Sampler:
         if host.has_cpu_accounting:
             self._every_tick.append(LabkitCpuProbe(list(groups.values())))
             self._every_tick += [KernelThreadProbe()] if KernelThreadProbe.is_available() else []
-        if proxies := find_docker_proxies({node.port for node in nodes}):
+        if proxies := find_docker_proxies({*(node.port for node in nodes), *published_ports}):
             self._every_tick.append(ProcessProbe(DOCKER_PROXY, proxies))
         # Note whether a server runs on this machine but cannot be measured. Its CPU time would otherwise be mistaken
         # for that of unrelated programs.

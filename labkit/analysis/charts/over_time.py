@@ -17,8 +17,15 @@ from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewC
 from labkit.analysis.charts.scales import Axis
 from labkit.analysis.charts.xy_plot import Plot, Series, Shape
 from labkit.analysis.formatting import SEPARATE_TURNS_NOTE, arm_label
-from labkit.analysis.frames import interleaved_time_slices, measured_blocks, metric_series, node_roles, search_hit_ratio
-from labkit.analysis.metric_definitions import METRICS, OVERVIEW_METRICS, MetricDefinition
+from labkit.analysis.frames import (
+    containers,
+    interleaved_time_slices,
+    measured_blocks,
+    metric_series,
+    node_roles,
+    search_hit_ratio,
+)
+from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, METRICS, OVERVIEW_METRICS, MetricDefinition
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
 from labkit.results.schema import IMPORTED, LoadBlock
@@ -86,7 +93,7 @@ def over_time(
             reason = "; ".join(missing) or load.explain_absence(metric)
             not_drawn.setdefault(f"not measured ({reason})", []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: {note}." for note, titles in not_drawn.items()]
-    return ChartTabs("Over time", views, [*_describe_turns(load.runs), *footnotes], as_tabs=not metrics)
+    return ChartTabs("Over time", views, [*load.list_notes(), *footnotes], as_tabs=not metrics)
 
 
 def build_overview_chart(run: Run) -> Chart:
@@ -102,7 +109,9 @@ def build_overview_chart(run: Run) -> Chart:
             panels = _build_panels(load, metric, lines)
             for workload, plots in panels.rows.items():
                 rows[workload].append(replace(panels, rows={workload: plots}))
-        elif load.is_recorded_by_labkit and (run.record.provider == "docker" or metric.providers != ("docker",)):
+        elif load.is_recorded_by_labkit and (
+            run.record.provider in CONTAINER_PROVIDERS or metric.providers != ("docker",)
+        ):
             reason = "; ".join(load.find_missing_nodes(metric, lines)) or load.explain_absence(metric)
             missing.setdefault(reason, []).append(metric.title)
     footnotes = [f"{' · '.join(titles)}: not measured ({reason})." for reason, titles in missing.items()]
@@ -111,7 +120,7 @@ def build_overview_chart(run: Run) -> Chart:
         for workload, panels in rows.items()
         if panels
     }
-    return ChartTabs("Over time", figures, [*_describe_turns([run]), *footnotes], as_tabs=False)
+    return ChartTabs("Over time", figures, [*load.list_notes(), *footnotes], as_tabs=False)
 
 
 def _describe_turns(runs: Sequence[Run]) -> list[str]:
@@ -164,17 +173,34 @@ class _LoadTimeSeries:
     def node_labels(self) -> dict[str, str]:
         return node_roles.label_nodes_of_runs(self.runs)
 
+    @cached_property
+    def idle_containers(self) -> list[str]:
+        return containers.list_idle_containers(self.runs)
+
+    @cached_property
+    def line_numbers(self) -> dict[str, int]:
+        """The numbers that select the colours of a Compose project's nodes and containers; empty for other clusters."""
+        has_containers = any(run.record.containers for run in self.runs)
+        return containers.number_lines_of_runs(self.runs, len(TONES)) if has_containers else {}
+
+    def list_notes(self) -> list[str]:
+        """Return the notes on turns, and on the containers that have no line."""
+        idle = f"Containers that used little or no CPU are not shown: {', '.join(self.idle_containers)}."
+        return [*_describe_turns(self.runs), *([idle] if self.idle_containers else [])]
+
     def explain_absence(self, metric: MetricDefinition) -> str:
         """Explain why a metric has no line, if the runs record no reason for any node."""
-        if metric.frame != "resources" and all(map(measured_blocks.has_only_samples, self.runs)):
-            return "the recording has no request log"
-        return metric.why_absent
+        return "the recording has no requests" if self._lacks_requests(metric) else metric.why_absent
+
+    def _lacks_requests(self, metric: MetricDefinition) -> bool:
+        return metric.frame != "resources" and all(map(measured_blocks.has_only_samples, self.runs))
 
     @cached_property
     def _not_measured(self) -> pd.DataFrame:
         return pd.concat([frames.not_measured(run) for run in self.runs])
 
     def _drop_other_processes(self, rows: pd.DataFrame, column: str, metric: MetricDefinition) -> pd.DataFrame:
+        rows = rows[~rows[column].isin(self.idle_containers)] if metric.is_per_node else rows
         return rows[rows[column].isin(list(self.node_labels))] if self._servers_only and metric.is_per_node else rows
 
     def find_missing_nodes(self, metric: MetricDefinition, lines: LinesByPlot) -> dict[str, list[str]]:
@@ -186,6 +212,8 @@ class _LoadTimeSeries:
     def build_metric_lines(self, metric: MetricDefinition) -> LinesByPlot:
         """Return the lines of one metric as {(grid row, grid column): {line name: (x values, y values)}}."""
         lines: LinesByPlot = {}
+        if self._lacks_requests(metric):
+            return lines
         frame = self._drop_other_processes(self._read_series(metric), "line", metric)
         xs, ys = frame["latency_ms" if metric.frame == "ecdf" else "second"].to_numpy(float), frame["value"].to_numpy()
         groups: Any = frame.groupby(["workload", "arm", "run", "line"], sort=False).indices
@@ -216,9 +244,11 @@ def _build_panels(load: _LoadTimeSeries, metric: MetricDefinition, lines: LinesB
     has_time_axis = metric.frame != "ecdf"
 
     def build_series(name: str, column: str, x: FloatArray, y: FloatArray) -> Series:
-        index = order.index(name)
+        index = load.line_numbers.get(name, order.index(name))
         default_tone = TONES[index % len(TONES)] if name else tones[column]
         tone, shape = _NON_SERVER_STYLES.get(name) or (default_tone, _SHAPES[index % 3])
+        if load.line_numbers and name in _NON_SERVER_STYLES:
+            tone = "grey"  # The containers need the other colours.
         x, y = downsample(*_break_at_gaps(x, y)) if has_time_axis else (x, y)
         shape = "dots" if np.isfinite(y).sum() == 1 else shape
         return Series(labels.get(name, name), x.tolist(), y.tolist(), tone, shape)

@@ -8,11 +8,11 @@ import pandas as pd
 
 from labkit.analysis.frames import disk_write_counter, node_time_series
 from labkit.analysis.metric_definitions import MetricDefinition
+from labkit.results.checkers.host_cpu import NON_SERVERS
 from labkit.results.store import Run
 
 MIN_ECDF_SHARE = 0.002
 """Plots omit the fastest 0.2 % of requests, which would stretch the log axis and compress the rest of the curve."""
-_NON_SERVERS = ("host", "service", "generator", "lab", "kernel", "docker-proxy")
 _POINT_KEYS = ("workload", "arm", "run", "round", "second", "latency_ms")
 
 
@@ -60,7 +60,7 @@ def sort_lines(names: Iterable[str], metric: MetricDefinition) -> list[str]:
     """Return the distinct line names in the order of every legend: as declared, or servers before other processes."""
     if metric.lines:
         return sorted(set(names), key=metric.lines.index)
-    return sorted(set(names), key=lambda name: (name in _NON_SERVERS, len(name), name))
+    return sorted(set(names), key=lambda name: (name in NON_SERVERS, len(name), name))
 
 
 def group_nodes_by_reason(missing: pd.DataFrame, drawn: Collection[str] = ()) -> dict[str, list[str]]:

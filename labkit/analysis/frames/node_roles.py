@@ -17,12 +17,15 @@ def label_nodes(loads: Iterable[pd.DataFrame]) -> dict[str, str]:
     """Map each node to a label such as `pg2 (replica → primary)`, given the rows of `by_node` for each load.
 
     If a node's roles differ between the loads, the label lists each sequence: `pg2 (replica; replica → primary)`.
+    Another container of a Compose project is always `backend (container)`.
     """
     sequences: dict[str, list[str]] = {}
     for load in loads:
         for node, roles in load.groupby("node", sort=False)["role"]:
             changes = [role for role, _ in itertools.groupby(roles)]
-            sequences.setdefault(str(node), []).append(" → ".join(changes[-_MAX_ROLES:]))
+            sequences.setdefault(str(node), []).append(
+                "container" if "container" in changes else " → ".join(changes[-_MAX_ROLES:])
+            )
     return {node: f"{node} ({'; '.join(dict.fromkeys(texts))})" for node, texts in sequences.items()}
 
 

@@ -13,7 +13,7 @@ from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
-from labkit.analysis.metric_definitions import METRICS
+from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, METRICS
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock
 from labkit.results.schema.events import Event, ProbeFailed, ProbeRecovered
 from labkit.results.store import Run
@@ -87,7 +87,7 @@ def drop_invalid_lag(samples: pd.DataFrame) -> pd.DataFrame:
 
 @cache_per_run
 def bin_samples(run: Run) -> pd.DataFrame:
-    """Return a row for the host and each server per row of `per_second`, with a column for each sampled metric."""
+    """Return a row for the host, each server and each container per row of `per_second`, and a column per metric."""
     blocks, samples = block_timeline.tabulate_block_times(run), read_samples(run)
     frames = []
     for (workload, arm), rows in per_second(run).groupby(["workload", "arm"], sort=False):
@@ -116,10 +116,11 @@ def _to_run_clock(seconds: Float64Array, blocks: pd.DataFrame) -> Float64Array:
 def _build_frame_per_node(
     run: Run, bins: pd.DataFrame, samples: pd.DataFrame, times_ns: Float64Array
 ) -> list[pd.DataFrame]:
-    """Return one frame for the host and one per server, with one row per time bin of a workload and arm."""
+    """Return a frame for the host, each server and each container, with a row per time bin of a workload and arm."""
     middles = bins["second"].to_numpy()
     width_s = 2 * middles[0]
-    interval_s = max(float(run.parameters.get("sample_interval_s") or 1), 1.0 if run.record.provider == "docker" else 0)
+    min_interval_s = 1.0 if run.record.provider in CONTAINER_PROVIDERS else 0.0
+    interval_s = max(float(run.parameters.get("sample_interval_s") or 1), min_interval_s)
     reach_s = np.full(len(middles), _MAX_SAMPLE_DISTANCE * max(interval_s, width_s))
     series = dict(list(samples.sort_values("second").groupby(["node", "metric"])))
 
@@ -143,6 +144,12 @@ def _build_frame_per_node(
             values[name] = np.where(role == "primary", np.nan, average(node.name, name))
         columns = {"node": node.name, "role": np.where(down, "down", role), **values}
         frames.append(bins.join(pd.DataFrame(columns, bins.index)))
+    sampled = {node for node, _ in series}
+    for container in (name for name in run.record.containers if name in sampled):
+        down = _is_down(run, container, times_ns, probe="container")
+        values = {name: average(container, name, reach_s * ~down) for name in _SAMPLED_METRICS}
+        columns = {"node": container, "role": np.where(down, "down", "container"), **values}
+        frames.append(bins.join(pd.DataFrame(columns, bins.index)))
     return frames
 
 
@@ -159,12 +166,12 @@ def _average_in_bins(middles: Float64Array, samples: pd.DataFrame | None, reach_
     return np.where(end > first, (sums[end] - sums[first]) / np.maximum(end - first, 1), fallback)
 
 
-def _is_down(run: Run, node: str, times_ns: Float64Array) -> npt.NDArray[np.bool_]:
+def _is_down(run: Run, node: str, times_ns: Float64Array, probe: str = "server") -> npt.NDArray[np.bool_]:
     """Return for each of `times_ns` whether the node was unresponsive to the sampler."""
     changes = [
         event
         for event in run.events_of(Event)
-        if isinstance(event, ProbeFailed | ProbeRecovered) and (event.node, event.probe) == (node, "server")
+        if isinstance(event, ProbeFailed | ProbeRecovered) and (event.node, event.probe) == (node, probe)
     ]
     states = np.array([False, *(isinstance(event, ProbeFailed) for event in changes)])
     return np.asarray(states[np.searchsorted([event.t_ns for event in changes], times_ns)])

@@ -25,7 +25,7 @@ from labkit.analysis.frames.measured_blocks import (
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, Float32Array, RankSelector
 from labkit.analysis.frames.row_helpers import group_by
-from labkit.results.schema import SQLSTATE_DROPPED, TIMEOUT_SQLSTATES
+from labkit.results.schema import RECORDING, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES
 from labkit.results.store import Run
 
 _SCRIPT_COLUMNS = ("block", "script", "start_ns", "latency_ns", "outcome")
@@ -255,11 +255,11 @@ def is_api_load(run: Run) -> bool:
 
 
 def tabulate_by_request_name(run: Run) -> pd.DataFrame:
-    """Return `headline`, but for a list of HTTP requests with a row per request name, which is in `workload`.
+    """Return `headline`, but for a list of HTTP requests or a recording with a row per request name, in `workload`.
 
     These rows lack the service times. Requests that never got a connection have a row of their own, if there are any.
     """
-    if not (is_api_load(run) and run.has_table("scripts")):
+    if not ((is_api_load(run) or run.experiment == RECORDING) and run.has_table("scripts")):
         return headline(run)
     frame = _tabulate_by_script(run)
     frame = frame[(frame["script"] != "") | (frame["requests"] > 0)]

@@ -15,7 +15,7 @@ from labkit.analysis.frames.measured_blocks import (
 )
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
-from labkit.analysis.metric_definitions import COUNTER_RATES
+from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, COUNTER_RATES
 from labkit.results.schema import TURN_LEAD_OUT_NS, LoadBlock
 from labkit.results.store import Run
 
@@ -39,7 +39,7 @@ def resources(run: Run) -> pd.DataFrame:
 
     - workload, arm (str); round (int).
     - second (float): measured seconds of the arm. A rate is placed at the middle of its interval.
-    - node (str): a server, `host` (the whole machine), `generator` (the load generator) or `lab` (labkit itself).
+    - node (str): a server, a container, `host` (the whole machine), `generator` (the load generator) or `lab` (labkit).
     - metric (str): includes the unit, as in lag_bytes, lag_s, memory_bytes or read_bytes_per_s. cpu_percent is relative
       to one core, except for `host`, where 100 % means all cores. cpu_percent_of_limit is relative to a server's CPU
       limit.
@@ -188,7 +188,7 @@ def _list_metrics_missing_in_short_blocks(run: Run) -> list[dict[str, str]]:
     """List the sampled metrics that an arm lacks because its blocks were shorter than about two sampling intervals."""
     if run.record.sampler is None:
         return []
-    in_docker = run.record.provider == "docker"
+    in_docker = run.record.provider in CONTAINER_PROVIDERS
     interval_s = max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S * in_docker)
     min_block_s = _INTERVALS_FOR_A_RATE * interval_s
     if not (blocks := _select_sampled_blocks(run, 0, min_block_s)):
@@ -208,7 +208,7 @@ def _list_rates_missing_from_slow_docker_stats(run: Run) -> list[dict[str, str]]
     A rate needs two samples per block. Check the blocks that are long enough for two samples if Docker updates its
     statistics every second, but too short if Docker is slow.
     """
-    if run.record.sampler is None or run.record.provider != "docker":
+    if run.record.sampler is None or run.record.provider not in CONTAINER_PROVIDERS:
         return []
     usual_s = _INTERVALS_FOR_A_RATE * max(run.record.sampler.interval_s, _DOCKER_STATS_INTERVAL_S)
     safe_s = _INTERVALS_FOR_A_RATE * _SLOW_DOCKER_STATS_INTERVAL_S

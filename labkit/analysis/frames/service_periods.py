@@ -9,7 +9,6 @@ import numpy as np
 import numpy.typing as npt
 
 from labkit._internal.names import PRIMARY_ONLY
-from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run
@@ -75,8 +74,6 @@ def read_block_service(run: Run, block: LoadBlock) -> BlockService:
 
 @cache_per_run
 def _read_block_service(run: Run, block: int) -> BlockService:
-    if has_only_samples(run):
-        return BlockService({}, {})
     batches = {ok: defaultdict[str, list[Periods]](list) for ok in (True, False)}
     for rows in run.iter_table_batches("ops", ["node", "start_ns", "latency_ns", "outcome"], block):
         done_ns = rows["start_ns"] + rows["latency_ns"]

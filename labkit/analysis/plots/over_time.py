@@ -16,11 +16,19 @@ from matplotlib.figure import Figure
 
 from labkit.analysis import frames
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
-from labkit.analysis.frames import metric_series, node_roles, node_time_series, request_table
+from labkit.analysis.frames import containers, metric_series, node_roles, node_time_series, request_table
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
-from labkit.analysis.plots.style import BLACK, GREY, FigureWithAltText, node_style, style_context, wrap_text
+from labkit.analysis.plots.style import (
+    BLACK,
+    GREY,
+    LINE_STYLES,
+    FigureWithAltText,
+    node_style,
+    style_context,
+    wrap_text,
+)
 from labkit.errors import BadInput
 from labkit.results.run_selection import RunReference, open_run
 from labkit.results.store import Run
@@ -55,8 +63,8 @@ def side_by_side(
         workload: show only this workload.
         arm: show only this arm.
 
-    Each node has one colour. Faults and other operations are vertical lines. A metric that was not measured is replaced
-    by the reason. Raises BadInput, listing all invalid arguments.
+    Each node has one colour, as has each busy container of a Compose project. Faults and other operations are vertical
+    lines. A metric that was not measured is replaced by the reason. Raises BadInput, listing all invalid arguments.
     """
     names = list(_DEFAULT if metrics is None else [metrics] if isinstance(metrics, str) else metrics)
     columns = _select_columns(runs, workload, arm)
@@ -160,8 +168,9 @@ def _create_axes_grid(rows: int, columns: int) -> Any:
 def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
     legend: dict[str, Any] = {}
     top, line_chars = 0.0, 40 if len(columns) > 1 else 64
+    line_numbers = containers.number_lines_of_runs([column.run for column in columns], len(LINE_STYLES))
     for ax, column in zip(row, columns, strict=True):
-        lines = _style_lines(metric, column)
+        lines = _style_lines(metric, column, line_numbers)
         for name, (x, y, style) in lines.items():
             sparse_style = {"marker": style.get("marker", "o"), "markevery": 1} if np.isfinite(y).sum() < 3 else {}
             (legend[name],) = ax.plot(x, y, label=name, **style | sparse_style)
@@ -182,18 +191,23 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
         row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
-def _style_lines(metric: MetricDefinition, column: _FigureColumn) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
-    """Return line name -> (x values, y values, matplotlib style), omitting lines without data."""
+def _style_lines(
+    metric: MetricDefinition, column: _FigureColumn, line_numbers: Mapping[str, int]
+) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
+    """Return line name -> (x values, y values, matplotlib style), omitting idle containers and lines without data."""
     lines = {}
     series = filter_rows(metric_series.read_series(column.run, metric, binned=True), **column.selection)
+    if metric.is_per_node and column.run.record.containers:
+        series = series[series["line"].isin(list(line_numbers))]
     groups = series.groupby("line", sort=False)
     for index, (name, rows) in enumerate(groups):
         style: dict[str, Any] = {"color": BLACK, "linestyle": _DASHES[index % len(_DASHES)]}
         if metric.is_per_node:
             # Put each node's markers at different x values, so that nodes with equal values all stay visible.
             step = max(1, len(rows) // _MARKERS_PER_ROW)
-            marks = {"marker": _MARKERS[index % len(_MARKERS)], "markevery": (index * step, groups.ngroups * step)}
-            style = node_style(str(name)) | marks | {"markersize": 5, "clip_on": False}
+            marker = _MARKERS[line_numbers.get(str(name), index) % len(_MARKERS)]
+            marks = {"marker": marker, "markevery": (index * step, groups.ngroups * step)}
+            style = node_style(str(name), line_numbers.get(str(name))) | marks | {"markersize": 5, "clip_on": False}
         if rows["value"].notna().any():
             lines[str(name)] = rows["second"].to_numpy(), rows["value"].to_numpy(), style
     return lines

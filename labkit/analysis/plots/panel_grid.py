@@ -14,9 +14,10 @@ from matplotlib.lines import Line2D
 from matplotlib.transforms import Bbox, BboxBase
 
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label, wrap_arm_label
-from labkit.analysis.frames import metric_series, node_roles, node_time_series
+from labkit.analysis.frames import containers, metric_series, node_roles, node_time_series
 from labkit.analysis.plots.style import (
     GREY,
+    LINE_STYLES,
     FigureWithAltText,
     arm_colour,
     darken_for_text,
@@ -25,8 +26,11 @@ from labkit.analysis.plots.style import (
     sort_arms,
     wrap_text,
 )
+from labkit.results.checkers.host_cpu import NON_SERVERS
 
 DrawFunction = Callable[[pd.DataFrame, Axes], Axes]
+LINE_NUMBER = "line_number"
+"""The column that `beside` adds to rows of `resources`, so that a node has the same colour in every panel."""
 
 _ROW_IN, _LINE_IN, _EMPTY_ROW_IN, _TOP_IN = 1.8, 0.16, 0.8, 0.5
 _TICK_OVERHANG_IN = 0.14  # how far the first and last tick labels overhang a panel
@@ -79,6 +83,11 @@ def beside(
     node_labels = {}
     if {"round", "second", "node", "metric", "value"} <= set(frame):  # rows of `resources`
         frame, node_labels = node_time_series.drop_invalid_lag(frame), node_roles.label_changed_nodes(frame)
+        # Nodes, which have a role, come before containers, as in `side_by_side`.
+        nodes = set(frame.loc[frame["metric"] == "in_recovery", "node"])
+        lines = sorted(set(frame["node"]) - set(NON_SERVERS), key=lambda name: (name not in nodes, name.lower()))
+        numbers = containers.number_lines(lines, len(LINE_STYLES))
+        frame = frame.assign(**{LINE_NUMBER: [numbers.get(name, 0) for name in frame["node"]]})
     panels = [panels] if isinstance(panels, Panel) else list(panels)
     names = sort_arms(frame[columns]) or ["nothing was measured"]
     keys = [key for key in ("workload", "arm") if key != columns]

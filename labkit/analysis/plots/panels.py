@@ -15,7 +15,7 @@ from matplotlib.ticker import PercentFormatter
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis.frames import metric_series
 from labkit.analysis.metric_definitions import METRICS_BY_KEY, MetricDefinition
-from labkit.analysis.plots.panel_grid import Panel
+from labkit.analysis.plots.panel_grid import LINE_NUMBER, Panel
 from labkit.analysis.plots.style import (
     PLAIN_FORMATTER,
     arm_colour,
@@ -63,9 +63,10 @@ def _largest_finite(limits: Iterable[float]) -> float:
 def _draw_metric(metric: MetricDefinition, frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the lines of a metric. `frame`: the `per_second` or `resources` rows of one workload and arm."""
     series = metric_series.select_series(frame, metric)
+    line_numbers = dict(zip(frame["node"], frame[LINE_NUMBER], strict=True)) if LINE_NUMBER in frame else {}
     for index, name in enumerate(metric_series.sort_lines(series["line"], metric)):
         if metric.frame == "resources":
-            style = node_style(name if metric.is_per_node else f"pg{index + 1}")
+            style = node_style(name if metric.is_per_node else f"pg{index + 1}", line_numbers.get(name))
         else:
             style = {"color": arm_colour(frame["arm"].iloc[0]), "linestyle": _DASHES[index]}
         _draw_line(series[series["line"] == name], ax, label=name or None, **style)

@@ -42,6 +42,11 @@ _NON_SERVER_STYLES = {
     "docker-proxy": (SKY, "-."),
 }
 _SERVER_STYLES = [(BLUE, "-"), (VERMILLION, "--"), (GREEN, ":"), (ORANGE, "-."), (SKY, "--"), (PURPLE, ":")]
+LINE_STYLES = [
+    *_SERVER_STYLES,
+    *zip(("#332288", "#882255", "#999933", "#663300", "#44AA99", "#444444"), ("-", "--", "-.") * 2, strict=True),
+]
+"""The colours and dashes of nodes and containers."""
 _OTHER_ARM_COLOURS = [GREEN, PURPLE, ORANGE, SKY, BLACK]
 _MODE_COLOURS = {ASYNC: VERMILLION, "FIRST 1": ORANGE, "ANY 1": BLUE, "ANY 2": GREEN}
 _LEVEL_STYLES: dict[SyncCommitLevel, tuple[str, str]] = {
@@ -109,10 +114,14 @@ def sort_arms(arms: Iterable[str]) -> list[str]:
     )
 
 
-def node_style(node: str) -> dict[str, Any]:
-    """Return the colour and line style of a server, the host, the load generator or labkit itself."""
-    number = int("".join(filter(str.isdigit, node)) or 1) - 1
-    colour, dashes = _NON_SERVER_STYLES.get(node) or _SERVER_STYLES[number % len(_SERVER_STYLES)]
+def node_style(node: str, number: int | None = None) -> dict[str, Any]:
+    """Return the colour and line style of a server, a container, the host, the load generator or labkit itself.
+
+    `number` comes from `containers.number_lines`. It distinguishes the names other than pg1, pg2 and so on.
+    """
+    if number is None or re.fullmatch(r"pg\d+", node):
+        number = (int("".join(filter(str.isdigit, node)) or 1) - 1) % len(_SERVER_STYLES)
+    colour, dashes = _NON_SERVER_STYLES.get(node) or LINE_STYLES[number % len(LINE_STYLES)]
     return {"color": colour, "linestyle": dashes}
 
 

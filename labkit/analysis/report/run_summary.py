@@ -9,6 +9,7 @@ import pandas as pd
 from labkit.analysis.charts import Chart
 from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, unaccounted
 from labkit.analysis.summaries import caveats, paired_changes, plain_text
+from labkit.analysis.summaries.container_bottleneck import describe_container_bottleneck
 from labkit.results.checkers import completeness, server_settings
 from labkit.results.schema import IMPORTED, Summary
 from labkit.results.schema.answer import Answer
@@ -70,6 +71,8 @@ def had_cpu_interference(run: Run) -> bool | None:
 
 def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answer:
     """Return the run's summary (`answer`) with node outages, validity problems, warnings and settings added."""
+    if bottleneck := describe_container_bottleneck(run):
+        answer = answer.with_changes(adds=f"{bottleneck} {answer.adds}".strip())
     if down := node_outages.describe_down_nodes(run):
         # Put the outage into the summary's heading. Give details only for injected faults, because unplanned outages
         # are listed in full among the validity problems.

@@ -295,7 +295,7 @@ def build_block(number: int, segment: RecordingSegment, zero_ns: int, pause_warn
     )
 
 
-def write_requests(run: Run, block: int, requests: pd.DataFrame, zero_ns: int) -> None:
+def write_requests(run: Run, block: int, requests: pd.DataFrame, zero_ns: int, node: str = "") -> None:
     """Write a block's requests to the table `ops`. `zero_ns` is the run's epoch on the log's clock."""
     requests = requests.sort_values("end_ns", kind="stable")
     with run.open_table_writer("ops", block) as part:
@@ -305,7 +305,7 @@ def write_requests(run: Run, block: int, requests: pd.DataFrame, zero_ns: int) -
             part.write(
                 {
                     "block": np.full(n, block, np.int32),
-                    "node": (np.zeros(n, np.int32), [""]),
+                    "node": (np.zeros(n, np.int32), [node]),
                     "start_ns": (rows["end_ns"] - zero_ns - rows["latency_ns"]).to_numpy(),
                     "wait_ns": rows["wait_ns"].to_numpy(),
                     "latency_ns": rows["latency_ns"].to_numpy(),

@@ -8,6 +8,7 @@ import pandas as pd
 from labkit.analysis import frames
 from labkit.analysis.formatting import NotebookOnlyPlaceholder, UntruncatedTable, build_placeholder_table
 from labkit.analysis.frames.measured_blocks import has_only_samples
+from labkit.analysis.frames.request_stats import tabulate_by_request_name
 from labkit.analysis.frames.utilisation_and_validity import validity_problems
 from labkit.analysis.report import tables
 from labkit.results.schema import ImportedBlock
@@ -20,10 +21,8 @@ def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     if has_only_samples(run):
         row = {"workload": block.workload, "arm": block.arm, "measured_s": block.measured_s}
         return pd.DataFrame([row | {"requests_per_s": np.nan, "p99_ms": np.nan}])
-    labels = frames.scripts(run).drop(columns="workload").rename(columns={"script": "workload"})
-    errors = (labels.pop("error_share") * labels["requests"]).round().astype(int) if block.errors_recorded else np.nan
-    labels = labels.assign(measured_s=block.measured_s, errors=errors)
-    return labels[[name for name in frames.headline(run) if name in labels]]
+    frame = tabulate_by_request_name(run)
+    return frame if block.errors_recorded else frame.assign(errors=np.nan)
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:
@@ -31,8 +30,9 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     if has_only_samples(run):
         return NotebookOnlyPlaceholder(build_placeholder_table("requests", "not recorded"))
     frame = tabulate_main_metrics(run).set_index("workload").rename_axis("label")
-    names = ("requests", "requests_per_s", "p50_ms", "p95_ms", "p99_ms", "errors")
-    return UntruncatedTable(tables.figures(frame, *names))
+    counts = {name: frame[name].map("{:,.0f}".format, na_action="ignore") for name in ("requests", "errors")}
+    figures = tables.figures(frame, "requests_per_s", "mean_ms", "p50_ms", "p90_ms", "p95_ms", "p99_ms", "max_ms")
+    return UntruncatedTable(figures | counts).dropna(axis="columns", how="all")
 
 
 def find_validity_problems(run: Run) -> list[str]:

@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import Self
 
 from labkit._internal import interrupts, text_decoding
+from labkit._internal.names import API
 from labkit._internal.progress import log as logger
 from labkit.clusters import config_snapshot, connection_reuse, operation_events
 from labkit.clusters.cluster import Cluster
@@ -159,7 +160,13 @@ def _record_run(
             with interrupts.defer_sigterm():
                 sampler.sample_now()
                 times = {"from_ns": from_ns, "warm_until_ns": from_ns, "to_ns": run.now_ns()}
-                names = {"workload": request_log.WORKLOAD, "arm": request_log.ARM, "nodes": running}
+                # As with `labkit.http`, labkit does not know which node serves a request.
+                names = {
+                    "workload": request_log.WORKLOAD,
+                    "arm": request_log.ARM,
+                    "nodes": running,
+                    "connections": {API: 0},
+                }
                 block = ImportedBlock(block=0, round=0, requests=0, errors_recorded=False, **names, **times)
                 run.record_blocks(block)
                 if run.events_of(UserOperation):

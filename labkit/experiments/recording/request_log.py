@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
+from labkit._internal.names import API
 from labkit.errors import BadInput
 from labkit.experiments.imported import log_import, parsed_log, pgbench, run_writer
 from labkit.experiments.imported.log_parsing import NotARequestLog
@@ -60,9 +61,11 @@ def store_requests(run: Run, block: ImportedBlock, log: Path, encoding: str, epo
     pauses = run_writer.warn_of_long_pause(DEFAULT_VARIANT_NAME, test)
     narrowed = run_writer.build_block(block.block, segment, epoch_unix_ns, pauses)
     remarks = [run_writer.describe_row_counts(len(test.rows), left_out), *remarks, *narrowed.remarks]
-    run_writer.write_requests(run, block.block, test.rows, epoch_unix_ns)
+    run_writer.write_requests(run, block.block, test.rows, epoch_unix_ns, node=API)
     _write_labels(run, block.block, test.rows, epoch_unix_ns)
-    run.record_blocks(narrowed.with_changes(nodes=block.nodes, remarks=list(dict.fromkeys(remarks))))
+    run.record_blocks(
+        narrowed.with_changes(nodes=block.nodes, connections=block.connections, remarks=list(dict.fromkeys(remarks)))
+    )
 
 
 def _read_logs(log: Path, encoding: str) -> dict[Path, ParsedLog]:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.network import read_delays_ms
 from labkit.errors import ClusterError
+from labkit.metrics.container_probe import ContainerProbe
 from labkit.metrics.probe import Probe
 from labkit.metrics.sampler import Sampler
-from labkit.results.checkers.host_cpu import GENERATOR, find_blocks_with_cpu_interference
+from labkit.results.checkers.host_cpu import GENERATOR, NON_SERVERS, find_blocks_with_cpu_interference
 from labkit.results.checkers.server_settings import NETWORK_DELAY, format_network_delay
 from labkit.results.schema import ReplicationStatRow
 from labkit.results.store import Run
@@ -20,7 +22,8 @@ from labkit.results.store import Run
 OTHER_RUN_PROCESSES = "beside"
 HOST_CPU_INTERVAL_S = 0.1
 """The interval between samples of the host's CPU usage. It is short, to measure periods of less than a second."""
-_DISK_WRITE_SOURCES = {"embedded": "wchar", "docker": "cgroup"}
+_MAX_DOCKER_REQUESTS = 10  # the size of the Docker client's connection pool
+_DISK_WRITE_SOURCES = {"embedded": "wchar", "docker": "cgroup", "compose": "cgroup"}
 
 
 @contextlib.contextmanager
@@ -31,13 +34,19 @@ def sample_all_metrics(
     generators: Sequence[int],
     extra_sources: ExtraMetricSources | None = None,
 ) -> Iterator[Sampler]:
-    """Sample the servers, the host and the generators (given by pid). Record `pg_stat_replication` before and after."""
+    """Sample the servers, the other containers of a Compose project, the host and the generators (given by pid).
+
+    Record `pg_stat_replication` before and after.
+    """
     run.update(
         replication=_read_replication_status(cluster), disk_write_source=_DISK_WRITE_SOURCES.get(cluster.provider)
     )
     extra = extra_sources or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
-    sampler = Sampler(cluster.nodes, run, interval_s, pids=pids, probes=extra.probes)
+    probes, ports = _create_container_probes(cluster)
+    if probes:
+        run.update(containers=[probe.node for probe in probes])
+    sampler = Sampler(cluster.nodes, run, interval_s, pids, probes=[*extra.probes, *probes], published_ports=ports)
     with _record_setting_changes(run, cluster, sampler), _sample_and_record_host_cpu(run, sampler):
         yield sampler
     run.update(
@@ -45,6 +54,22 @@ def sample_all_metrics(
         not_measured=sampler.not_measured,
         sampler=sampler.summarize_overhead(),
     )
+
+
+def _create_container_probes(cluster: Cluster) -> tuple[list[Probe], set[int]]:
+    """Return a probe for each container of a Compose project that is not a node, and their published ports."""
+    probes, ports = list[Probe](), set[int]()
+    containers = getattr(cluster, "containers", {})
+    controls = [*containers.values(), *(node.control for node in cluster.nodes)] if containers else []
+    with ThreadPoolExecutor(_MAX_DOCKER_REQUESTS) as pool:
+        for control in controls:  # Each container's first reading can take a second, so start them together.
+            pool.submit(control.read_resource_usage)
+    for name, container in containers.items():
+        with contextlib.suppress(ClusterError):  # the container has just been removed
+            probes.append(ContainerProbe(f"{name} container" if name in NON_SERVERS else name, container))
+            bindings = container.container().ports.values()
+            ports.update(int(binding["HostPort"]) for of_port in bindings for binding in of_port or ())
+    return probes, ports
 
 
 @contextlib.contextmanager

@@ -24,6 +24,7 @@ from labkit.clusters.providers.provider_metadata import (
 from labkit.errors import BadInput
 from labkit.kit.parameters.base import Parameters, param
 from labkit.kit.parameters.parameter_types import build_choice_conversion
+from labkit.results.schema import RECORDING
 
 AnyFault = Annotated[PrimaryFault, build_choice_conversion(*PRIMARY_FAULTS)]
 SyncMode = Annotated[
@@ -48,8 +49,8 @@ class ServerParameters(Parameters):
     @field_validator("provider", mode="wrap")
     @classmethod
     def _accept_compose_in_load_tests(cls, value: object, validate: ValidatorFunctionWrapHandler) -> Any:
-        """Accept the provider of `labkit.compose` in a load test, which is given a running cluster."""
-        return value if value == COMPOSE.name and cls.experiment == LOAD_TEST else validate(value)
+        """Accept the provider of `labkit.compose` in a load test or a recording, which are given a running cluster."""
+        return value if value == COMPOSE.name and cls.experiment in (LOAD_TEST, RECORDING) else validate(value)
 
     def required_capabilities(self) -> Mapping[type, str]:
         """Return the capabilities that this run requires of its provider, each with the parameter that requires it.

@@ -19,6 +19,8 @@ import numpy.typing as npt
 from labkit.results.schema import Block, HostCpu, LoadBlock
 
 HOST, GENERATOR, LAB, KERNEL, SERVICE = "host", "generator", "lab", "kernel", "service"
+NON_SERVERS = (HOST, SERVICE, GENERATOR, LAB, KERNEL, "docker-proxy")
+"""The names in the column `node` of the samples that are neither nodes nor containers."""
 BUSY, IDLE, STOLEN = "cpu_busy_seconds_total", "cpu_idle_seconds_total", "cpu_stolen_seconds_total"
 PROCESS_CPU_SECONDS = "cpu_seconds_total"
 SPEED_UNITS, SPEED_CPU = "speed_pieces_total", "speed_pieces_cpu_seconds_total"

@@ -1,0 +1,75 @@
+"""docker stats for the containers of a Compose project that are not nodes, on a real Docker engine."""
+
+from __future__ import annotations
+
+import dataclasses
+import subprocess
+import time
+from collections.abc import Iterator
+
+import pytest
+
+import labkit
+from labkit.analysis.summaries.container_bottleneck import describe_container_bottleneck
+from labkit.clusters.waiting import wait_until
+from labkit.results.schema.events import ProbeFailed, ProbeRecovered
+from labkit.results.store import Run
+from tests.fixtures.compose_stacks import AWKWARD, Project, running
+
+pytestmark = [pytest.mark.needs("docker"), pytest.mark.xdist_group("container-metrics")]
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
+    layout = dataclasses.replace(AWKWARD, replicas=("db-slave1",))
+    with running(layout, tmp_path_factory.mktemp("containers"), backend=True) as started:
+        yield started
+
+
+def _run_docker(*words: str) -> str:
+    return subprocess.run(["docker", *words], capture_output=True, text=True, check=True, timeout=120).stdout
+
+
+def test_backend_at_its_cpu_limit_is_measured_and_named(project: Project) -> None:
+    _run_docker("update", "--cpus=0.05", project.container("backend"))
+    stack = labkit.compose(project.name)
+    users = stack.primary().sql("SELECT id FROM users")
+    api = labkit.http(project.backend_url()).login("/login", json={"id": users.id[0], "password": "secret"})
+    run = labkit.load_test(stack, api.get("/user/get/{id}", users), vus=8, duration_s=6)
+
+    rows = run.resources().groupby("node")
+    assert set(rows.groups) == {"db-master", "db-slave1", "backend", "postgres-exporter", "zabbix-postgres"}
+    backend = rows.get_group("backend")
+    assert backend["cpu_percent"].mean() == pytest.approx(5, rel=0.25)  # The kernel's quota is the independent reading.
+    assert (backend[["memory_bytes", "received_bytes_per_s", "sent_bytes_per_s"]].mean() > 0).all()
+    assert "backend" in describe_container_bottleneck(run)
+    assert describe_container_bottleneck(run) in run.answer.heading
+    cpu, memory = ({line.get_label(): line.get_color() for line in ax.lines} for ax in run.plot(["cpu", "memory"]).axes)
+    assert cpu == memory
+    assert {"db-master", "db-slave1", "backend"} <= cpu.keys()
+    assert "postgres-exporter" not in cpu
+    assert len(set(cpu.values())) == len(cpu)
+    assert "backend (container)" in run.report().read_text()
+
+
+def _is_measured(run: Run) -> bool:
+    failures, recoveries = (
+        sum(event.node == "postgres-exporter" for event in run.events_of(kind))
+        for kind in (ProbeFailed, ProbeRecovered)
+    )
+    return failures == recoveries
+
+
+def test_recreated_container_keeps_its_line(project: Project) -> None:
+    stack = labkit.compose(project.name)
+    with labkit.record(stack) as recording:
+        project.compose("up", "--detach", "--no-deps", "--force-recreate", "--timeout=0", "postgres-exporter")
+        recreated_ns = recording.run.now_ns()
+        # A reading of the old container is served for up to 5 s, and Docker may be slow to measure the new one.
+        time.sleep(6)
+        wait_until(lambda: _is_measured(recording.run), 60, "the new container to be sampled")
+    samples = recording.run.table("samples").query("node == 'postgres-exporter' and metric == 'cpu_seconds_total'")
+    assert samples["t_ns"].min() < recreated_ns < samples["t_ns"].max()
+    assert recording.run.record.containers.count("postgres-exporter") == 1
+    assert recording.run.passed, recording.run.problem
+    assert not describe_container_bottleneck(recording.run)
