@@ -57,7 +57,7 @@ def check_rows(
     def count_xids_since_start(xid: int) -> int:
         return (xid - target.oldest_xid + 2**31) % 2**32 - 2**31  # transaction IDs wrap around
 
-    found = [(write, count_xids_since_start(rows[write.key].xmin)) for write in acknowledged if write.key in rows]
+    found = [(write, count_xids_since_start(row.xmin)) for write in acknowledged if (row := rows.get(write.key or ""))]
     is_uninterrupted = target.started.get(node.name) == read_start_time(connection) != ""
     try:
         forks = {} if is_uninterrupted else timeline_history.read_server_history(connection).forks
