@@ -28,6 +28,7 @@ class ServerControlWithFiles(ServerControl):
     """
 
     _sidecars: dict[str | None, Container] | None = None  # by the ID of the server's container
+    _server_command: tuple[str, tuple[int, list[str]]] | None = None  # with the container's start time
 
     @property
     def data_directory_path(self) -> str:
@@ -79,7 +80,8 @@ class ServerControlWithFiles(ServerControl):
         if self._sidecars is not None:
             yield self._sidecars
             return
-        self._sidecars = sidecars = {}
+        sidecars: dict[str | None, Container] = {}
+        self._sidecars = sidecars
         try:
             yield sidecars
         finally:
@@ -89,7 +91,16 @@ class ServerControlWithFiles(ServerControl):
                     sidecar.remove(force=True, v=True)  # Docker keeps the volumes that the server's container uses
 
     def _read_server_command(self, container: Container) -> tuple[int, list[str]]:
-        """Return the server's user ID and last command line, from postmaster.opts. Raises ClusterError."""
+        """Return the server's user ID and last command line. Raises ClusterError."""
+        started_at = container.attrs["State"]["StartedAt"]
+        # postmaster.opts cannot change in a container that is not running.
+        if container.status == "running":
+            return self._read_postmaster_opts(container)
+        if self._server_command is None or self._server_command[0] != started_at:
+            self._server_command = started_at, self._read_postmaster_opts(container)
+        return self._server_command[1]
+
+    def _read_postmaster_opts(self, container: Container) -> tuple[int, list[str]]:
         with engine.translate_errors(self.name):
             chunks, _ = container.get_archive(f"{self.data_directory_path}/postmaster.opts")
             with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as archive:

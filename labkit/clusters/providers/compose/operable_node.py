@@ -35,7 +35,7 @@ class OperableNode(ComposeNode):
         with self.session() as connection:
             query = "SELECT FROM pg_settings WHERE name = 'primary_conninfo' AND setting = '' AND pg_is_in_recovery()"
             if connection.execute(query).rowcount and not managers.find_manager([self]):
-                log.warning("%s follows no primary, so it serves outdated rows; `repoint()` makes it follow", self.name)
+                log.warning("%s follows no primary, so it serves outdated rows; stop or repoint it", self.name)
 
     def resume(self) -> None:
         """Resume a frozen server, and warn if it is a second primary. Raises ClusterError if it is not running."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
@@ -186,7 +186,7 @@ def _borrow_conninfo(node: Node) -> dict[str, str | int | None]:
     raise ClusterError("no node has a primary_conninfo with the replication login", node=node.name, remedy=remedy)
 
 
-def _find_upstream_address(to: Node) -> Mapping[str, str | int]:
+def _find_upstream_address(to: Node) -> dict[str, str | int]:
     """Return the keywords `host` and `port` with which the project's other containers reach `to`."""
     container, (service, port) = get_control(to).container(), to.peer
     if container.attrs["HostConfig"]["NetworkMode"] == "host":
