@@ -13,11 +13,13 @@ from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.providers.attach.provider import MIN_MAJOR
-from labkit.clusters.providers.compose import logins
+from labkit.clusters.providers.compose import logins, primaries
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.containers import ServerControl
+from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.logins import DEFAULT_USER, Login
 from labkit.clusters.providers.compose.node import ComposeNode
+from labkit.clusters.providers.compose.operable_node import OperableNode
 from labkit.clusters.providers.compose.project import ProjectEngine, list_host_names
 from labkit.clusters.providers.compose.servers import Server, find_servers
 from labkit.clusters.providers.docker.engine import Container
@@ -69,7 +71,7 @@ def compose(
     clients = [container for other, container in containers.items() if other not in servers]
     mentioned = _list_logins(members, servers.values(), clients)
     secrets = {password or "", *(login.password for login in mentioned)}
-    controls = [ServerControl(source, name, member, server, secrets) for member, server in servers.items()]
+    controls = [ServerControlWithFiles(source, name, member, server, secrets) for member, server in servers.items()]
     control, login, first_database = _log_in(controls, _apply_arguments(mentioned, user, password), database)
     with ComposeNode(control, login, first_database).session() as connection:
         version = _check_version(connection)
@@ -79,12 +81,13 @@ def compose(
         database = _choose_database(control, login, databases, members, clients)
     elif database not in (*databases, first_database):
         raise BadInput(f"database: {control.name} has no database {database!r}; it has {', '.join(databases)}")
-    nodes = [ComposeNode(control, login, database) for control in controls]
+    nodes: list[ComposeNode] = [OperableNode(control, login, database) for control in controls]
     _inspect_nodes(nodes)
     image = containers[control.name].attrs["Config"]["Image"]
     cluster = ComposeCluster(source, name, nodes, database=database, image=image, version=version)
     for sentence in cluster.describe_hindered_containers():
         print_notice(sentence)
+    primaries.warn_about_several_primaries(nodes)
     return cluster
 
 
