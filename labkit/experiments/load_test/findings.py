@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
+import math
+
 import pandas as pd
 
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
 from labkit.analysis.formatting import NotebookOnlyPlaceholder, UntruncatedTable, build_placeholder_table
 from labkit.analysis.frames import request_stats
+from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
 
-tabulate_main_metrics = request_stats.tabulate_by_request_name
 tabulate_differences = compare.arms
 find_validity_problems = frames.validity
+
+
+def tabulate_main_metrics(run: Run) -> pd.DataFrame:
+    """Return a row for each target, or for each HTTP request. For those, `vus` is the users of all requests."""
+    frame = request_stats.tabulate_by_request_name(run)
+    if request_stats.is_api_load(run):
+        return frame.assign(vus=next((block.vus for block in list_result_blocks(run) if block.vus), math.nan))
+    return frame
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:

@@ -21,6 +21,7 @@ from labkit.analysis.frames.request_stats import is_api_load
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
+from labkit.results.schema import SQLSTATE_DROPPED
 from labkit.results.schema.answer import Answer, KeyFigure
 from labkit.results.store import Run
 
@@ -53,6 +54,8 @@ def _summarize_single_target(run: Run) -> Answer:
     if hanging := sum(block.hanging for block in blocks):
         longest = format_duration(max(block.longest_hang_ms for block in blocks))
         errors_text += f" {hanging:,} hung when the load ended; their wait of up to {longest} counts as latency."
+    if is_api_load(run):
+        errors_text = " ".join([errors_text, *_describe_http_failures(run)])
     operations_text = _describe_operations(run, load.arm)
     rows = [
         KeyFigure(label=load.workload, measure=measure, value=finite_or_none(getattr(load, metric)))
@@ -69,15 +72,15 @@ def _summarize_single_target(run: Run) -> Answer:
         rows=tuple(rows),
         # After a cluster operation, such as a kill, omit the warnings that assume a steady state.
         doubts=tuple(caveats.warn_about_busy_generator(run) if operations_text else caveats.collect_load_warnings(run)),
-        notes=tuple(_describe_http_failures(run)) if is_api_load(run) else (),
     )
 
 
 def _describe_http_failures(run: Run) -> list[str]:
     """Return a sentence for each status or kind of failure, with its count and the start of one response body."""
     return [
-        f"{format_quantity(row.requests, 'request')} failed: {row.message.removeprefix(f'{API}: ') or row.sqlstate}"
+        f"{row.requests:,} × {row.message.removeprefix(f'{API}: ').rstrip('.') or row.sqlstate}."
         for row in iter_rows(frames.errors(run))
+        if row.sqlstate != SQLSTATE_DROPPED
     ]
 
 

@@ -145,7 +145,7 @@ class ApiConnection(BaseHttpConnection):
             _, _, row, number = self.parameters
             secrets = request.template.list_secrets([row], number)
             body = "labkit does not follow redirects" if 300 <= status < 400 else excerpt_body(result.body, secrets)
-            text = f"HTTP status {status} for {request.name}: {body or 'no body'}"
+            text = f"HTTP status {status}, first for {request.name}: {body or 'no body'}"
         is_rejected = 400 <= status < 500 and status != 408
         outcome = records.UNKNOWN if request.writes and not is_rejected else records.FAIL
         return RequestFailure(f"LK{status}", text, outcome=outcome)

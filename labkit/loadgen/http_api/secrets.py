@@ -24,7 +24,7 @@ _MAX_SCANNED_BYTES = 1 << 16
 
 
 def is_secret_name(name: str) -> bool:
-    """Return whether the name of a JSON field or a query parameter suggests a password or a token."""
+    """Return whether the name of a header, a JSON field or a query parameter suggests a password or a token."""
     return _SECRET_NAME.search(name) is not None
 
 
@@ -37,7 +37,8 @@ def list_header_secrets(name: str, value: str) -> list[str]:
     if scheme.lower() == "basic":
         with contextlib.suppress(ValueError):
             secrets.append(base64.b64decode(credentials).decode().partition(":")[2])
-    return secrets
+    # The short value of another header, such as `X-Version: 1`, would mask every 1 in a server's log.
+    return [secret for secret in secrets if is_secret_name(name) or len(secret) >= _MIN_DISTINCTIVE_LENGTH]
 
 
 def mask_known_secrets(text: str, secrets: Iterable[str]) -> str:

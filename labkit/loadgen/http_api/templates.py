@@ -161,7 +161,7 @@ class TemplateCompiler:
         for name, _, value in (pair.partition("=") for pair in query.split("&")):
             if is_secret_name(name):
                 self._secrets += [value, unquote_plus(value)]
-        fixed_secrets = []
+        fixed_secrets: list[Template] = []
         content_type = {} if body is None else {"Content-Type": "application/json"}
         by_name = {name.lower(): (name, value) for name, value in {**content_type, **fixed_headers, **headers}.items()}
         for name, value in by_name.values():

@@ -68,7 +68,7 @@ def test_results_are_per_request_name_and_n_is_unique_across_processes_and_loads
 
 def test_failures_are_grouped_by_status_and_no_write_is_repeated(cluster: Cluster, server: ApiServer) -> None:
     api = labkit.http(server.url).login("/login", json={"password": PASSWORD}, token="data.jwt")
-    body = {"number": "{n}", "password": PASSWORD}
+    body = {"number": "{n}", "password": PASSWORD, "markup": "<img src=echoed>"}
     expected = {
         api.post("/status/500", json=body): ("unknown", "LK500"),
         api.patch("/status/409", json=body): ("fail", "LK409"),
@@ -87,10 +87,11 @@ def test_failures_are_grouped_by_status_and_no_write_is_repeated(cluster: Cluste
     bodies = [request.body for request in server.received if request.body]
     assert len(set(bodies)) == len(bodies)
     assert run.table()["errors"].sum() == labkit.frames.errors(run)["requests"].sum()
-    summary, report = " ".join(run.answer.notes), run.report().read_text(encoding="utf-8")
+    summary, report = str(run.answer), run.report().read_text(encoding="utf-8")
     for status in (500, 409, 503):
         assert f"you sent /status/{status}" in summary
         assert f"you sent /status/{status}" in report
+    assert "<img src=echoed>" not in report
     stored = b"".join(path.read_bytes() for path in run.path.rglob("*") if path.is_file())
     assert b"hunter2" not in stored
     assert TOKEN.encode() not in stored
@@ -101,6 +102,7 @@ def test_a_timeout_leaves_a_write_unknown_and_fails_a_read(cluster: Cluster, ser
     run = labkit.load_test(cluster, [api.post("/hang"), api.get("/hang")], vus=20, timeout_s=0.3, **SHORT)
     outcomes = {key for key in count_outcomes(run) if key[0]}
     assert outcomes == {("POST /hang", "unknown", "LK001"), ("GET /hang", "fail", "LK001")}
+    assert set(run.table()["vus"]) == {20}
 
 
 @pytest.mark.parametrize("load", [{"vus": 1000}, {"vus": 1, "stages": "150:0"}])
@@ -124,6 +126,12 @@ def test_https_needs_a_trusted_certificate(cluster: Cluster, tmp_path: Path) -> 
         received = Counter(f"{request.method} {request.path}" for request in server.received)
         assert count_outcomes(run) == {(request.name, "ok", ""): received[request.name] for request in requests}
         assert labkit.http(server.url, verify=False).get("/").send().ok
+
+
+def test_users_continue_on_new_connections_if_the_server_closes_each(cluster: Cluster, server: ApiServer) -> None:
+    with labkit.background_load(cluster, labkit.http(server.url).post("/until-close"), vus=3) as load:
+        wait_until(lambda: len(server.received) > 50, 60, "50 requests")
+    assert load.run.table("ops")["outcome"].tolist() == ["ok"] * len(server.received)
 
 
 def test_all_bad_arguments_are_reported_before_a_run_is_created(cluster: Cluster) -> None:
