@@ -113,7 +113,7 @@ def _format_period(from_ns: int, to_ns: int) -> str:
 
 def _write_labels(run: Run, block: int, requests: pd.DataFrame, epoch_unix_ns: int) -> None:
     """Write each request's label to the table `scripts`."""
-    labels = _limit_labels(requests["workload"].cat.remove_unused_categories())
+    labels = _limit_labels(requests["workload"])
     with run.open_table_writer("scripts", block) as part:
         for first in range(0, len(requests), _ROW_GROUP_SIZE):
             rows = requests.iloc[first : first + _ROW_GROUP_SIZE]
@@ -134,4 +134,4 @@ def _limit_labels(labels: pd.Series[str]) -> pd.Categorical[str]:
         labels = labels.map({label: _ID_IN_PATH.sub("{id}", label) for label in labels.unique()}).astype(str)
     if labels.nunique() > run_writer.MAX_WORKLOADS:
         labels = labels.where(labels.isin(labels.value_counts().index[: run_writer.MAX_WORKLOADS - 1]), _OTHER_LABELS)
-    return pd.Categorical(labels)
+    return pd.Categorical(labels).remove_unused_categories()

@@ -7,8 +7,7 @@ from labkit.analysis import frames
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import caveats, paired_changes
-from labkit.experiments.experiment_declaration import RUN_KINDS
-from labkit.results.schema import RECORDING, ImportedBlock
+from labkit.results.schema import ImportedBlock
 from labkit.results.schema.answer import Answer, Caveat, KeyFigure
 from labkit.results.schema.events import UserOperation
 from labkit.results.store import Run
@@ -20,7 +19,7 @@ def summarize_run(run: Run) -> Answer:
     (block,) = run.blocks_of(ImportedBlock)
     duration = format_duration(1e3 * block.measured_s)
     answer = Answer(
-        question=RUN_KINDS[RECORDING].question,
+        question="How did the cluster perform during this recording?",
         says=f"The cluster was sampled for {duration}; no requests were recorded.",
         adds=_describe_operations(run, block),
         short=f"{duration} of samples",

@@ -172,3 +172,15 @@ def test_invalid_arguments_are_reported_together(cluster: Cluster) -> None:
     with pytest.raises(BadInput) as refusal:
         labkit.record(cluster, log=5, sample_interval_s=0)  # type: ignore[arg-type]
     assert len(refusal.value.problems) == 2
+
+
+def test_urls_with_ids_share_a_row(cluster: Cluster, tmp_path: Path) -> None:
+    with labkit.record(cluster, log=tmp_path / "k6.csv") as recording:
+        start_ms = time.time() * 1e3
+        time.sleep(0.2)
+        names = [*(f"http://api/user/{n}" for n in range(50)), *(f"rare {n}" for n in range(40))]
+        rows = (f"http_req_duration,{start_ms + n:.0f},1,{name}\n" for n, name in enumerate(names))
+        (tmp_path / "k6.csv").write_text("metric_name,timestamp,metric_value,name\n" + "".join(rows))
+    requests = recording.run.table().set_index("workload")["requests"]
+    assert (len(requests), requests.sum(), requests["http://api/user/{id}"]) == (30, 90, 50)
+    assert recording.run.report().exists()
