@@ -19,7 +19,7 @@ from labkit.clusters.providers.compose.logins import redact_passwords
     ],
 )
 def test_unknown_password_is_recognized_by_its_context(line: str) -> None:
-    redacted = redact_passwords(line)
+    redacted = redact_passwords(line, ["password"])
     assert "hunter2" not in redacted
     assert "db" in redacted
 

@@ -83,7 +83,9 @@ def redact_passwords(text: str, secrets: Iterable[str] = ()) -> str:
 
     A very short secret, or the default user's name, is replaced only in such a context: it also occurs as a plain word.
     """
+    # Use the context first, because a secret may be the word "password".
+    text = _PASSWORD_IN_TEXT.sub(lambda match: f"{match[1] or match[2] or match[3]}********", text)
     for secret in sorted(secrets, key=len, reverse=True):
         if len(secret) >= _MIN_SECRET_LENGTH and secret != DEFAULT_USER:
             text = text.replace(secret, "********")
-    return _PASSWORD_IN_TEXT.sub(lambda match: f"{match[1] or match[2] or match[3]}********", text)
+    return text
