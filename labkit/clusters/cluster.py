@@ -71,7 +71,7 @@ class Cluster(UserFacing):
         lost_commits: how many commits the last `failover` lost; None if they could not be counted.
     """
 
-    _UNLISTED = (
+    _UNLISTED: tuple[str, ...] = (
         *("check_may_be_changed", "check_not_partitioned", "find_non_replicating_nodes", "find_paused_replicas"),
         *("find_paused_or_delayed_replicas", "find_rebuild_source", "make_remedy", "network", "nodes_partitioned_from"),
         *("read_pg_stat_replication", "relays", "stopped_error", "wait_for_undelayed_replicas", "wait_streaming"),

@@ -16,7 +16,7 @@ from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_env_variable_remedy
 from labkit.errors import ProviderUnavailable
 
-_LABKIT_ENTRIES = ("runs", "clusters", "docker", "attach", "balancers", "cache", "site", "checks.jsonl")
+_LABKIT_ENTRIES = ("runs", "clusters", "docker", "attach", "compose", "balancers", "cache", "site", "checks.jsonl")
 
 
 def create_private_folder(folder: Path) -> None:

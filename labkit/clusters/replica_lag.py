@@ -39,7 +39,7 @@ def match_replication_rows(nodes: Collection[Node], rows: Iterable[dict[str, Any
     Rows of other clients are skipped. If a node has several rows, the last one counts.
     """
     addresses = {node.name: node.list_client_addresses() for node in nodes}
-    matched = {}
+    matched: dict[str, dict[str, Any]] = {}
     for row in rows:
         senders = [node for node in nodes if row["client_addr"] in addresses[node.name]]
         if len(senders) != 1:

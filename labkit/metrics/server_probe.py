@@ -154,7 +154,7 @@ class ServerStatisticsProbe(Probe):
             tcp_user_timeout=5000,
             target_session_attrs="any",
         )
-        self._conninfo: str | None = self._build_conninfo()
+        self._conninfo = self._build_conninfo()
         self._connection: psycopg.AsyncConnection[Any] | None = None
         self._wal_bytes: float | None = None
         self._wal_size_due_s = 0.0
@@ -206,7 +206,7 @@ class ServerStatisticsProbe(Probe):
         try:
             if (connection := self._connection) is None:
                 conninfo = self._conninfo or await asyncio.to_thread(self._build_conninfo)
-                self._conninfo = None  # A container may have another address by the time of the next connection.
+                self._conninfo = ""  # A container may have another address by the time of the next connection.
                 connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True, prepare_threshold=0)
                 self._replica_by_pid = {}  # A restarted server may reuse process IDs.
                 self._connection = connection

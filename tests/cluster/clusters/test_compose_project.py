@@ -110,6 +110,9 @@ def test_service_selects_a_server_with_a_secret_file_and_an_unpublished_port(pro
         node.stop()
     assert inspect(project, "billing")["State"]["Status"] == "exited"
     assert "database system is shut down" in node.control.log_tail()
+    project.compose("up", "--detach", "--force-recreate", "--no-deps", "billing")
+    node.wait_ready(READY_S)
+    assert node.host in str(inspect(project, "billing")["NetworkSettings"]["Networks"])
 
 
 def test_unclear_arguments_are_named_with_what_was_found(project: Project) -> None:

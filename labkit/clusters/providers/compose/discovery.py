@@ -135,7 +135,8 @@ def _log_in(
 
     Raises BadInput if every login is refused, and ClusterError if no server responds.
     """
-    refusals, failures = {}, []
+    refusals: dict[str, str] = {}
+    failures = []
     for control in controls:
         accepted = []
         for login in candidates:

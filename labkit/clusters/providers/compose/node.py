@@ -47,7 +47,8 @@ class ComposeNode(AttachedNode):
     def conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return the connection string for the server's current address, with `options` as extra libpq keywords."""
         self._update_address()
-        return super().conninfo(user, **{"host": self.host, "port": self.port} | options)
+        address: dict[str, str | int] = {"host": self.host, "port": self.port}
+        return super().conninfo(user, **address | options)
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return `conninfo()`, plus keywords that override the PG* environment variables."""
