@@ -33,7 +33,7 @@ LESSONS = (
     "16_compare_runs.ipynb",
     # end of generated
 )
-LABS = ("1_read_replicas.ipynb", "2_quorum_and_failover.ipynb", "3_your_own_experiment.ipynb")
+LABS = ("1_read_replicas.ipynb", "2_quorum_and_failover.ipynb", "3_your_own_experiment.ipynb", "4_your_own_stack.ipynb")
 
 
 def list_lesson_notebooks() -> list[Path]:

@@ -4,6 +4,7 @@ Lab 3 consists of the kit's programs, which tests/cluster/kit/test_kit_programs.
 """
 
 import ast
+import os
 import re
 import subprocess
 import sys
@@ -14,11 +15,24 @@ from fixtures.html_exports import images_in_exports
 from fixtures.optional_programs import needs
 
 import labkit
+from labkit.clusters.system import local_ports
 from labkit.course import outline
 
-READ_REPLICAS, FAILOVER, OWN_EXPERIMENT = outline.list_lab_notebooks()
+READ_REPLICAS, FAILOVER, OWN_EXPERIMENT, OWN_STACK = outline.list_lab_notebooks()
 
 pytestmark = pytest.mark.timeout(600)
+
+
+def run_with_papermill(notebook, checks, folder, **parameters):
+    """Run a notebook with an extra cell of assertions, and return the executed notebook."""
+    given, executed = folder / "in.ipynb", folder / "out.ipynb"
+    notebook.cells.append(nbformat.v4.new_code_cell(checks))
+    nbformat.write(notebook, given)
+    options = [str(word) for pair in parameters.items() for word in ("-p", *pair)]
+    command = [sys.executable, "-m", "papermill", given, executed, "--no-progress-bar", *options]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=540, check=False)
+    assert done.returncode == 0, done.stderr[-4000:]
+    return nbformat.read(executed, as_version=4)
 
 
 @pytest.fixture
@@ -28,15 +42,9 @@ def execute(lab_data, provider, tmp_path):
     names = []
 
     def run(lab, checks, **parameters):
-        notebook, given, executed = nbformat.read(lab, as_version=4), tmp_path / lab.name, tmp_path / "out.ipynb"
+        notebook = nbformat.read(lab, as_version=4)
         names.append(re.search(r'labkit.up\("([\w-]+)"', "".join(cell.source for cell in notebook.cells))[1])
-        notebook.cells.append(nbformat.v4.new_code_cell(checks))
-        nbformat.write(notebook, given)
-        options = [str(word) for pair in {"provider": provider, **parameters}.items() for word in ("-p", *pair)]
-        command = [sys.executable, "-m", "papermill", given, executed, "--no-progress-bar", *options]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=540, check=False)
-        assert done.returncode == 0, done.stderr[-4000:]
-        notebook = nbformat.read(executed, as_version=4)
+        notebook = run_with_papermill(notebook, checks, tmp_path, provider=provider, **parameters)
         if provider == "docker":  # the HTML exports do not depend on the provider
             return sum("image/png" in out.get("data", {}) for cell in notebook.cells for out in cell.get("outputs", []))
         return images_in_exports(notebook)
@@ -55,7 +63,7 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     declared = {statement.targets[0].id for statement in ast.parse(parameters.source).body}
     code = ast.parse("\n".join(cell.source for cell in cells))
     used = {node.id for node in ast.walk(code) if isinstance(node, ast.Name)}
-    assert "provider" in declared
+    assert ("project" if lab == OWN_STACK else "provider") in declared
     assert declared <= used
     for call in (node for node in ast.walk(code) if isinstance(node, ast.Call)):
         if ast.unparse(call.func) in ("labkit.up", "labkit.down"):
@@ -111,3 +119,30 @@ assert labkit.frames.faults(reads.run).what.tolist() == [f"kill {victim.name}"]
 assert latency.p50_ms[25] >= 50, latency
 """
     assert execute(OWN_EXPERIMENT, checks, users=50_000, vus=4, duration_s=1) == 4
+
+
+@needs("docker")
+@pytest.mark.usefixtures("lab_data")
+@pytest.mark.xdist_group("lab-4")
+def test_lab_4_does_the_homework_on_the_example_stack_and_removes_it(tmp_path, monkeypatch):
+    checks = """
+assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
+assert set(cpu.index) == {"backend", "db-primary", "db-replica-1", "db-replica-2"}, cpu
+assert cpu["primary only"].drop("backend").idxmax() == cpu["replicas"].drop("backend").idxmin() == "db-primary", cpu
+assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
+"""
+    project, notebook = f"lab-4-test-{os.getpid()}", nbformat.read(OWN_STACK, as_version=4)
+    for cell in notebook.cells:  # leave alone an example that the developer has running
+        cell.source = cell.source.replace("lab-4-example", project)
+    monkeypatch.setenv("USERS", "2000")
+    (port,) = local_ports.find_free_ports(1, 0, ["backend"])
+    sizes = {"vus": 20, "duration_s": 7, "writers": 3, "write_s": 1}  # a CPU figure needs two readings of Docker
+    try:
+        executed = run_with_papermill(notebook, checks, tmp_path, url=f"http://127.0.0.1:{port}", **sizes)
+        for kind in (["ps", "--all"], ["volume", "ls"]):
+            left = ["docker", *kind, "--quiet", "--filter", f"label=com.docker.compose.project={project}"]
+            assert not subprocess.check_output(left)
+    finally:
+        down = ["docker", "compose", "--project-name", project, "down", "--volumes", "--rmi=local", "--timeout=0"]
+        subprocess.run(down, cwd=labkit.example_stack_folder(), capture_output=True, check=True)
+    assert images_in_exports(executed) == 3

@@ -46,7 +46,9 @@ OUTPUT = {"python.md": (r"\Afailover/\S+: No .*lost", ".*".join(FAILOVER_STEPS))
 
 
 def read_examples(page: Path) -> list[str]:
-    """Return the page's Python blocks, except those that test_kit_programs.py or test_teaching.py run."""
+    """Return the page's Python blocks, except those that other test files run."""
+    if page.name == "own_stack.md":  # its examples need a Compose project: test_own_stack_programs.py
+        return []
     if page.name == "teaching.md":  # its one example needs nbgrader's folders
         return []
     tested_elsewhere = kit_programs.read_programs() if page.name == "python.md" else []
