@@ -1,0 +1,149 @@
+"""The three programs of docs/own_stack.md, on Compose projects that differ as students' projects do.
+
+Only names, sizes and durations are replaced. tests/notebooks/test_labs.py runs lab 4 on the example stack.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import matplotlib.pyplot as plt
+import pytest
+from fixtures import manual_pages
+from fixtures.compose_stacks import AWKWARD, UNPUBLISHED, Project, running
+from fixtures.optional_programs import needs
+
+from labkit.clusters.waiting import wait_until
+
+pytestmark = [needs("docker"), pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(600)]
+
+_BLOCKS = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")
+READS, WRITES, OWN_TOOL = (code for language, code in _BLOCKS if language == "python")
+SETUP = READS.partition("before = ")[0]
+MOVE_READS = "# Now switch your backend to the replicas, and restart it."
+K6_SCRIPT = """
+import http from 'k6/http';
+import { sleep } from 'k6';
+export const options = { vus: 2, iterations: 60 };
+export default function () {
+  http.post(%s, %s, { tags: { name: 'login' } });
+  sleep(0.15);
+}
+"""
+
+
+def run_program(program: str, variables: dict[str, Any], replacements: dict[str, str]) -> None:
+    for old, new in replacements.items():
+        assert old in program
+        program = program.replace(old, new)
+    exec(program, variables)
+    plt.close("all")
+
+
+def name_project(project: Project) -> dict[str, str]:
+    """Return the replacements that point program 1 at a project."""
+    return {
+        "social-network": project.name,
+        "http://127.0.0.1:8080": project.backend_url(),
+        "FROM users": f'FROM \\"{project.layout.table}\\"',
+    }
+
+
+def read_keys(project: Project, service: str) -> set[str]:
+    return set(project.psql(service, f'SELECT id FROM "{project.layout.table}"').split())
+
+
+def move_reads(project: Project) -> None:
+    """Restart the backend on the same port, with its reads on the replicas."""
+    file = project.folder / "compose.yaml"
+    content = json.loads(file.read_text())
+    backend = content["services"]["backend"]
+    backend["ports"] = [f"{project.backend_url().removeprefix('http://')}:8080"]
+    backend["environment"]["READ_FROM"] = "replicas"
+    file.write_text(json.dumps(content))
+    project.compose("up", "--detach", "--no-deps", "backend")
+    wait_until(lambda: "Uvicorn running" in project.compose("logs", "backend"), 180, "the backend", interval_s=0.3)
+
+
+@pytest.fixture(scope="module")
+def awkward(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
+    """Yield one project for the three programs. The test that kills its primary comes last."""
+    with running(AWKWARD, tmp_path_factory.mktemp("awkward"), backend=True) as project:
+        yield project
+
+
+def test_reads_move_to_the_replicas(awkward: Project) -> None:
+    variables: dict[str, Any] = {"move_reads": lambda: move_reads(awkward)}
+    smaller = {"vus=1000, duration_s=60": "vus=20, duration_s=7", MOVE_READS: "move_reads()"}
+    run_program(READS, variables, name_project(awkward) | smaller)
+    before, after = variables["before"], variables["after"]
+    for run in (before, after):
+        table = run.table()
+        assert run.passed, run.problem
+        assert set(table["workload"]) == {"GET /user/get/{id}", "GET /user/search"}
+        assert (table["requests"] > 0).all()
+        assert (table["errors"] == 0).all()
+    cpu_before, cpu_after = (run.resources().groupby("node")["cpu_percent"].mean() for run in (before, after))
+    nodes = [AWKWARD.primary, *AWKWARD.replicas]
+    assert cpu_before[nodes].idxmax() == cpu_after[nodes].idxmin() == AWKWARD.primary
+    assert cpu_after["backend"] > cpu_after["postgres-exporter"]
+
+
+@needs("k6")
+def test_requests_of_k6_are_recorded_with_the_samples(
+    awkward: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variables: dict[str, Any] = {}
+    run_program(SETUP, variables, name_project(awkward))
+    login = json.dumps({"id": str(variables["users"].id[0]), "password": "secret"})
+    (tmp_path / "reads.js").write_text(K6_SCRIPT % (json.dumps(f"{awkward.backend_url()}/login"), json.dumps(login)))
+    monkeypatch.chdir(tmp_path)
+    k6 = "k6 run --quiet --no-usage-report --address= reads.js --out json="
+    run_program(OWN_TOOL, variables, {"jmeter -n -t reads.jmx -l ": k6, "before.jtl": "before.json"})
+    run = variables["recording"].run
+    assert run.table()[["workload", "requests", "errors"]].to_numpy().tolist() == [["login", 60, 0]]
+    assert {"backend", AWKWARD.primary} <= set(run.resources().dropna(subset="memory_bytes")["node"])
+
+
+def test_quorum_commit_loses_no_acknowledged_row(awkward: Project) -> None:
+    variables: dict[str, Any] = {}
+    run_program(SETUP, variables, name_project(awkward))
+    run_program(WRITES, variables, {"sleep(10)": "sleep(2)"})
+    audit, new = variables["audit"], variables["new"]
+    assert audit.passed, audit
+    assert audit.lost == 0 < audit.acknowledged
+    present = read_keys(awkward, new.name)
+    assert set(audit.acknowledged_keys) <= present
+    assert len(present) - AWKWARD.rows <= audit.acknowledged + audit.unknown
+    awkward.wait_for_replicas(new.name, 1)
+    wait_until(lambda: variables["register"].send().ok, 60, "the backend to write to the new primary")
+
+
+def test_asynchronous_replication_loses_exactly_the_rows_that_the_table_lacks(tmp_path: Path) -> None:
+    with running(UNPUBLISHED, tmp_path, backend=True) as project:
+
+        def count_rows(service: str) -> int:
+            return len(read_keys(project, service))
+
+        def disconnect_replicas() -> None:
+            """Disconnect both replicas once they have some of the new rows, and let the primary write more."""
+            wait_until(lambda: count_rows(UNPUBLISHED.replicas[0]) > UNPUBLISHED.rows, 60, "replicated rows")
+            project.psql(UNPUBLISHED.primary, "ALTER ROLE replicator NOLOGIN")
+            project.psql(UNPUBLISHED.primary, "SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
+            project.wait_for_replicas(UNPUBLISHED.primary, 0)
+            written = count_rows(UNPUBLISHED.primary)
+            wait_until(lambda: count_rows(UNPUBLISHED.primary) > written + 50, 60, "unreplicated rows")
+
+        variables: dict[str, Any] = {"disconnect_replicas": disconnect_replicas}
+        run_program(SETUP, variables, name_project(project))
+        changes = {'("ANY", 1)': '("off")', "time.sleep(10)": "disconnect_replicas()", '"users"': '"user"'}
+        run_program(WRITES, variables, changes)
+        audit = variables["audit"]
+        missing = set(map(str, audit.acknowledged_keys)) - read_keys(project, variables["new"].name)
+        assert set(map(str, audit.lost_keys)) == missing
+        assert 40 <= audit.lost == len(missing) < audit.acknowledged
+        assert not audit.passed
+        assert not audit.warnings
