@@ -89,7 +89,7 @@ COMPOSE = ProviderMetadata(
     "compose",
     root=lambda: paths.data_folder() / "compose",
     capabilities=frozenset({Killable, CpuLimitable, SupportsUsageMetrics}),
-    limitation="labkit never changes the data directories of your Compose project",
+    limitation="labkit never deletes or rewinds the data directories of your Compose project",
 )
 PROVIDER_DECLARATIONS = {declared.name: declared for declared in (EMBEDDED, DOCKER, ATTACH, COMPOSE)}
 assert tuple(PROVIDER_DECLARATIONS) == get_args(ProviderName)

@@ -186,7 +186,7 @@ class ComposeCluster(Cluster):
         """Raise Declined with the steps to take by hand: labkit never rewinds or replaces your data directories."""
         name = self.node(node).name
         raise Declined(
-            "rejoin may discard data, and labkit never changes the data directories of your Compose project",
+            "rejoin may discard data, and labkit never deletes or rewinds the data directories of your Compose project",
             node=name,
             remedy=[
                 make_text_remedy("if it was a replica, call its `start()` or `resume()`"),
