@@ -9,13 +9,10 @@ import contextlib
 import dataclasses
 import functools
 import math
-import os
-import threading
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
-from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 from labkit._internal import interrupts, names
 from labkit._internal.progress import Progress, print_notice
@@ -24,6 +21,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.errors import LabkitError, LoadError
 from labkit.kit.arguments import LoadTestOptions, Targets, ValidatedLoadTest, WorkloadArgument, validate_load_test
+from labkit.kit.background_run import BackgroundRun
 from labkit.kit.keyed_writes import prepare_key_logging
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
@@ -91,9 +89,9 @@ def load_test(
     load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
     target_names = on if isinstance(on, str) and not request.api_workload else p.on
     bar = Progress(f"{p.workload_names[0]} on {target_names}", load_s, "s")
-    with _open_run_and_load(request, bar) as load, bar:
+    with _open_run_and_load(request, bar) as load, bar:  # `bar` shows the progress
         _measure_load(load, p)
-    return load.run
+    return load.run  # Leaving the with-block has stored the last samples, and marked the run complete.
 
 
 @contextlib.contextmanager
@@ -134,7 +132,7 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[Pr
         with connection_reuse.reuse_connections():  # from here on, the sampler writes the run's table `samples`
             load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, loads))
         stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
-        yield dataclasses.replace(load, live=None)
+        yield dataclasses.replace(load, live=None)  # Only the experiments show live charts.
 
 
 def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: DatasetSpec) -> Workload:
@@ -156,7 +154,7 @@ def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: Datas
 
 
 def _measure_load(load: PreparedLoad, p: LoadTestOptions) -> Run:
-    """Send the load. `BlockRunner.run_block` stores each block's requests in the run as soon as the block ends."""
+    """Send the load. The generators write its requests to the run's table `ops`, and each block goes into run.json."""
     measure_arms(load, plan_rounds(load, p.rounds, build_arrival_process(p), p.block_s), p)
     return load.run
 
@@ -201,57 +199,27 @@ def background_load(
     return BackgroundLoad(validate_load_test(cluster, workload, on, arguments, in_background=True))
 
 
-class BackgroundLoad:
+class BackgroundLoad(BackgroundRun):
     """A load that runs while its caller does something else; from `labkit.background_load`.
 
     Use it in a with-block, or call `start()` in one notebook cell and `stop()` in a later one.
     """
 
+    _noun, _created_by, _error_class = "background load", "labkit.background_load", LoadError
+
     def __init__(self, request: ValidatedLoadTest) -> None:
-        self._request, self._exit_stack = request, contextlib.ExitStack()
-        self._run: Run | None = None
+        super().__init__()
+        self._request = request
 
     def __repr__(self) -> str:
         state = self._run.state if self._run else "not started"
         return f"<BackgroundLoad {self._request.options.workload_names[0]}: {state}>"
 
-    @property
-    def run(self) -> Run:
-        """The recorded run. Its results are available once the load has stopped."""
-        if self._run is None:
-            raise LoadError("the background load has not started: use it in a with-block, or call its start()")
-        return self._run
-
-    def start(self) -> Self:
-        """Start the load, and return when it is running. Raises LoadError if it cannot connect."""
-        if self._run is not None:
-            raise LoadError("this background load has already run: call labkit.background_load again")
-        with contextlib.ExitStack() as stack:
-            hidden_bar = Progress("", 0, "s")
-            load = stack.enter_context(_open_run_and_load(self._request, hidden_bar))
-            stack.enter_context(_run_load_in_thread(load, self._request.options))
-            self._run, self._exit_stack = load.run, stack.pop_all()
-        # Stop the load when Python exits. An `atexit` handler would be too late, because Python first waits for the
-        # load generator processes to finish.
-        threading._register_atexit(self._stop_at_exit, os.getpid())  # type: ignore[attr-defined]
-        return self
-
-    def stop(self) -> Run:
-        """Stop the load, and return its run. Raises LoadError if the load generator has died."""
-        self._exit_stack.close()
-        return self.run
-
-    def _stop_at_exit(self, pid: int) -> None:
-        if os.getpid() == pid:  # A forked child inherits this exit hook, but does not own the load.
-            self._exit_stack.close()
-
-    def __enter__(self) -> Self:
-        return self.start()
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._exit_stack.__exit__(kind, error, trace)
+    @contextlib.contextmanager
+    def _open_run(self) -> Iterator[Run]:
+        hidden_bar = Progress("", 0, "s")
+        with _open_run_and_load(self._request, hidden_bar) as load, _run_load_in_thread(load, self._request.options):
+            yield load.run
 
 
 @contextlib.contextmanager

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import TracebackType
-from typing import Self
 
 from labkit._internal import interrupts, text_decoding
 from labkit._internal.names import API
@@ -19,6 +16,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, LabkitError, RunError
 from labkit.experiments.imported.parsed_log import sanitize_name
 from labkit.experiments.recording import request_log
+from labkit.kit.background_run import BackgroundRun
 from labkit.kit.measuring.metrics_sampling import sample_all_metrics
 from labkit.kit.measuring.run_setup import run_on_existing_cluster, save_logs
 from labkit.kit.parameters.base import param, param_with_new_default
@@ -85,54 +83,26 @@ def record(
         problems += error.problems
     if problems:
         raise BadInput(problems, subject="arguments")
-    return Recording(_record_run(cluster, options, path, encoding, label, note))
+    return Recording(lambda: _record_run(cluster, options, path, encoding, label, note))
 
 
-class Recording:
+class Recording(BackgroundRun):
     """A recording of a cluster; from `labkit.record`.
 
     Use it in a with-block, or call `start()` in one notebook cell and `stop()` in a later one.
     """
 
-    def __init__(self, recorder: contextlib.AbstractContextManager[Run]) -> None:
-        self._recorder, self._exit_stack = recorder, contextlib.ExitStack()
-        self._run: Run | None = None
+    _noun, _created_by, _error_class = "recording", "labkit.record", RunError
+
+    def __init__(self, open_run: Callable[[], contextlib.AbstractContextManager[Run]]) -> None:
+        super().__init__()
+        self._open = open_run
 
     def __repr__(self) -> str:
         return f"<Recording: {self._run.state if self._run else 'not started'}>"
 
-    @property
-    def run(self) -> Run:
-        """The recorded run. Its results are available once the recording has stopped."""
-        if self._run is None:
-            raise RunError("the recording has not started: use it in a with-block, or call its start()")
-        return self._run
-
-    def start(self) -> Self:
-        """Start the recording, and return when the first samples have been taken."""
-        if self._run is not None:
-            raise RunError("this recording has already started: call labkit.record again for another one")
-        self._run = self._exit_stack.enter_context(self._recorder)
-        # Stop when Python exits. An `atexit` handler would be too late: the sampler can then use no thread pool.
-        threading._register_atexit(self._stop_at_exit, os.getpid())  # type: ignore[attr-defined]
-        return self
-
-    def stop(self) -> Run:
-        """Stop the recording, read the request log, and return the run."""
-        self._exit_stack.close()
-        return self.run
-
-    def _stop_at_exit(self, pid: int) -> None:
-        if os.getpid() == pid:  # A forked child inherits this exit hook, but does not own the recording.
-            self._exit_stack.close()
-
-    def __enter__(self) -> Self:
-        return self.start()
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._exit_stack.__exit__(kind, error, trace)
+    def _open_run(self) -> contextlib.AbstractContextManager[Run]:
+        return self._open()
 
 
 @contextlib.contextmanager

@@ -1,0 +1,61 @@
+"""The start and stop of a run that continues while its caller does something else."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from types import TracebackType
+from typing import ClassVar, Self
+
+from labkit.errors import LabkitError
+from labkit.results.store import Run
+
+
+class BackgroundRun:
+    """A run that lasts for a with-block, or from `start()` to `stop()`. Subclasses implement `_open_run`."""
+
+    _noun: ClassVar[str]
+    _created_by: ClassVar[str]
+    _error_class: ClassVar[type[LabkitError]]
+
+    def __init__(self) -> None:
+        self._exit_stack = contextlib.ExitStack()
+        self._run: Run | None = None
+
+    @property
+    def run(self) -> Run:
+        """The recorded run. Its results are available once it has stopped."""
+        if self._run is None:
+            raise self._error_class(f"the {self._noun} has not started: use it in a with-block, or call its start()")
+        return self._run
+
+    def _open_run(self) -> contextlib.AbstractContextManager[Run]:
+        raise NotImplementedError
+
+    def start(self) -> Self:
+        """Start the run, and return when it is being measured. Raises LoadError if a load cannot connect."""
+        if self._run is not None:
+            raise self._error_class(f"this {self._noun} has already run: call {self._created_by} again")
+        self._run = self._exit_stack.enter_context(self._open_run())
+        # Stop when Python exits. An `atexit` handler would be too late, because Python first waits for the load
+        # generator processes to finish, and the sampler can then use no thread pool.
+        threading._register_atexit(self._stop_at_exit, os.getpid())  # type: ignore[attr-defined]
+        return self
+
+    def stop(self) -> Run:
+        """Stop the run, and return it. Raises LoadError if a load generator has died."""
+        self._exit_stack.close()
+        return self.run
+
+    def _stop_at_exit(self, pid: int) -> None:
+        if os.getpid() == pid:  # A forked child inherits this exit hook, but does not own the run.
+            self._exit_stack.close()
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._exit_stack.__exit__(kind, error, trace)
