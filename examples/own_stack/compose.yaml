@@ -29,6 +29,8 @@ services:
     environment: {<<: *db-environment, PRIMARY_HOST: db-primary, REPLICA_NAME: replica2}
     volumes: ["db-replica-2:/var/lib/postgresql", "./db:/db:ro"]
   backend:
+    image: labkit/example-backend
+    pull_policy: build
     build:
       context: backend
       args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.13-slim}"}

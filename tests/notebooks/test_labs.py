@@ -143,6 +143,6 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
             left = ["docker", *kind, "--quiet", "--filter", f"label=com.docker.compose.project={project}"]
             assert not subprocess.check_output(left)
     finally:
-        down = ["docker", "compose", "--project-name", project, "down", "--volumes", "--rmi=local", "--timeout=0"]
+        down = ["docker", "compose", "--project-name", project, "down", "--volumes", "--timeout=0"]
         subprocess.run(down, cwd=labkit.example_stack_folder(), capture_output=True, check=True)
     assert images_in_exports(executed) == 3
