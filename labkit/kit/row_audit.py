@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from labkit._internal.number_formatting import format_quantity
+from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
@@ -83,7 +84,7 @@ def audit(
     """Look up every acknowledged row of a write load on a node, and return the counts and the keys.
 
         audit = labkit.audit(writes.run, on=cluster.primary())
-        assert audit.lost == 0, audit.lost_keys
+        assert audit.passed, audit
 
     Args:
         run: a finished run of `load_test` or `background_load`, or its name. Its workload is "insert", or HTTP requests
@@ -192,6 +193,8 @@ def _audit_http_writes(
     unknown = without_key + sum(write.outcome == "unknown" for write in writes)
     counts = (acknowledged.total(), len(lost), unknown, len(recovered))
     key_arrays = (sort_keys(acknowledged.elements()), sort_keys(lost), sort_keys(unknown_keys), sort_keys(recovered))
+    for warning in warnings:  # A program that reads only the counts must not miss these.
+        log.warning("%s: %s", run.id, warning)
     return RowAudit(node.name, *counts, not findings, reason, *key_arrays, warnings=tuple(warnings))
 
 

@@ -18,6 +18,7 @@ _SECRET_NAME = re.compile(
 )
 _PUBLIC_HEADER = re.compile(r"accept.*|content-.*|host|user-agent|connection|cache-control", re.IGNORECASE)
 _JWT = re.compile(r"\beyJ[\w-]{8,}[\w.-]*")
+_JSON_TEXT_FIELD = re.compile(r'("([\w-]{1,60})"\s*:\s*)"(?:[^"\\]|\\.)*+"')
 _MIN_DISTINCTIVE_LENGTH = 6
 _MAX_EXCERPT_CHARS = 200
 _MAX_SCANNED_BYTES = 1 << 16
@@ -66,4 +67,5 @@ def mask_known_secrets(text: str, secrets: Iterable[str]) -> str:
 def excerpt_body(body: bytes, secrets: Iterable[str]) -> str:
     """Return the start of a response body on one line, without the given secrets and others that are recognizable."""
     text = mask_known_secrets(body[:_MAX_SCANNED_BYTES].decode(errors="replace"), secrets)
+    text = _JSON_TEXT_FIELD.sub(lambda field: f'{field[1]}"***"' if is_secret_name(field[2]) else field[0], text)
     return mask_secrets(_JWT.sub("***", " ".join(text.split())))[:_MAX_EXCERPT_CHARS]

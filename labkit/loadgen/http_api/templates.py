@@ -21,7 +21,8 @@ from labkit.errors import BadInput
 from labkit.loadgen.http_api.secrets import is_secret_name, list_header_secrets
 
 UNIQUE_NUMBER = "n"
-_PLACEHOLDER = re.compile(r"\{(\{\w+\})\}|\{([^{}]+)\}")
+_PLACEHOLDER = re.compile(r"\{(\{[\w.-]+\})\}|\{([^{}]+)\}")
+_NAME = re.compile(r"[^\W\d][\w.-]*")
 _HEADER_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _URL_PUNCTUATION = "/?&=%:@!$'()*+,;[]"
@@ -186,10 +187,10 @@ class TemplateCompiler:
     def compile_json(self, value: Any, *, is_secret: bool = False) -> Template:
         """Compile a JSON value. A string that is only a placeholder takes the type of the row's value."""
         if isinstance(value, dict):
-            members = [
-                _join([_literal(f"{_encode_json(name)}:"), self.compile_json(item, is_secret=is_secret_name(name))])
-                for name, item in value.items()
-            ]
+            members = []
+            for name, item in value.items():
+                member = self.compile_json(item, is_secret=is_secret or is_secret_name(name))
+                members.append(_join([_literal(f"{_encode_json(name)}:"), member]))
             return _join([_literal("{"), _join(members, b","), _literal("}")])
         if isinstance(value, list):
             items = [self.compile_json(item, is_secret=is_secret) for item in value]
@@ -204,7 +205,10 @@ class TemplateCompiler:
         return _join([_literal('"'), text, _literal('"')])
 
     def _is_placeholder(self, name: str | None) -> bool:
-        return self.read_column is not None and name is not None and (name in self.column_names or name.isidentifier())
+        """Return whether text in braces names a column, or looks meant to, such as `user-id` or ` id `."""
+        if self.read_column is None or name is None:
+            return False
+        return bool({name, name.strip()} & {*self.column_names}) or _NAME.fullmatch(name) is not None
 
     def _compile(self, text: str, encode_value: Encoder, encode_literal: Encoder = str) -> Template:
         parts, position = [], 0

@@ -137,3 +137,16 @@ def test_send_reports_a_server_that_cannot_be_reached() -> None:
         unused.bind(("127.0.0.1", 0))
         with pytest.raises(BadInput, match="cannot be reached"):
             labkit.http(f"http://127.0.0.1:{unused.getsockname()[1]}").get("/").send()
+
+
+@pytest.mark.parametrize("placeholder", ["{user-id}", "{users.id}", "{ id }"])
+def test_a_misspelt_placeholder_is_not_sent_as_text(placeholder: str) -> None:
+    with pytest.raises(BadInput, match="no single column"):
+        labkit.http("http://127.0.0.1").get(f"/user/{placeholder}", ROWS)
+
+
+def test_nested_passwords_and_tokens_in_responses_are_masked() -> None:
+    request = labkit.http("http://127.0.0.1").post("/", json={"password": {"first": "hunter22"}})
+    body = b'{"echo": "hunter22", "jwt": "opaque-1", "sessionId": "opaque-2", "name": "Anna"}'
+    excerpt = excerpt_body(body, request.prepare_for_load().template.list_secrets())
+    assert json.loads(excerpt) == {"echo": "***", "jwt": "***", "sessionId": "***", "name": "Anna"}
