@@ -30,9 +30,12 @@ class ComposeFailoverSteps(FailoverSteps):
     def repoint(self) -> list[str]:
         """Point the other replicas at the new primary, and explain how to keep the old primary down."""
         followers = super().repoint()
-        if self.weakened:
+        new = self._get_session(self._require_chosen_replica())
+        if replication.is_set_on_command_line(new, "synchronous_standby_names"):
+            self.weakened = ""  # the command line overrides the lowered value
+        elif self.weakened:
             self.weakened = f"{self.weakened.partition(';')[0]}; `synchronous()` raises it again"
-        primaries.warn_about_return(self.old.name, is_fenced=replication.get_control(self.old).has_standby_signal())
+        primaries.warn_about_return(self.old.name, is_fenced=replication.get_control(self.old).starts_as_replica())
         return followers
 
     def _survey_nodes(self) -> None:
@@ -62,7 +65,12 @@ class ComposeFailoverSteps(FailoverSteps):
         session, name = self._get_session(new), "synchronous_standby_names"
         if replication.is_set_on_command_line(session, name) and (value := sql.read_settings(session, [name])[name]):
             listed = {standby.lower() for standby in list_standby_names(value)}
-            others = [self._standby_names[s.name] or "" for s in self._survivors if s.answers and s.name != new.name]
+            others = [
+                self._standby_names[other] or ""
+                for other, connection in self._sessions.items()
+                # A replica whose command line sets primary_conninfo cannot be repointed.
+                if other != new.name and not replication.is_set_on_command_line(connection, "primary_conninfo")
+            ]
             available = sum("*" in listed or other.lower() in listed for other in others)
             if available < SyncReplicationSetting.from_standby_names(value).k:
                 problems.append(f"commits on {new.name} would hang: its command line sets {name} to {value!r}")

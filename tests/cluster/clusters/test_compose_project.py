@@ -145,6 +145,8 @@ def test_next_call_shows_and_undoes_a_freeze_and_a_cpu_limit(
 ) -> None:
     subprocess.run(["docker", "update", "--cpus=0.9", project.container("dbSlave2")], check=True)
     stack.node("db-slave1").freeze()
+    stack.node("dbSlave2").limit_cpu(None)
+    assert stack.node("dbSlave2").control.cpu_limit() == 0.9  # the user's own limit
     stack.node("dbSlave2").limit_cpu(0.5)
     assert inspect(project, "dbSlave2")["HostConfig"]["NanoCpus"] == 500_000_000
 

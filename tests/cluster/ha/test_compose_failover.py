@@ -126,6 +126,10 @@ def test_stale_replica_is_not_promoted_and_two_primaries_are_reported(tmp_path: 
 
         new.kill()
         logged.clear()
+        stale.freeze()
+        stale.resume()
+        assert any(f"{stale.name} follows {new.name}, which is down" in message for message in logged)
+        logged.clear()
         stale.promote()
         assert project.psql(stale.name, "SELECT pg_is_in_recovery()") == "f"
         assert any("more than one primary" in message for message in logged)

@@ -82,7 +82,7 @@ class ComposeCluster(Cluster):
         for node in self._compose_nodes:
             if node.control.running() and node.is_frozen():
                 sentences.append(f"{node.name} is frozen; `.node({node.name!r}).resume()` resumes it.")
-            if cpus := node.control.cpu_limit():
+            if node.control.is_limited_by_labkit() and (cpus := node.control.cpu_limit()):
                 sentences.append(
                     f"{node.name} is limited to {cpus:g} CPU; `.node({node.name!r}).limit_cpu(None)` undoes a limit."
                 )
@@ -189,7 +189,7 @@ class ComposeCluster(Cluster):
             "rejoin may discard data, and labkit never deletes or rewinds the data directories of your Compose project",
             node=name,
             remedy=[
-                make_text_remedy("if it was a replica, call its `start()` or `resume()`"),
+                make_text_remedy("if it was a replica, start or resume it, and call its `repoint(stack.primary())`"),
                 self.make_remedy("rejoin", node=name),
             ],
         )

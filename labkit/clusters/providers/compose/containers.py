@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections.abc import Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
 from typing import Self
 
 from labkit._internal import files
@@ -66,13 +67,23 @@ class ServiceControl(ContainerControl):
 
     def set_cpu_limit(self, cpus: float | None) -> None:
         """Limit the container to `cpus` CPUs; None restores the limit that it had before labkit first changed it."""
-        original = COMPOSE.root() / f"{self.container().id}.cpus"
-        if cpus is None and original.exists():
-            cpus = float(original.read_text(encoding="utf-8")) or None
-        elif cpus is not None and not original.exists():
+        original = self._original_limit_file()
+        if cpus is None:
+            if original.exists():
+                super().set_cpu_limit(float(original.read_text(encoding="utf-8")) or None)
+                original.unlink()
+            return
+        if not original.exists():
             private_folders.create_private_folder(original.parent)
             files.write_atomically(original, str(self.cpu_limit() or 0), durable=False)
         super().set_cpu_limit(cpus)
+
+    def is_limited_by_labkit(self) -> bool:
+        """Return whether `set_cpu_limit` has changed the container's limit, and has not restored it yet."""
+        return self.running() and self._original_limit_file().exists()
+
+    def _original_limit_file(self) -> Path:
+        return COMPOSE.root() / f"{self.container().id}.cpus"
 
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the container's log, without passwords."""

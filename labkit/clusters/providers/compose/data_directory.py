@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from labkit.clusters.providers.compose.containers import ServerControl
+from labkit.clusters.providers.compose.project import read_environment
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import ClusterError, Declined
@@ -51,9 +52,13 @@ class ServerControlWithFiles(ServerControl):
         return content[offset : offset + length]
 
     def has_standby_signal(self) -> bool:
-        """Return whether the server would start as a replica. False if its container has been removed."""
+        """Return whether the data directory has standby.signal. False if the container has been removed."""
         container = self._engine.find_container(self.cluster, self.name)
         return container is not None and engine.file_exists(container, f"{self.data_directory_path}/standby.signal")
+
+    def starts_as_replica(self) -> bool:
+        """Return whether standby.signal exists and survives a start. Bitnami's entrypoint deletes that file."""
+        return self.has_standby_signal() and "BITNAMI_APP_NAME" not in read_environment(self.container())
 
     def read_setting(self, name: str) -> str:
         """Read a setting from the configuration files and the server's last command line. Raises ClusterError."""

@@ -30,17 +30,25 @@ class OperableNode(ComposeNode):
         Warns if the node comes back as a second primary, or as a replica that follows no primary.
         """
         super().start(deadline_s)
-        if primaries.warn_about_several_primaries(self.cluster_nodes):
-            return
-        with self.session() as connection:
-            query = "SELECT FROM pg_settings WHERE name = 'primary_conninfo' AND setting = '' AND pg_is_in_recovery()"
-            if connection.execute(query).rowcount and not managers.find_manager([self]):
-                log.warning("%s follows no primary, so it serves outdated rows; stop or repoint it", self.name)
+        self._warn_unless_following()
 
     def resume(self) -> None:
-        """Resume a frozen server, and warn if it is a second primary. Raises ClusterError if it is not running."""
+        """Resume a frozen server, with the warnings of `start`. Raises ClusterError if it is not running."""
         super().resume()
-        primaries.warn_about_several_primaries(self.cluster_nodes)
+        self._warn_unless_following()
+
+    def _warn_unless_following(self) -> None:
+        if primaries.warn_about_several_primaries(self.cluster_nodes) or query_role_or_none(self) != "replica":
+            return
+        with self.session() as connection:  # Only a privileged role sees this setting.
+            row = connection.execute("SELECT setting FROM pg_settings WHERE name = 'primary_conninfo'").fetchone()
+        conninfo = row[0] if row else None
+        stopped = replication.find_stopped_upstream(self, conninfo or "")
+        has_primary = stopped and any(query_role_or_none(node) == "primary" for node in self.cluster_nodes)
+        if (conninfo == "" or has_primary) and not managers.find_manager([self]):
+            upstream = f"{stopped.name}, which is down" if stopped else "no primary"
+            remedy = "`repoint(stack.primary())` makes it follow the primary"
+            log.warning("%s follows %s, so it serves outdated rows; %s", self.name, upstream, remedy)
 
     def reload(self) -> None:
         """Reload the server's configuration files, with pg_reload_conf()."""

@@ -17,6 +17,7 @@ from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.logins import redact_passwords
 from labkit.clusters.providers.compose.project import list_host_names, read_environment
+from labkit.clusters.providers.docker.engine import SERVICE_LABEL
 from labkit.clusters.streaming_check import StreamingCheck, describe_divergence
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
@@ -191,8 +192,23 @@ def _find_upstream_address(to: Node) -> dict[str, str | int]:
     container, (service, port) = get_control(to).container(), to.peer
     if container.attrs["HostConfig"]["NetworkMode"] == "host":
         return {"host": "127.0.0.1", "port": port}
-    # The further containers of a scaled service have no service name of their own.
-    return {"host": service if service.lower() in list_host_names(container) else str(container.name), "port": port}
+    # The name of a scaled service resolves to any of its containers, and the further ones have no name of their own.
+    labels = [
+        get_control(node).container().labels[SERVICE_LABEL] for node in to.cluster_nodes if node.control.running()
+    ]
+    is_scaled = labels.count(container.labels[SERVICE_LABEL]) > 1
+    is_unique = service.lower() in list_host_names(container) and not is_scaled
+    return {"host": service if is_unique else str(container.name), "port": port}
+
+
+def find_stopped_upstream(node: Node, primary_conninfo: str) -> Node | None:
+    """Return the stopped node that a replica's primary_conninfo names; None if it names no such node."""
+    host = str(conninfo_to_dict(primary_conninfo).get("host")).lower()
+    for other in node.cluster_nodes:
+        with contextlib.suppress(ClusterError):  # its container may have been removed
+            if not other.control.running() and host in list_host_names(get_control(other).container()):
+                return other
+    return None
 
 
 def wait_until_following(
