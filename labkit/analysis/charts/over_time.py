@@ -277,7 +277,8 @@ def _build_panels(load: _LoadTimeSeries, metric: MetricDefinition, lines: LinesB
 def _break_at_gaps(x: FloatArray, y: FloatArray) -> tuple[FloatArray, FloatArray]:
     """Insert NaN at gaps in the samples, so that no line is drawn across them."""
     steps = np.diff(x)
-    gaps = np.flatnonzero(steps > _GAP_FACTOR * np.median(steps)) + 1 if len(steps) else np.empty(0, int)
+    advances = steps[steps > 0]  # Several samples may repeat one reading of Docker.
+    gaps = np.flatnonzero(steps > _GAP_FACTOR * np.median(advances)) + 1 if len(advances) else np.empty(0, int)
     return np.insert(x, gaps, x[gaps]), np.insert(y, gaps, np.nan)
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import labkit
+from labkit.analysis.charts.over_time import _break_at_gaps
 from labkit.analysis.frames.containers import number_lines
 from labkit.analysis.plots.style import node_style
 from labkit.analysis.summaries.container_bottleneck import describe_container_bottleneck
@@ -81,3 +83,9 @@ def test_each_line_has_its_own_colour_in_all_runs(tmp_path: Path) -> None:
 def test_numbered_nodes_keep_their_colours() -> None:
     for name, number in number_lines(["backend", "pg1", "pg3", "pg7"], 12).items():
         assert (node_style(name, number) == node_style(name)) == name.startswith("pg")
+
+
+def test_a_repeated_reading_does_not_break_a_line_into_dots() -> None:
+    seconds = np.array([0.2, 1.4, 2.8, 4.0, 4.0, 4.0, 4.0, 4.0, 4.0, 20.0])
+    _, values = _break_at_gaps(seconds, np.ones(len(seconds)))
+    assert np.flatnonzero(np.isnan(values)).tolist() == [9]
