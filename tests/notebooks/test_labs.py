@@ -129,6 +129,7 @@ def test_lab_4_does_the_homework_on_the_example_stack_and_removes_it(tmp_path, m
 assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
 assert set(cpu.index) == {"backend", "db-primary", "db-replica-1", "db-replica-2"}, cpu
 assert cpu["primary only"].drop("backend").idxmax() == cpu["replicas"].drop("backend").idxmin() == "db-primary", cpu
+assert commits.idxmin() == "db-primary", commits
 assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
 """
     project, notebook = f"lab-4-test-{os.getpid()}", nbformat.read(OWN_STACK, as_version=4)
