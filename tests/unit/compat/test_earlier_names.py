@@ -152,4 +152,4 @@ def test_every_old_member_leads_to_an_existing_one():
 @pytest.mark.parametrize("name", ["audit", "compare"])
 def test_help_shows_the_signature_of_a_function_that_was_a_module(name):
     first_argument = next(iter(inspect.signature(getattr(labkit, name)).parameters))
-    assert f"{name}({first_argument}" in pydoc.plain(pydoc.render_doc(getattr(labkit, name)))
+    assert re.search(rf"{name}\(\s*{first_argument}:", pydoc.plain(pydoc.render_doc(getattr(labkit, name))))
