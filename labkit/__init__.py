@@ -29,14 +29,12 @@ __getattr__ = _import_hook.install(_get_public_name)
 
 _SHOWN = (
     *("up", "seed", "load_test", "background_load", "audit", "plots", "down", "cluster", "Cluster", "Node", "Run"),
-    "compose",
-    "http",
+    *("compose", "http", "record"),
     *("run", "open_run", "runs", "from_requests", "compare", "expect", "Answer"),
     *("playground", "TemporaryCluster", "command"),
     *("lesson", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),
     *("replay", "over_time", "changes_chart", "throughput_chart", "frames", "tables"),
     *("LabkitError", "BadInput"),
-    "record",
 )
 
 

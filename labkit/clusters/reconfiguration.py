@@ -189,9 +189,8 @@ def _warn_about_unknown_standbys(node: Node, connection: sql.Connection, standby
     names = {name.lower() for name in list_standby_names(standby_names or "")}
     if not names:
         return []
-    known = {other.application_name or other.name for other in node.cluster_nodes} | sql.list_streaming_replicas(
-        connection, 0
-    )
+    known = {other.application_name or other.name for other in node.cluster_nodes}
+    known |= sql.list_streaming_replicas(connection, 0)
     if names & {"*", *map(str.lower, known)}:
         return []
     problem = f"synchronous commits will wait for {join_with_and(sorted(names))}"
