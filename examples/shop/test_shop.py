@@ -28,7 +28,7 @@ def test_an_order_waits_for_the_next_primary(postgres_cluster: TemporaryCluster)
 
 def test_without_synchronous_commits_a_confirmed_order_can_be_lost(postgres_cluster: TemporaryCluster) -> None:
     shop = Shop(postgres_cluster.url)
-    postgres_cluster.cut(postgres_cluster.primary())
+    postgres_cluster.partition(postgres_cluster.primary())
     shop.order("a")
     postgres_cluster.failover()
     assert postgres_cluster.lost_commits
@@ -38,10 +38,10 @@ def test_without_synchronous_commits_a_confirmed_order_can_be_lost(postgres_clus
 def test_a_replica_that_is_cut_off_shows_old_orders(postgres_cluster: TemporaryCluster) -> None:
     replica = postgres_cluster.replicas()[0]
     shop = Shop(postgres_cluster.url, replica.url)
-    postgres_cluster.cut(replica)
+    postgres_cluster.partition(replica)
     shop.order("a")
     assert shop.orders() == []
-    postgres_cluster.mend(replica)
+    postgres_cluster.heal(replica)
     postgres_cluster.wait_for_catchup()
     assert shop.orders() == ["a"]
 
