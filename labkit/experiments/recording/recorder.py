@@ -129,15 +129,20 @@ def _record_run(
         finally:
             with interrupts.defer_sigterm():
                 sampler.sample_now()
-                times = {"from_ns": from_ns, "warm_until_ns": from_ns, "to_ns": run.now_ns()}
-                # As with `labkit.http`, labkit does not know which node serves a request.
-                names = {
-                    "workload": request_log.WORKLOAD,
-                    "arm": request_log.ARM,
-                    "nodes": running,
-                    "connections": {API: 0},
-                }
-                block = ImportedBlock(block=0, round=0, requests=0, errors_recorded=False, **names, **times)
+                block = ImportedBlock(
+                    block=0,
+                    round=0,
+                    workload=request_log.WORKLOAD,
+                    arm=request_log.ARM,
+                    nodes=running,
+                    connections={API: 0},  # As with `labkit.http`, labkit does not know which node serves a request.
+                    from_ns=from_ns,
+                    warm_until_ns=from_ns,
+                    to_ns=run.now_ns(),
+                    requests=0,
+                    one_in=1,
+                    errors_recorded=False,
+                )
                 run.record_blocks(block)
                 if run.events_of(UserOperation):
                     with contextlib.suppress(LabkitError):

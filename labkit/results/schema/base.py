@@ -12,9 +12,15 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
+    # Type checkers check a model's keyword arguments only if it has pydantic's own metaclass.
     from pydantic._internal._model_construction import ModelMetaclass
+
+    ModelType = ModelMetaclass
 else:
-    ModelMetaclass = type(BaseModel)
+
+    class ModelType(OmitsUnlistedMembers, type(BaseModel)):
+        """The metaclass of the pydantic models that users work with."""
+
 
 SCHEMA_VERSION = 2
 """The newest format version of a run's files. Increase it if a change makes new files unreadable to older versions."""
@@ -73,10 +79,6 @@ SQLSTATE_UNEXPLAINED = (
 )
 TIMEOUT_SQLSTATES = (DEADLINE_EXCEEDED, "57014")  # The client's timeout races with the server's statement_timeout.
 CANNOT_CONNECT = "08001"  # libpq's code for a failure to connect
-
-
-class ModelType(OmitsUnlistedMembers, ModelMetaclass):
-    """The metaclass of the pydantic models that users work with."""
 
 
 class StoredModel(BaseModel, Mapping[str, Any], metaclass=ModelType):
