@@ -80,7 +80,7 @@ class AttachedNode(Node):
 
         Causes include a wrong password, an unknown role or database, pg_hba.conf, a connection limit and TLS. libpq
         gives no SQLSTATE for a failed connection, and the server may translate its message. So this uses PQping, which
-        tells these causes from a server that is down, starting or stopping.
+        distinguishes these causes from a server that is down, starting or stopping.
         """
         if isinstance(error.__cause__, psycopg.errors.ConnectionTimeout):
             return False
