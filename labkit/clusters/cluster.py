@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import numbers
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -75,7 +76,7 @@ class Cluster(UserFacing):
         *("check_may_be_changed", "check_not_partitioned", "find_non_replicating_nodes", "find_paused_replicas"),
         *("find_paused_or_delayed_replicas", "find_rebuild_source", "make_remedy", "network", "nodes_partitioned_from"),
         *("read_pg_stat_replication", "relays", "stopped_error", "wait_for_undelayed_replicas", "wait_streaming"),
-        "without",
+        *("members", "without", "without_standalone_nodes"),
     )
 
     def __init__(
@@ -126,6 +127,19 @@ class Cluster(UserFacing):
         others = [node for node in self.nodes if node.name != name]
         return Cluster(self.name, self.provider, others, binaries=self.binaries, version=self.version)
 
+    @property
+    def members(self) -> list[Node]:
+        """The nodes that take part in physical replication: all but the standalone ones."""
+        return [node for node in self.nodes if not node.is_standalone]
+
+    def without_standalone_nodes(self) -> Cluster:
+        """Return a view of this cluster that has only its members, or the cluster itself if all nodes are members."""
+        if len(members := self.members) == len(self.nodes):
+            return self
+        view = copy.copy(self)
+        view.nodes = members
+        return view
+
     def find_rebuild_source(self, name: str) -> Node:
         """Return the primary from which to take the base backup for rebuilding the node `name`.
 
@@ -142,13 +156,13 @@ class Cluster(UserFacing):
         raise ClusterError("the node cannot become a replica: no other node is primary", node=name, remedy=remedy)
 
     def roles(self) -> dict[str, Role | None]:
-        """Return node name -> role as each server reports it, or None for an unresponsive server."""
-        return {node.name: query_role_or_none(node) for node in self.nodes}
+        """Return node name -> role as each server reports it, or None if it is unresponsive. Skip standalone nodes."""
+        return {node.name: query_role_or_none(node) for node in self.members}
 
     def primary(self) -> Node:
         """Return the node that is not in recovery. Raises ClusterError if there is none, or more than one."""
         roles = self.roles()
-        primaries = [node for node in self.nodes if roles[node.name] == "primary"]
+        primaries = [node for node in self.members if roles[node.name] == "primary"]
         if len(primaries) == 1:
             return primaries[0]
         role_list = ", ".join(f"{name} {role or 'does not respond'}" for name, role in roles.items())
@@ -168,7 +182,7 @@ class Cluster(UserFacing):
     def replicas(self) -> list[Node]:
         """Return the nodes that respond and are in recovery, in order."""
         roles = self.roles()
-        return [node for node in self.nodes if roles[node.name] == "replica"]
+        return [node for node in self.members if roles[node.name] == "replica"]
 
     @connection_reuse.reuse_connections()
     def read_pg_stat_replication(self) -> list[dict[str, Any]]:
@@ -254,7 +268,7 @@ class Cluster(UserFacing):
         primary = self.primary()
         with primary.session() as connection:
             flushed_lsn = sql.read_wal_position(connection).flushed or 0
-            for node in [other for other in self.nodes if other is not primary]:
+            for node in [other for other in self.members if other is not primary]:
 
                 def is_streaming(name: str | None = node.application_name) -> bool:
                     return name in sql.list_streaming_replicas(connection, flushed_lsn)
@@ -297,8 +311,8 @@ class Cluster(UserFacing):
         roles = self.roles()
         if list(roles.values()).count("primary") != 1:
             return {}
-        primary = next(node for node in self.nodes if roles[node.name] == "primary")
-        others = [node for node in self.nodes if node is not primary]
+        primary = next(node for node in self.members if roles[node.name] == "primary")
+        others = [node for node in self.members if node is not primary]
         reasons = {node.name: explain_why_not_following_primary(node, others) for node in others}
         configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
         with contextlib.suppress(ClusterError):  # the primary has failed meanwhile

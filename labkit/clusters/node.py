@@ -50,6 +50,7 @@ class Node(UserFacing):
         name: pg1, pg2 and so on; it does not change with the role.
         host, port: the address that clients connect to. `url` has the same address plus the credentials.
         control: the provider's handle on the process or container, which `kill`, `stop` and the like use.
+        is_standalone: whether this is an added node that has never streamed from the cluster, such as a subscriber.
     """
 
     _UNLISTED = (
@@ -72,6 +73,7 @@ class Node(UserFacing):
         socket: str | None = None,
     ) -> None:
         self.name, self.host, self.port, self.control = name, host, port, control
+        self.is_standalone = False
         self._peer = peer or (host, port)
         self.relay: Callable[[], tuple[str, int] | None] | None = None
         """A function that returns the address of the fault-injecting TCP relay in front of this node, if any."""
