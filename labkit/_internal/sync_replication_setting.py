@@ -97,11 +97,13 @@ class SyncReplicationSetting(str):
             return dict.fromkeys(replicas, "quorum")
         return {name: "sync" if position < self.k else "potential" for position, name in enumerate(replicas)}
 
-    def check_satisfiable(self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = ()) -> None:
+    def check_satisfiable(
+        self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = (), cascaded: Sequence[str] = ()
+    ) -> None:
         """Raise BadInput if the setting is invalid, or if commits would wait for more replicas than are available.
 
-        `replicas` is the number of available replicas. `down` and `cut` name the stopped and the partitioned ones, for
-        the error message.
+        `replicas` is the number of available replicas. `down`, `cut` and `cascaded` name the stopped, the partitioned
+        and the cascaded ones, for the error message.
         """
         problems = []
         if self.mode not in MODES:
@@ -119,6 +121,11 @@ class SyncReplicationSetting(str):
             if cut:
                 available = f"{format_quantity(replicas, 'replica')} reachable from the primary"
                 alternative = f"heal the partition between the primary and {', '.join(cut)}"
+            if cascaded:
+                available = format_quantity(replicas, "available direct standby")
+                available += f" (a cascaded replica cannot acknowledge commits: {', '.join(cascaded)})"
+                repoint = f"repoint {', '.join(cascaded)} to the primary"
+                alternative = f"{alternative}, or {repoint}" if down or cut else repoint
             excess = f"{self.mode} {self.k} asks for more than the {available}"
             problems.append(f"k: {excess}; no commit would complete. Lower k, or {alternative}")
         if problems:

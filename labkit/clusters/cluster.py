@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal.listed_members import UserFacing
-from labkit._internal.lsn import format_lsn
+from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
@@ -22,7 +22,9 @@ from labkit.clusters import (
     replica_lag,
     sql,
     stall_diagnosis,
+    subscriptions,
     sync_replication,
+    topology,
 )
 from labkit.clusters.capabilities import SupportsNetworkFaults
 from labkit.clusters.node import (
@@ -44,7 +46,8 @@ class ReplicaLag:
     """How far a replica's replay is behind the primary; None where it is unknown.
 
     `lag_s` is replay_lag from the primary's pg_stat_replication, or 0 for a replica that has replayed everything.
-    For a replica that is partitioned, frozen or down, it is the age of the oldest commit that the replica lacks.
+    For a replica that is cascaded, partitioned, frozen or down, it is the age of the oldest commit that the replica
+    lacks. The same holds for a logical subscriber, whose lag is that of its slowest subscription.
 
     `state` comes from pg_stat_replication, on the upstream node in the case of a cascading replica. It is
     `disconnected` if the replica is connected to no node, and `unknown` if an attached replica reports no state.
@@ -192,33 +195,35 @@ class Cluster(UserFacing):
 
     @connection_reuse.reuse_connections()
     def lag(self) -> list[ReplicaLag]:
-        """Return the replay lag of every node but the primary, in node order. Raises ClusterError."""
-        primary = self.primary()
+        """Return how far each replica and logical subscriber is behind the primary, in order. Raises ClusterError."""
+        primary, members = self.primary(), self.members
         with primary.session() as connection:
-            connected = replica_lag.match_replication_rows(self.nodes, sql.read_pg_stat_replication(connection))
+            direct = replica_lag.match_replication_rows(members, sql.read_pg_stat_replication(connection))
             written_lsn = sql.read_wal_position(connection).written or 0
-        responsive: list[Node] = []
-        if any(node is not primary and node.name not in connected for node in self.nodes):
-            for replica in (responsive := self.replicas()):
-                with contextlib.suppress(ClusterError), replica.session() as connection:
-                    downstream = sql.read_cascading_replica_lag(connection, written_lsn)
-                    connected = replica_lag.match_replication_rows(self.nodes, downstream) | connected
-        lags = []
-        for node in self.nodes:
-            row = connected.get(node.name)
-            if node is primary:
-                continue
-            if row is None:
-                lag: tuple[int | None, float | None] = None, None
-                if node.application_name is not None or node.list_client_addresses():
-                    lag = replica_lag.measure_disconnected_lag(primary, written_lsn, node, responds=node in responsive)
-                lags.append(ReplicaLag(node.name, *lag, "disconnected", None))
-                continue
-            lag_bytes, lag_s = row["replay_lag_bytes"], row["replay_lag_s"]
-            if lag_bytes is not None:
-                lag_s = replica_lag.measure_connected_lag_s(primary, node, lag_s) if lag_bytes > 0 else 0.0
-            lags.append(ReplicaLag(node.name, lag_bytes, lag_s, row["state"], row["sync_state"]))
-        return lags
+        replicas = [node for node in members if node is not primary]
+        responsive = self.replicas() if any(node.name not in direct for node in replicas) else []
+        cascaded = replica_lag.read_cascaded_rows(members, responsive, direct)
+        lags = {}
+        for node in replicas:
+            lag: tuple[int | None, float | None] = None, None
+            if row := direct.get(node.name):
+                lag_bytes, lag_s = row["replay_lag_bytes"], row["replay_lag_s"]
+                if lag_bytes is not None:
+                    lag_s = replica_lag.measure_connected_lag_s(primary, node, lag_s) if lag_bytes > 0 else 0.0
+                lag = lag_bytes, lag_s
+            elif (row := cascaded.get(node.name)) and row["replay_lsn"]:
+                lag = replica_lag.measure_lag_at(
+                    primary, written_lsn, parse_lsn(row["replay_lsn"]), row["replay_lag_s"]
+                )
+            elif node.application_name is not None or node.list_client_addresses():
+                lag = replica_lag.measure_disconnected_lag(primary, written_lsn, node, responsive)
+            state, sync_state = (row["state"], row["sync_state"]) if row else ("disconnected", None)
+            lags[node.name] = ReplicaLag(node.name, *lag, state, sync_state)
+        for name, slots in subscriptions.read_subscribed_slots(self.nodes).items():
+            slot = min((slot for _, slot in slots), key=lambda slot: (slot.lsn, slot.state == "streaming"))
+            lag = replica_lag.measure_lag_at(primary, written_lsn, slot.lsn, slot.replay_lag_s)
+            lags[name] = ReplicaLag(name, *lag, slot.state, slot.sync_state)
+        return [lags[node.name] for node in self.nodes if node.name in lags]
 
     @connection_reuse.reuse_connections()
     def synchronous(
@@ -236,8 +241,9 @@ class Cluster(UserFacing):
 
         Sets synchronous_standby_names and reloads every running node. A node that is down gets the new setting
         when it rejoins. Waits until earlier commits have reached k replicas too, then returns each replica's
-        sync_state from pg_stat_replication. Raises BadInput if k exceeds the number of running replicas, and
-        ClusterError if a server fails. On a timeout, it restores the previous settings and raises WaitTimeout.
+        sync_state from pg_stat_replication. A cascaded replica cannot acknowledge commits, and stays `async`. Raises
+        BadInput if k exceeds the number of running direct standbys, and ClusterError if a server fails. On a timeout,
+        it restores the previous settings and raises WaitTimeout.
 
         With `wait=False`, it returns {} at once and applies the setting even if too few replicas are running. Commits
         then hang.
@@ -245,68 +251,82 @@ class Cluster(UserFacing):
         wanted = SyncReplicationSetting.from_arguments(mode, k, level)
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             self.check_may_be_changed("configured")
+        cluster = self.without_standalone_nodes()
         with self._operation(f"synchronous {wanted}"):
             if not wait:
-                changed = sync_replication.apply_sync_setting_without_waiting(self.nodes, wanted)
-                pending_sync_config.record_pending_setting(self, wanted, applied_on=changed)
+                changed = sync_replication.apply_sync_setting_without_waiting(cluster.nodes, wanted)
+                pending_sync_config.record_pending_setting(cluster, wanted, applied_on=changed)
                 return {}
             primary = self.primary()
-            unreachable = self.nodes_partitioned_from(primary)
-            states = sync_replication.apply_sync_setting(self.nodes, primary, wanted, deadline_s, unreachable)
-            pending_sync_config.record_pending_setting(self, wanted, applied_on={primary.name, *states})
+            unreachable = cluster.nodes_partitioned_from(primary)
+            states = sync_replication.apply_sync_setting(cluster.nodes, primary, wanted, deadline_s, unreachable)
+            pending_sync_config.record_pending_setting(cluster, wanted, applied_on={primary.name, *states})
             return states
 
     @connection_reuse.reuse_connections()
     def wait_streaming(self, deadline_s: float = 60.0, *, skip_delayed: bool = False) -> None:
-        """Wait until every other node streams steadily from the primary.
+        """Wait until every replica streams steadily from the primary, directly or through other replicas.
 
         After a restart, a replica with a recovery_min_apply_delay streams only once it has replayed the WAL that it
-        already has. With `skip_delayed`, such a replica is skipped with a warning if its delay is too long to wait for.
+        already has. With `skip_delayed`, such a replica is skipped with a warning if its delay is too long to wait for,
+        and so are the replicas that stream from it.
 
         Raises WaitTimeout, or ClusterError if a node can never stream.
         """
         primary = self.primary()
         with primary.session() as connection:
             flushed_lsn = sql.read_wal_position(connection).flushed or 0
-            for node in [other for other in self.members if other is not primary]:
+            direct = sql.list_streaming_replicas(connection, flushed_lsn)
+        replicas = [node for node in self.members if node is not primary]
+        awaited = [node for node in replicas if node.application_name not in direct]
+        upstreams = {node.name: found for node in awaited if (found := topology.read_upstream(node, replicas))}
+        skipped: list[Node] = []
+        for node in sorted(awaited, key=lambda node: len(topology.list_upstream_chain(node, upstreams))):
+            upstream = upstreams.get(node.name, primary)
+            if upstream in skipped or not self._wait_for_stream(node, upstream, flushed_lsn, deadline_s, skip_delayed):
+                skipped.append(node)
 
-                def is_streaming(name: str | None = node.application_name) -> bool:
-                    return name in sql.list_streaming_replicas(connection, flushed_lsn)
+    def _wait_for_stream(self, node: Node, upstream: Node, lsn: int, deadline_s: float, skip_delayed: bool) -> bool:
+        """Wait until `upstream` has sent `node` the WAL up to `lsn`. Return False if `node` is skipped as delayed."""
 
-                awaited = f"streaming from {primary.name}"
-                grace_s = min(deadline_s, 2.0)  # time for a just reloaded primary_conninfo to take effect
-                if becomes_true_within(is_streaming, grace_s):
-                    continue
-                if detached := self.find_non_replicating_nodes().get(node.name):
-                    raise detached
+        def is_streaming() -> bool:
+            with upstream.session() as connection:
+                return node.application_name in sql.list_streaming_replicas(connection, lsn)
 
-                def is_streaming_or_skipped(node: Node = node, remaining_s: float = deadline_s - grace_s) -> bool:
-                    if is_streaming():
-                        return True
-                    if skip_delayed and (cause := _explain_delayed_streaming(node, remaining_s)):
-                        log.warning("%s does not stream or acknowledge commits yet: %s", node.name, cause)
-                        return True
-                    return False
+        grace_s = min(deadline_s, 2.0)  # time for a just reloaded primary_conninfo to take effect
+        with contextlib.suppress(ClusterError):  # an upstream that is down, such as an old primary, is reported below
+            if becomes_true_within(is_streaming, grace_s):
+                return True
+        if detached := self.find_non_replicating_nodes().get(node.name):
+            raise detached
 
-                try:
-                    wait_until(is_streaming_or_skipped, deadline_s - grace_s, awaited, node)
-                except WaitTimeout as error:
-                    if cause := _explain_delayed_streaming(node, 0):
-                        error.reason += f": {cause}"
-                    if node.control.running() and is_node_replay_paused(node):
-                        with node.session() as replica:
-                            low_settings = replay_blockers.find_settings_lower_than_pg_control(node.control, replica)
-                        error.reason += f": {replay_blockers.describe_replay_pause(low_settings)}"
-                        resume = replay_blockers.make_resume_remedy(low_settings, "lets it follow")
-                        error.remedies = (resume, *error.remedies)
-                    raise
+        def read_outcome() -> str | None:
+            if is_streaming():
+                return "streaming"
+            if skip_delayed and (cause := _explain_delayed_streaming(node, deadline_s - grace_s)):
+                log.warning("%s does not stream or acknowledge commits yet: %s", node.name, cause)
+                return "skipped"
+            return None
+
+        try:
+            return wait_until(read_outcome, deadline_s - grace_s, f"streaming from {upstream.name}", node) != "skipped"
+        except WaitTimeout as error:
+            if cause := _explain_delayed_streaming(node, 0):
+                error.reason += f": {cause}"
+            if node.control.running() and is_node_replay_paused(node):
+                with node.session() as replica:
+                    low_settings = replay_blockers.find_settings_lower_than_pg_control(node.control, replica)
+                error.reason += f": {replay_blockers.describe_replay_pause(low_settings)}"
+                resume = replay_blockers.make_resume_remedy(low_settings, "lets it follow")
+                error.remedies = (resume, *error.remedies)
+            raise
 
     @connection_reuse.reuse_connections()
     def find_non_replicating_nodes(self) -> dict[str, ClusterError]:
         """Find the nodes that are not configured or not able to replicate from the primary, such as an old primary.
 
-        Stopped nodes are checked too. Return a dict that maps each such node's name to a ClusterError with the reason
-        and a remedy. The dict is empty unless the cluster has exactly one primary.
+        A cascade counts as replicating. Stopped nodes are checked too. Return a dict that maps each such node's name to
+        a ClusterError with the reason and a remedy. The dict is empty unless the cluster has exactly one primary.
         """
         roles = self.roles()
         if list(roles.values()).count("primary") != 1:
@@ -315,8 +335,12 @@ class Cluster(UserFacing):
         others = [node for node in self.members if node is not primary]
         reasons = {node.name: explain_why_not_following_primary(node, others) for node in others}
         configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
-        with contextlib.suppress(ClusterError):  # the primary has failed meanwhile
-            reasons |= find_streaming_failures(primary, configured)
+        upstreams = {node: topology.read_upstream(node, others) or primary for node in configured}
+        for upstream in {upstream for upstream in upstreams.values() if roles[upstream.name]}:
+            with contextlib.suppress(ClusterError):  # the upstream has failed meanwhile
+                reasons |= find_streaming_failures(
+                    upstream, [node for node in configured if upstreams[node] is upstream]
+                )
         return {
             name: ClusterError(reason, node=name, remedy=self.make_remedy("rejoin", "makes it a replica", node=name))
             for name, reason in reasons.items()
@@ -327,12 +351,12 @@ class Cluster(UserFacing):
     def find_paused_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
         """Map the name of each replica whose WAL replay is paused to a ClusterError with the cause and a remedy.
 
-        `nodes` are the nodes to check; the default is all. Unresponsive nodes are skipped.
+        `nodes` are the nodes to check; the default is all. Unresponsive and standalone nodes are skipped.
         """
         paused = {}
         for node in self.nodes if nodes is None else nodes:
             with contextlib.suppress(ClusterError):
-                if node.is_frozen():
+                if node.is_standalone or node.is_frozen():
                     continue
                 with node.session(connect_timeout=2) as connection:
                     if sql.read_role(connection) == "replica" and sql.is_replay_paused(connection):
@@ -347,7 +371,8 @@ class Cluster(UserFacing):
     @connection_reuse.reuse_connections()
     def find_paused_or_delayed_replicas(self, nodes: Iterable[Node] | None = None) -> dict[str, ClusterError]:
         """Return `find_paused_replicas`, plus the replicas with a recovery_min_apply_delay of more than 5 s."""
-        replicas = [node for node in (self.nodes if nodes is None else nodes) if query_role_or_none(node) == "replica"]
+        members = [node for node in (self.nodes if nodes is None else nodes) if not node.is_standalone]
+        replicas = [node for node in members if query_role_or_none(node) == "replica"]
         delayed = {}
         for node in replicas:
             with contextlib.suppress(ClusterError), node.session() as connection:
@@ -359,8 +384,8 @@ class Cluster(UserFacing):
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Wait until the replicas have replayed all commits so far. Skip replicas that are down or partitioned.
 
-        If a replica's replay is paused or delayed, the cause is logged after 2 s. Raises WaitTimeout; ClusterError if
-        the primary is partitioned.
+        A replica that streams from a skipped one is skipped too, with a warning. If a replica's replay is paused or
+        delayed, the cause is logged after 2 s. Raises WaitTimeout; ClusterError if the primary is partitioned.
         """
         self._wait_for_replicas(deadline_s, skip=(), fail_early=False)
 
@@ -383,8 +408,20 @@ class Cluster(UserFacing):
         with primary.session() as connection:
             target = sql.flush_wal(connection)
         deadline = time.monotonic() + deadline_s
-        skipped = {*self.partitioned(), *skip}
-        for node in [node for node in self.replicas() if node.name not in skipped]:
+        partitioned = self.partitioned()
+        reachable = [
+            node
+            for node in self.replicas()
+            if node.name not in partitioned and not (node.name in skip and _explain_delayed_streaming(node, 0))
+        ]
+        others = [node for node in self.members if node is not primary]
+        upstreams = topology.read_upstreams(others) if len(reachable) < len(others) else {}
+        for node in [node for node in reachable if node.name not in skip]:
+            chain = topology.list_upstream_chain(node, upstreams)
+            broken = next((link for link in chain if link not in reachable), None)
+            if broken and not explain_why_not_following_primary(node, others):
+                log.warning("not waiting for %s: its WAL comes from %s, which does not stream", node.name, broken.name)
+                continue
             with node.session() as connection:
                 self._check_catches_up(node, connection, target, deadline_s)
                 left_s = max(0.0, deadline - time.monotonic())

@@ -17,11 +17,20 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from labkit._internal.faults import NODE_FAULTS
 from labkit._internal.listed_members import UserFacing
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import connection_reuse, fault_injection, promotion, reconfiguration, replay_blockers, sql
+from labkit.clusters import (
+    connection_reuse,
+    fault_injection,
+    promotion,
+    reconfiguration,
+    replay_blockers,
+    sql,
+    topology,
+)
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
+from labkit.clusters.topology import find_upstream
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
@@ -171,6 +180,7 @@ class Node(UserFacing):
         fault_injection.check_fault_supported(self, fault)
         with announce_operation(self, f"{NODE_FAULTS[fault].heal} {self.name}"):
             fault_injection.heal_fault(self, fault)
+            topology.drop_abandoned_slots([self], self.cluster_nodes)
 
     def kill(self) -> None:
         """Crash the server, with SIGKILL to all its processes: `cluster.primary().kill()`.
@@ -191,6 +201,7 @@ class Node(UserFacing):
         with announce_operation(self, f"start {self.name}"):
             self.control.start()
             self.wait_ready(deadline_s)
+            topology.drop_abandoned_slots([self], self.cluster_nodes)
 
     def freeze(self) -> None:
         """Make the server hang, with its connections open: `node.freeze(); time.sleep(2); node.resume()`.
@@ -203,6 +214,7 @@ class Node(UserFacing):
         """Resume a frozen server. Raises ClusterError if the server is not running."""
         with announce_operation(self, f"resume {self.name}"):
             self.control.resume()
+            topology.drop_abandoned_slots([self], self.cluster_nodes)
 
     def is_frozen(self) -> bool:
         """Return whether the server's processes are suspended, as after `freeze`."""
@@ -364,15 +376,22 @@ class Node(UserFacing):
     def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
         """Make this replica stream from `to`, through its own replication slot there, and wait until it does.
 
-        No restart is needed: since PostgreSQL 13, primary_conninfo takes effect on reload. Raises ClusterError if this
-        node is not a replica, and WaitTimeout if it does not stream in time.
+        `to` may be another replica, which makes a cascade. The slot that labkit made on the former upstream is dropped;
+        if that node is down, when it returns. No restart is needed, because primary_conninfo takes effect on reload.
+
+        Raises ClusterError if this node is not a replica or would be part of a cycle, and WaitTimeout if it does not
+        stream in time.
         """
         with announce_operation(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
             if sql.read_role(connection) == "primary":
                 remedy = make_text_remedy("rewind it or rebuild it as a replica first")
                 raise ClusterError("a primary cannot be repointed", remedy=remedy)
+            topology.check_can_follow(self, to)
             self.repoint_without_waiting(to, connection, source)
             self.wait_following(to, connection, deadline_s, source)
+            topology.drop_abandoned_slots([node for node in self.cluster_nodes if node not in (self, to)], [self])
+            if sql.read_role(source) == "replica":
+                topology.warn_if_commits_hang(self)
 
     def repoint_without_waiting(self, to: Node, connection: Connection, source: Connection | None = None) -> None:
         """Configure this replica to stream from `to`, over the superuser connection `connection`, without waiting.
@@ -444,33 +463,30 @@ def is_node_replay_paused(node: Node) -> bool:
 def explain_why_not_following_primary(node: Node, others: Iterable[Node]) -> str | None:
     """Return why `node` is not configured to replicate from the primary; None if no problem is found.
 
-    An example is "it is stopped, and would start as a second primary". `others` are all nodes except the primary. A
-    running node is queried; for a stopped one, its files are read. An unreachable node gives None.
+    An example is "it is stopped, and would start as a second primary". `others` are all nodes except the primary, which
+    `node` may follow through them. A running node is queried; for a stopped one, its files are read. An unreachable
+    node gives None.
     """
-    conninfo = None
-    running = node.control.running()
-    phrase = "runs, but follows" if running else "is stopped, and would follow"
-    with contextlib.suppress(ClusterError):
-        if running:
-            with node.session() as connection:
-                if sql.read_role(connection) == "replica":
-                    # PostgreSQL hides primary_conninfo from unprivileged users.
-                    conninfo = sql.read_settings(connection, ["primary_conninfo"]).get("primary_conninfo")
-        elif isinstance(control := node.control, SupportsOfflineFileAccess):
-            if "standby.signal" not in control.list_files("."):
-                return "it is stopped, and would start as a second primary"
-            conninfo = control.read_setting("primary_conninfo")
+    others, chain = list(others), [node]
+    phrase = "runs, but follows" if node.control.running() else "is stopped, and would follow"
+    while upstream := find_upstream((conninfo := topology.read_primary_conninfo(chain[-1])) or "", others):
+        if upstream in chain:
+            return f"it {phrase} a cycle of replicas ({' → '.join(link.name for link in (*chain, upstream))})"
+        chain.append(upstream)
+    if conninfo != "" and not _would_start_as_primary(chain[-1]):
+        return None
+    if len(chain) > 1:
+        return f"it {phrase} {chain[1].name}, which is not the primary and does not follow it"
     if conninfo == "":
         return f"it {phrase} no primary, as is usual for an old primary after a failover"
-    other = find_upstream(conninfo or "", others)
-    return f"it {phrase} {other.name}, which is not the primary" if other else None
+    return "it is stopped, and would start as a second primary"
 
 
-def find_upstream(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
-    """Return the node that `primary_conninfo` points to; None if it is none of `nodes`."""
-    keywords = conninfo_to_dict(primary_conninfo)
-    address = str(keywords.get("host")), str(keywords.get("port"))
-    return next((node for node in nodes if address in {(host, str(port)) for host, port in node.addresses}), None)
+def _would_start_as_primary(node: Node) -> bool:
+    with contextlib.suppress(ClusterError):
+        if not node.control.running() and isinstance(node.control, SupportsOfflineFileAccess):
+            return "standby.signal" not in node.control.list_files(".")
+    return False
 
 
 def find_streaming_failures(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:

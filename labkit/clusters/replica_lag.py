@@ -1,17 +1,17 @@
-"""The current lag of a replica that sends the primary no feedback, because it is partitioned, frozen or down.
+"""The current lag of a node that sends the primary no feedback: a cascaded replica, or one that is partitioned or down.
 
-pg_stat_replication.replay_lag keeps its last value for such a replica, and after wal_sender_timeout the row disappears.
+For an unresponsive replica pg_stat_replication.replay_lag keeps its last value, until wal_sender_timeout ends the row.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from labkit._internal.lsn import parse_lsn
-from labkit.clusters import server_log, wal
+from labkit.clusters import server_log, sql, wal
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
@@ -64,26 +64,64 @@ def measure_connected_lag_s(primary: Node, replica: Node, replay_lag_s: float | 
 
 
 def measure_disconnected_lag(
-    primary: Node, written_lsn: int, replica: Node, *, responds: bool
+    primary: Node, written_lsn: int, replica: Node, responsive: Collection[Node]
 ) -> tuple[int | None, float | None]:
     """Return the lag in bytes and seconds of a replica that pg_stat_replication does not list; None where unknown.
 
-    The position is the replica's pg_last_wal_replay_lsn() if it responds, and otherwise its slot's restart_lsn.
+    The position is the replica's pg_last_wal_replay_lsn() if it is among the `responsive` replicas, and otherwise the
+    restart_lsn of its slot, on the primary or on one of them.
     """
     row, last_commit_age_s = None, None
-    if responds:
+    if replica in responsive:
         with contextlib.suppress(ClusterError), replica.session() as connection:
             row = connection.execute(_REPLAY_QUERY).fetchone()
             last_commit_age_s = row[1] if row else None
-    if row is None:
-        with primary.session() as connection:
-            row = connection.execute(_SLOT_QUERY, [replica.name]).fetchone()
+    for upstream in (primary, *responsive):
+        if row is None:
+            with contextlib.suppress(ClusterError), upstream.session() as connection:
+                row = connection.execute(_SLOT_QUERY, [replica.name]).fetchone()
     if row is None or row[0] is None:
         return None, None
     if (lsn := parse_lsn(row[0])) >= written_lsn:
         return 0, 0.0
     age_s = _read_missing_commit_age_s(primary, lsn)
     return written_lsn - lsn, last_commit_age_s if age_s is None else age_s
+
+
+def measure_lag_at(primary: Node, written_lsn: int, lsn: int, reported_s: float | None) -> tuple[int, float | None]:
+    """Return the lag in bytes and seconds of a cascaded replica or a subscriber that has applied WAL up to `lsn`.
+
+    The seconds are the age of the oldest commit that the node lacks, or `reported_s` if that is higher.
+    """
+    if lsn >= written_lsn:
+        return 0, 0.0
+    ages_s = [age_s for age_s in (_read_missing_commit_age_s(primary, lsn), reported_s) if age_s is not None]
+    return written_lsn - lsn, max(ages_s, default=None)
+
+
+def read_cascaded_rows(
+    nodes: Collection[Node], replicas: Collection[Node], direct: Mapping[str, dict[str, Any]]
+) -> dict[str, dict[str, Any]]:
+    """Return the row of each node in the pg_stat_replication of one of `replicas`, with its `upstream`.
+
+    `direct` has the primary's rows. A replica measures replay_lag only from itself, so the flush_lag of each link up to
+    the primary is added. The sum is None if a link is down or idle.
+    """
+    rows: dict[str, dict[str, Any]] = {}
+    for replica in replicas:
+        with contextlib.suppress(ClusterError), replica.session() as connection:
+            matched = match_replication_rows(nodes, sql.read_pg_stat_replication(connection))
+            rows |= {name: row | {"upstream": replica.name} for name, row in matched.items() if name not in direct}
+
+    def add_upstream_lag(row: Mapping[str, Any], lag_s: float | None, depth: int = 0) -> float | None:
+        if "upstream" not in row or lag_s is None:
+            return lag_s
+        link = direct.get(row["upstream"]) or rows.get(row["upstream"])
+        if link is None or link["flush_lag_s"] is None or depth > len(rows):
+            return None
+        return add_upstream_lag(link, lag_s + link["flush_lag_s"], depth + 1)
+
+    return {name: row | {"replay_lag_s": add_upstream_lag(row, row["replay_lag_s"])} for name, row in rows.items()}
 
 
 def _read_missing_commit_age_s(primary: Node, replay_lsn: int) -> float | None:

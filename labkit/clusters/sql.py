@@ -211,7 +211,7 @@ _PG_STAT_REPLICATION_QUERY = """
 SELECT application_name, usename::text AS user, host(client_addr) AS client_addr, client_port, pid, state,
        sync_state, sync_priority,
        sent_lsn::text, write_lsn::text, flush_lsn::text, replay_lsn::text,
-       pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint AS replay_lag_bytes,
+       CASE WHEN NOT pg_is_in_recovery() THEN (pg_current_wal_lsn() - replay_lsn)::bigint END AS replay_lag_bytes,
        extract(epoch FROM write_lag)::float8 AS write_lag_s,
        extract(epoch FROM flush_lag)::float8 AS flush_lag_s,
        extract(epoch FROM replay_lag)::float8 AS replay_lag_s,
@@ -224,20 +224,6 @@ def read_pg_stat_replication(connection: Connection) -> list[dict[str, Any]]:
     """Return pg_stat_replication as dicts, with LSNs as text and lags in bytes and seconds (None while idle)."""
     with connection.cursor(row_factory=dict_row) as cursor:
         return cursor.execute(_PG_STAT_REPLICATION_QUERY).fetchall()
-
-
-def read_cascading_replica_lag(connection: Connection, primary_lsn: int) -> list[dict[str, Any]]:
-    """Return a replica's pg_stat_replication, with each downstream replica's lag in bytes behind the primary.
-
-    The lag in seconds is NULL, because this replica measures the delay only from itself, not from the primary.
-    """
-    query = """
-        SELECT application_name, host(client_addr) AS client_addr, state, sync_state, NULL AS replay_lag_s,
-               pg_wal_lsn_diff(greatest(%s::pg_lsn, replay_lsn), replay_lsn)::bigint AS replay_lag_bytes
-        FROM pg_stat_replication
-    """
-    with connection.cursor(row_factory=dict_row) as cursor:
-        return cursor.execute(query, (format_lsn(primary_lsn),)).fetchall()
 
 
 @dataclass(frozen=True)

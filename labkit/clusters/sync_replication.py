@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
-from labkit._internal.sync_replication_setting import REMOTE_LEVELS, SyncReplicationSetting
-from labkit.clusters import server_log, sql
+from labkit._internal.sync_replication_setting import ASYNC, REMOTE_LEVELS, SyncReplicationSetting
+from labkit.clusters import server_log, sql, topology
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -37,18 +37,22 @@ def apply_sync_setting(
     earlier commits have reached k replicas, where `wanted` is FIRST k or ANY k.
 
     `cut` names the replicas that are partitioned from the primary. They are configured too, but come last in
-    synchronous_standby_names, and are neither counted nor waited for.
+    synchronous_standby_names, and are neither counted nor waited for. Nor are cascaded replicas, which cannot
+    acknowledge commits. They are listed all the same, so that they count once they stream from a primary.
 
-    Return the sync_state of each reachable replica. Raises BadInput if fewer than k are reachable, and ClusterError if
-    a server fails. Raises WaitTimeout, after restoring the previous settings, if the primary does not enforce the new
-    ones in time.
+    Return the sync_state of each reachable replica. Raises BadInput if fewer than k direct standbys are reachable, and
+    ClusterError if a server fails. Raises WaitTimeout, after restoring the previous settings, if the primary does not
+    enforce the new ones in time.
     """
     # Skip hung servers: they are running, but can neither be configured nor acknowledge a commit.
     running = [node for node in nodes if node is primary or query_role_or_none(node) is not None]
     replicas = [node for node in running if node is not primary]
-    names = [node.name for node in replicas if node.name not in cut]
-    wanted.check_satisfiable(len(names), [node.name for node in nodes if node not in running], sorted(cut))
+    others = [node for node in nodes if node is not primary]
+    cascaded = [node.name for node in replicas if topology.read_upstream(node, others)]
+    names = [node.name for node in replicas if node.name not in (*cut, *cascaded)]
+    wanted.check_satisfiable(len(names), [node.name for node in nodes if node not in running], sorted(cut), cascaded)
     expected = wanted.expected_sync_states(names)
+    all_states = {node.name: expected.get(node.name, ASYNC) for node in replicas if node.name not in cut}
     deadline = time.monotonic() + deadline_s
     standby_order = sorted((node.name for node in nodes), key=lambda name: name in cut)
 
@@ -89,7 +93,7 @@ def apply_sync_setting(
         synchronous = [name for name, state in expected.items() if state in _SYNCHRONOUS_STATES]
         newly_synchronous = {name for name in synchronous if states_before.get(name) not in _SYNCHRONOUS_STATES}
         if not newly_synchronous or not _is_log_readable(primary, connection):
-            return expected
+            return all_states
         # Wait for the log line "is now a synchronous standby". The primary writes it at the replica's next status
         # report, within wal_receiver_status_interval. An older line counts too, because the primary writes no new one
         # if the replica was already synchronous at its previous report.
@@ -100,7 +104,7 @@ def apply_sync_setting(
             primary,
             interval_s=0.05,
         )
-    return expected
+    return all_states
 
 
 def _is_log_readable(node: Node, connection: sql.Connection) -> bool:
@@ -135,8 +139,10 @@ def apply_sync_setting_without_waiting(nodes: Sequence[Node], wanted: SyncReplic
     reads this number on the replicas to rule out data loss. The replicas must therefore not get a higher number until
     the primary enforces it, and this function does not wait for that. Raises BadInput, ClusterError.
     """
-    wanted.check_satisfiable(len(nodes) - 1)
     roles, configured = {node: query_role_or_none(node) for node in nodes}, set()
+    replicas = [node for node in nodes if roles[node] == "replica"]
+    cascaded = list(topology.read_upstreams(replicas))
+    wanted.check_satisfiable(len(nodes) - 1 - len(cascaded), cascaded=cascaded)
     for node in sorted((node for node in nodes if roles[node]), key=lambda node: roles[node] == "primary"):
         with node.session() as connection:
             if (

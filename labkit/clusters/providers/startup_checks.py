@@ -12,7 +12,7 @@ import psutil
 from labkit._internal import files
 from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit.clusters import sql
+from labkit.clusters import sql, topology
 from labkit.clusters.node import Node, find_upstream
 from labkit.clusters.providers import config_files, provider_metadata
 from labkit.clusters.providers.interface import ClusterSpec
@@ -132,6 +132,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
                 del problems[node.name]
     if not problems:
         _repoint_to_sockets(cluster)
+        topology.drop_abandoned_slots(cluster.members, cluster.members)
         return
     name, problem = next(iter(problems.items()))
     if not config_files.explain_startup_error(problem) and not problem.remedies:

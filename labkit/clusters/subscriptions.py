@@ -1,0 +1,73 @@
+"""Logical subscribers among a cluster's standalone nodes, and the slots through which they replicate.
+
+A subscriber's position comes from its slots, because pg_stat_replication has no row for it while its apply worker keeps
+exiting after a conflict.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from labkit.clusters import topology
+from labkit.clusters.capabilities import SupportsOfflineFileAccess
+from labkit.clusters.node import Node
+from labkit.errors import ClusterError
+
+SUBSCRIPTIONS_QUERY = "SELECT subslotname::text AS slot, subconninfo FROM pg_subscription WHERE subslotname IS NOT NULL"
+# confirmed_flush_lsn trails the apply position until the subscriber has flushed its WAL, so prefer replay_lsn.
+LOGICAL_SLOTS_QUERY = """
+SELECT slot_name::text, (greatest(confirmed_flush_lsn, replay_lsn) - '0/0')::bigint AS lsn,
+       coalesce(state, 'disconnected') AS state, sync_state, extract(epoch FROM replay_lag)::float8 AS replay_lag_s
+FROM pg_replication_slots LEFT JOIN pg_stat_replication ON pid = active_pid WHERE confirmed_flush_lsn IS NOT NULL"""
+_PG_SUBSCRIPTION_FILE, _MAX_CATALOG_BYTES, _NAME_BYTES = "global/6100", 2**20, 64
+
+
+class LogicalSlot(NamedTuple):
+    """A logical slot: the LSN up to which its subscriber has applied changes, and its row of pg_stat_replication."""
+
+    slot_name: str
+    lsn: int
+    state: str
+    sync_state: str | None
+    replay_lag_s: float | None
+
+
+def select_cluster_slots(subscriptions: Iterable[Sequence[str]], nodes: Collection[Node]) -> set[str]:
+    """Return the slot of each row of SUBSCRIPTIONS_QUERY whose publisher is a member among `nodes`."""
+    members = [node for node in nodes if not node.is_standalone]
+    return {slot for slot, conninfo in subscriptions if topology.find_upstream(conninfo, members)}
+
+
+def find_slots_in_catalog_file(node: Node, slot_names: Iterable[str]) -> set[str]:
+    """Return those of `slot_names` that appear in the pg_subscription file of a node that cannot be queried."""
+    with contextlib.suppress(ClusterError):
+        if isinstance(node.control, SupportsOfflineFileAccess):
+            catalog = node.control.read_file(_PG_SUBSCRIPTION_FILE, 0, _MAX_CATALOG_BYTES)
+            return {name for name in slot_names if name.encode().ljust(_NAME_BYTES, b"\0") in catalog}
+    return set()
+
+
+def read_subscribed_slots(nodes: Collection[Node]) -> dict[str, list[tuple[Node, LogicalSlot]]]:
+    """Map the name of each standalone node that subscribes to the cluster to its slots, each with its publisher."""
+    standalone = [node for node in nodes if node.is_standalone]
+    slots: dict[str, tuple[Node, LogicalSlot]] = {}
+    for member in [node for node in nodes if standalone and not node.is_standalone and not node.is_frozen()]:
+        with contextlib.suppress(ClusterError), member.session(connect_timeout=2) as connection:
+            is_primary = connection.info.parameter_status("in_hot_standby") != "on"
+            for slot in map(LogicalSlot._make, connection.execute(LOGICAL_SLOTS_QUERY)):
+                if is_primary or slot.slot_name not in slots:  # A replica may hold a synchronized copy of the slot.
+                    slots[slot.slot_name] = member, slot
+    subscribed = {}
+    for node in standalone if slots else ():
+        if names := _list_slots_of_node(node, nodes, slots) & slots.keys():
+            subscribed[node.name] = [slots[name] for name in sorted(names)]
+    return subscribed
+
+
+def _list_slots_of_node(node: Node, nodes: Collection[Node], slot_names: Iterable[str]) -> set[str]:
+    if not node.is_frozen():
+        with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+            return select_cluster_slots(connection.execute(SUBSCRIPTIONS_QUERY), nodes)
+    return find_slots_in_catalog_file(node, slot_names)
