@@ -29,6 +29,7 @@ from typing import Any
 
 from labkit._internal import error_text
 from labkit._internal.listed_members import UserFacing
+from labkit._internal.log_entries import clean_log_text
 from labkit._internal.remedies import Remedy
 
 _PACKAGE_FOLDER = Path(__file__).parent
@@ -41,7 +42,8 @@ class LabkitError(UserFacing, Exception):
         reason: a clause that describes the problem.
         node: the server concerned, or None.
         remedies: alternative fixes; `remedy` is the first of them, or None.
-        log_tail: the last lines of the log of the server or program.
+        log_tail: the last lines of the log of the server or program, without passwords and routine replication
+            commands.
         exit_code: the status with which the `labkit` command exits after this error.
     """
 
@@ -56,7 +58,7 @@ class LabkitError(UserFacing, Exception):
         log_tail: str = "",
     ) -> None:
         super().__init__(reason)
-        self.reason, self.node, self.log_tail = reason, node, log_tail
+        self.reason, self.node, self.log_tail = reason, node, clean_log_text(log_tail)
         self.remedies = (remedy,) if isinstance(remedy, Remedy) else tuple(remedy)
 
     @property

@@ -27,6 +27,7 @@ from labkit.clusters import (
     topology,
 )
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
+from labkit.clusters.node_log import tabulate_log
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
@@ -161,6 +162,15 @@ class Node(UserFacing):
 
         with contextlib.closing(self.connect()) as connection:
             return query_to_frame(connection, query, params, self.name)
+
+    def log(self, pattern: str | None = None) -> pd.DataFrame:
+        """Return the entries of the server's log that match a regular expression: `node.log("checkpoint")`.
+
+        The columns are time (as logged, in log_timezone), node, level and message. A message includes its DETAIL,
+        HINT, CONTEXT and STATEMENT lines; `pattern` searches these and the level. Passwords are masked, and routine
+        replication commands are left out. The server may be down. Raises ClusterError for an attached server.
+        """
+        return tabulate_log(self, pattern)
 
     def inject(self, fault: str) -> None:
         """Inject a fault by name, until `heal(fault)`: `node.inject("postmaster")`.

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
+from labkit._internal.log_entries import clean_log_text
 from labkit.clusters.capabilities import NodeControl
 from labkit.errors import WaitTimeout
 
@@ -22,6 +23,11 @@ class NodeWithLog(Protocol):
 
     @property
     def control(self) -> NodeControl: ...
+
+
+def quote_log(control: NodeControl, lines: int = 20) -> str:
+    """Return the last lines of a server's log for an error message, not counting routine replication commands."""
+    return "\n".join(clean_log_text(control.log_tail(10 * lines)).splitlines()[-lines:])
 
 
 def wait_until(
@@ -49,7 +55,7 @@ def wait_until(
             raise WaitTimeout(
                 f"timed out after {waited_s:.1f} s waiting for {what}",
                 node=node.name if node else None,
-                log_tail=node.control.log_tail() if node else "",
+                log_tail=quote_log(node.control) if node else "",
             )
         pause_s = interval_s if interval_s < POLL_INTERVAL_S else max(interval_s, waited_s / 10)
         time.sleep(min(pause_s, max(0.0, deadline_s - waited_s)))

@@ -17,6 +17,7 @@ from labkit._internal import interrupts, paths, running_demos
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
+from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters import connection_reuse, host_info, private_folders, providers, reservation, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
@@ -263,10 +264,10 @@ def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> No
 def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000, mask: Callable[[str], str] = str) -> None:
     """Save the logs of the servers, HA agents and DCS in the run.
 
-    `of` is a prefix for their file names. `mask` removes secrets from a server's log.
+    `of` is a prefix for their file names. `mask` removes further secrets from a server's log.
     """
     for node in cluster.nodes:
-        run.save_log(f"{of}{node.name}", mask(node.control.log_tail(lines)))
+        run.save_log(f"{of}{node.name}", mask(redact_passwords(node.control.log_tail(lines))))
     if isinstance(cluster, ManagedCluster):
         agents = {f"{name}-{agent.name}": agent for name, agent in cluster.agents.items()}
         for name, agent in (agents | {store.name: store for store in cluster.stores}).items():

@@ -92,6 +92,13 @@ class ServiceControl(ContainerControl):
             return ""
         return logins.redact_passwords(super().log_tail(lines), [*self._secrets, *logins.list_secrets(container)])
 
+    def read_timestamped_log(self, lines: int, since_s: float | None = None) -> list[tuple[float, str]]:
+        """Return the last lines of the container's log with their times, without the project's secrets."""
+        container = self._engine.find_container(self.cluster, self.name)
+        secrets = [*self._secrets, *(logins.list_secrets(container) if container else ())]
+        stamped = super().read_timestamped_log(lines, since_s)
+        return [(at_s, logins.redact_passwords(line, secrets)) for at_s, line in stamped]
+
     def describe_location(self) -> Mapping[str, str | int | None]:
         container = self._engine.find_container(self.cluster, self.name)
         if container is None:

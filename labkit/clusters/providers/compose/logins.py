@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
+from labkit._internal import secret_masking
 from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.project import read_environment
 from labkit.clusters.providers.compose.servers import Server
@@ -25,12 +26,6 @@ _URL_LOGIN = re.compile(r"postgres[\w+]*://([^:/@\s]+):([^@\s]+)@([\w.-]+)")
 _DATABASE_IN_VALUE = re.compile(r"(?:postgres[\w+]*://[^/\s]*/|\b(?:dbname|database)=)([^\s?;&]+)", re.IGNORECASE)
 _DATABASE_VARIABLE = re.compile(r"(DB|DATABASE)(_?NAME)?$", re.IGNORECASE)
 _SECRET_VARIABLE = re.compile(r"PASS|SECRET|TOKEN", re.IGNORECASE)
-# A password in a connection string, which may itself be inside an SQL literal; in CREATE ROLE; and in a URL.
-_PASSWORD_IN_TEXT = re.compile(
-    r"""(password\s*=\s*)(?:'.*?(?:'(?=\s+\w+=)|$)|(?:\\.|\S)+)"""
-    r"""|(password\s+E?)'(?:''|[^'])*'|(://[^:/@\s]*:)[^@\s]+(?=@)""",
-    re.IGNORECASE | re.MULTILINE,
-)
 _MIN_SECRET_LENGTH = 4
 
 
@@ -84,7 +79,7 @@ def redact_passwords(text: str, secrets: Iterable[str] = ()) -> str:
     A very short secret, or the default user's name, is replaced only in such a context: it also occurs as a plain word.
     """
     # Use the context first, because a secret may be the word "password".
-    text = _PASSWORD_IN_TEXT.sub(lambda match: f"{match[1] or match[2] or match[3]}********", text)
+    text = secret_masking.redact_passwords(text)
     for secret in sorted(secrets, key=len, reverse=True):
         if len(secret) >= _MIN_SECRET_LENGTH and secret != DEFAULT_USER:
             text = text.replace(secret, "********")

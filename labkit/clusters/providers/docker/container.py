@@ -77,6 +77,16 @@ class ContainerControl:
             text = container.logs(tail=lines).decode("utf-8", "replace")
         return "\n".join([*_describe_kill(container, self._out_of_memory_hint), *text.splitlines()])
 
+    def read_timestamped_log(self, lines: int, since_s: float | None = None) -> list[tuple[float, str]]:
+        """Return the last lines of the container's log, each with its time in epoch seconds. Raises ClusterError."""
+        container = self._engine.find_container(self.cluster, self.name)
+        if container is None:
+            return []
+        with engine.translate_errors(self.name):
+            text = container.logs(tail=lines, since=since_s, timestamps=True).decode("utf-8", "replace")
+        stamped = (line.removesuffix("\r").partition(" ") for line in text.split("\n") if line)
+        return [(dt.datetime.fromisoformat(stamp).timestamp(), line) for stamp, _, line in stamped]
+
     # --- Killable -------------------------------------------------------------------------------------------------
 
     def kill_orphaned_backends(self) -> bool:
