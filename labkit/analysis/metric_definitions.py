@@ -31,7 +31,7 @@ class MetricDefinition:
     unit: str
     columns: tuple[str, ...]
     hint: str
-    frame: Literal["per_second", "resources", "ecdf"] = "resources"
+    frame: Literal["per_second", "resources", "ecdf", "waits"] = "resources"
     nodes: Literal["servers", "host", ""] = "servers"  # whose samples to draw; "" for both
     lines: tuple[str, ...] = ()
     providers: tuple[str, ...] = (*_OWN, "attach")  # the providers that can measure the metric
@@ -204,8 +204,11 @@ PLOT_METRICS = {metric.key: metric for metric in METRICS if metric.frame != "ecd
     "load_average": replace(METRICS_BY_KEY["load_average"], columns=("load1", "runnable"), lines=_LOAD_LINES),
     "disk": _add_up("disk", "disk read + write", "data_read", "data_written"),
     "network": _add_up("network", "network in + out", "received", "sent"),
+    "waits": MetricDefinition(
+        "waits", "Active sessions by wait event, stacked", "", ("sessions",), "", "waits", label="active sessions"
+    ),
 }
-"""The metrics of `run.plot`: all that have a time axis, and two sums."""
+"""The metrics of `run.plot`: all that have a time axis, two sums, and the wait events."""
 
 
 def _overview(key: str, title: str, hint: str = "") -> MetricDefinition:

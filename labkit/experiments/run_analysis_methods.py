@@ -14,7 +14,7 @@ from labkit._internal import paths
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import SentenceList, describe_validity_problems
-from labkit.analysis.frames import block_timeline, disk_write_counter, request_table
+from labkit.analysis.frames import block_timeline, disk_write_counter, request_table, wait_events
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.request_stats import tabulate_sweep_steps
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
@@ -185,6 +185,15 @@ def tabulate_resources(run: Run) -> pd.DataFrame:
         warnings.warn(f"{run.id} has no samples of its nodes during a load", stacklevel=3)
     elif disk_write_counter.has_notable_overcounted_writes(run):
         warnings.warn(f"{run.id}: {disk_write_counter.OVERCOUNT_WARNING}", stacklevel=3)
+    return frame
+
+
+def tabulate_waits(run: Run) -> pd.DataFrame:
+    """Return the active sessions by wait event. Warn if they are missing or incomplete."""
+    if (frame := wait_events.waits(run)).empty:
+        warnings.warn(f"{run.id} has no wait events: {wait_events.explain_missing_waits(run)}", stacklevel=3)
+    elif limitations := wait_events.describe_limitations(run):
+        warnings.warn(f"{run.id} has incomplete wait events: {limitations}", stacklevel=3)
     return frame
 
 

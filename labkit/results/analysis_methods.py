@@ -133,6 +133,24 @@ class AnalysisMixin:
 
         return tabulate_resources(self)
 
+    def waits(self: Any) -> pd.DataFrame:
+        """Return the average active sessions: one row per node, wait event and interval of `per_second()`.
+
+            run.waits().groupby(["node", "wait_event"])["sessions"].mean().nlargest(3)
+
+        workload, arm, node: str.
+        second: float.
+        wait_event_type, wait_event: str, as in pg_stat_activity. Both are `CPU` for a session that is not waiting.
+        A session that is idle inside a transaction has the type `Client` and the event `idle in transaction`.
+        sessions: float, the mean over the interval's samples, about five a second; 0 if the event was not seen.
+
+        Client sessions and their parallel workers count; idle sessions and background processes do not. A node has no
+        rows while it does not respond. The frame is empty, with a warning, for a run without these samples.
+        """
+        from labkit.experiments.run_analysis_methods import tabulate_waits
+
+        return tabulate_waits(self)
+
     def plot(
         self: Any, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
     ) -> Any:

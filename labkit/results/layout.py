@@ -10,11 +10,21 @@ from pathlib import Path
 from typing import Literal, get_args
 
 Table = Literal[
-    "ops", "timings", "scripts", "writes", "survivors", "ghosts", "positions", "sessions", "snapshots", "samples"
+    "ops",
+    "timings",
+    "scripts",
+    "writes",
+    "survivors",
+    "ghosts",
+    "positions",
+    "sessions",
+    "snapshots",
+    "samples",
+    "waits",
 ]
 """The name of a table of a run. Each table is a folder of Parquet files, called parts."""
 BLOCK_TABLES: tuple[Table, ...] = tuple(table for table in get_args(Table) if table != "samples")
-"""The tables in which each Parquet file belongs to one block."""
+"""The tables whose Parquet files may belong to one block each."""
 
 View = Literal["promoted", "other", "old"]
 """The node that rows were read back from: the new primary, the other replica, or the failed primary."""

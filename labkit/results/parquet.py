@@ -140,6 +140,16 @@ SCHEMAS: dict[Table, pa.Schema] = {
     ),
     # One row per reading of a probe in labkit/metrics/. Metrics whose names end in _total are cumulative.
     "samples": pa.schema({"t_ns": pa.int64(), "node": TEXT, "metric": TEXT, "value": pa.float64()}),
+    "waits": pa.schema(  # one row per sample of a node's pg_stat_activity and wait event
+        {
+            "block": pa.int32(),  # -1, unless blocks ran concurrently on separate clusters
+            "t_ns": pa.int64(),
+            "node": TEXT,
+            "wait_event_type": TEXT,
+            "wait_event": TEXT,
+            "sessions": pa.int32(),  # a sample without active sessions is one row of CPU with 0
+        }
+    ),
 }
 
 

@@ -31,6 +31,7 @@ class Series:
 
     With the shape "columns", each point is a bar as wide as the smallest step between x values. Later series are drawn
     over earlier ones. `low` and `high` hold the ends of each point's error bar, and `labels` holds each point's label.
+    For stacked columns, `base` holds the y value at which each one starts.
     """
 
     name: str
@@ -41,6 +42,7 @@ class Series:
     low: Sequence[float] = ()
     high: Sequence[float] = ()
     labels: Sequence[str] = ()
+    base: Sequence[float] = ()
 
 
 @dataclass(frozen=True)
@@ -160,10 +162,10 @@ def _render_series(series: Series, x: Scale, y: Scale) -> Markup:
     if series.shape == "columns":
         half = min((b - a for a, b in itertools.pairwise(series.x)), default=1.0) / 2
         path = "".join(
-            f"M{to_svg_xy(px - half, y.low)} {to_svg_xy(px - half, py)} "
-            f"{to_svg_xy(px + half, py)} {to_svg_xy(px + half, y.low)}z"
-            for px, py, _ in _iter_finite_points(series)
-            if py
+            f"M{to_svg_xy(px - half, base)} {to_svg_xy(px - half, py)} "
+            f"{to_svg_xy(px + half, py)} {to_svg_xy(px + half, base)}z"
+            for px, py, base in zip(series.x, series.y, series.base or itertools.repeat(y.low), strict=False)
+            if math.isfinite(px + py) and py not in (0, base)
         )
     elif series.shape != "dots":
         pieces = itertools.groupby(zip(series.x, series.y, strict=True), lambda point: math.isfinite(sum(point)))

@@ -15,8 +15,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from labkit.analysis import frames
+from labkit.analysis.charts.markup import COLOURS
+from labkit.analysis.charts.wait_events import assign_event_tones
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
-from labkit.analysis.frames import containers, metric_series, node_roles, node_time_series, request_table
+from labkit.analysis.frames import containers, metric_series, node_roles, node_time_series, request_table, wait_events
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
@@ -56,7 +58,7 @@ def side_by_side(
     Args:
         runs: a dict of titles and runs, a list of runs, or one run. Run names also work. A run of several workloads
             or arms gets a column for each.
-        metrics: names such as errors, network, lag, lag_time and connections; docs/reports.md lists them all. By
+        metrics: names such as errors, waits, network, lag, lag_time and connections; docs/reports.md lists them all. By
             default throughput, latency, cpu, memory, disk and load_average.
         ax: the Axes to draw into, for one metric of one run.
         axes: the Axes to draw into, one per metric and column, row by row, as `plt.subplots` returns them.
@@ -166,6 +168,9 @@ def _create_axes_grid(rows: int, columns: int) -> Any:
 
 
 def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
+    if metric.frame == "waits":
+        _stack_wait_events(metric, columns, row, is_first=is_first)
+        return
     legend: dict[str, Any] = {}
     top, line_chars = 0.0, 40 if len(columns) > 1 else 64
     line_numbers = containers.number_lines_of_runs([column.run for column in columns], len(LINE_STYLES))
@@ -189,6 +194,38 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
         node_labels = node_roles.label_nodes(column.resources for column in columns) if metric.is_per_node else {}
         labels = [node_labels.get(name, name) for name in legend]
         row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
+
+
+def _stack_wait_events(
+    metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], *, is_first: bool
+) -> None:
+    """Draw the active sessions of all nodes, stacked by wait event. An event has one colour in all columns."""
+    profiles = [
+        wait_events.build_wait_profiles(c.run).get((c.selection["workload"], c.selection["arm"])) for c in columns
+    ]
+    tones, legend = assign_event_tones([profile for profile in profiles if profile]), {}
+    top, line_chars = 0.0, 40 if len(columns) > 1 else 64
+    for ax, column, profile in zip(row, columns, profiles, strict=True):
+        if profile is None:
+            reason = wrap_text(f"not measured: {wait_events.explain_missing_waits(column.run)}", line_chars)
+            ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
+        else:
+            edges, base = [0.0, *(profile.widths_s.index + profile.widths_s / 2)], np.zeros(len(profile.sessions))
+            for name, sessions in profile.select_layers(list(tones)).items():
+                upper, colour = base + sessions.to_numpy(), COLOURS[tones[str(name)]]
+                legend[name] = ax.stairs(upper, edges, baseline=base, fill=True, color=colour, linewidth=0, label=name)
+                base = upper
+            top = max(top, np.nanmax(base) * (1.25 if profile.note else 1))  # Leave room for the note.
+            if note := wrap_text(profile.note, line_chars):
+                backdrop = {"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.5}
+                ax.text(0.02, 0.97, note, va="top", size=SMALL_FONT_PT, bbox=backdrop, transform=ax.transAxes)
+        ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
+        _mark_faults(ax, column.faults, with_labels=is_first)
+    for ax in row:
+        ax.set_ylim(0, 1.1 * top or 1.0)
+    row[0].set_ylabel(metric.label)
+    if names := [name for name in reversed(tones) if name in legend]:
+        row[-1].legend([legend[name] for name in names], names, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
 def _style_lines(

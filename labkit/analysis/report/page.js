@@ -182,7 +182,7 @@ function tooltipAt(area, event) {
       return [{ name, ...points.reduce((a, b) => (Math.abs(b.x - at) < Math.abs(a.x - at) ? b : a)) }];
     }
     const i = points.findIndex((corner, i) => i % 4 === 1 && corner.x <= at && at <= points[i + 1].x);
-    return i < 0 ? [] : [{ name, x: (points[i].x + points[i + 1].x) / 2, y: points[i].y }];
+    return i < 0 ? [] : [{ name, x: (points[i].x + points[i + 1].x) / 2, y: points[i].y - points[i - 1].y }];
   });
   if (!readings.length) return null;
   const nearest = readings.reduce((a, b) => (Math.abs(b.x - at) < Math.abs(a.x - at) ? b : a)).x;

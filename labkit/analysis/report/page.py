@@ -26,8 +26,9 @@ from labkit.results.schema.answer import Answer
 _HERE = Path(__file__).parent
 _CONCLUSION_HEADING = "What we learned"
 _OVER_TIME, _NOTES, _DATA = "All metrics over time", "Notes and warnings", "Raw data (CSV)"
+_WAITS = "Wait events"
 _METHOD_HEADINGS = (INTRODUCTION_HEADING, "The run", "What you need", "Parameters", "Where this was measured", "Terms")
-_RESERVED_IDS = ("made", "replay", "over-time", "details", "method")  # HTML ids that no notebook section may take
+_RESERVED_IDS = ("made", "replay", "over-time", "waits", "details", "method")  # no notebook section may take these
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,8 @@ class ReportFrontMatter:
 
     `facts` are short phrases for the report's first line, such as the date. `replay` and the chart `over_time` are
     shown expanded. `build_all_metrics_chart` builds a chart with a tab per metric, and is called only if the notebook
-    shows no tabbed chart itself. `home` is the URL of an index page of reports.
+    shows no tabbed chart itself. `home` is the URL of an index page of reports. `waits` is the HTML of the section on
+    wait events, which is expanded only if there is a chart `over_time`.
     """
 
     answer: Answer | None = None
@@ -50,6 +52,7 @@ class ReportFrontMatter:
     home: str = ""
     replay: Replay | None = None
     thresholds: ThresholdReport | None = None
+    waits: str = ""
 
 
 def render_page(notebook: Document, front: ReportFrontMatter) -> str:
@@ -59,6 +62,10 @@ def render_page(notebook: Document, front: ReportFrontMatter) -> str:
     has_tabs = any(TABS_OPENING_TAG in part for section in all_sections for part in section.parts)
     if front.build_all_metrics_chart and not has_tabs:
         results.append(Section(_OVER_TIME, [tag("div.lk", front.build_all_metrics_chart().html())]))
+    waits = [tag("div.lk", front.waits)] if front.waits else []
+    if waits and not front.over_time:
+        results.append(Section(_WAITS, waits))
+        waits = []
     appendices = [_build_notes_section(front.answer), _build_downloads_section(front.downloads)]
     results += [section for section in appendices if section.parts]
     method = [section for section in all_sections if section.heading in _METHOD_HEADINGS]
@@ -67,6 +74,7 @@ def render_page(notebook: Document, front: ReportFrontMatter) -> str:
     anchors = {section.heading: name for section, name in with_ids}
     collapsed = [_render_collapsed_section(section, name) for section, name in with_ids]
     links = ([("Replay", "replay")] if front.replay else []) + ([("Over time", "over-time")] if front.over_time else [])
+    links += [(_WAITS, "waits")] if waits else []
     links += [(section.heading, anchors[section.heading]) for section in results]
     links += [("Method", "method")] if method else []
     navigation = tag("nav", [tag("a", label, href=f"#{name}") for label, name in links])
@@ -81,6 +89,7 @@ def render_page(notebook: Document, front: ReportFrontMatter) -> str:
         tag("div.onward", navigation, _render_command(front)),
         _render_replay(front.replay),
         _render_group("Over time", "over-time", [tag("div.lk", front.over_time.html())] if front.over_time else []),
+        _render_group(_WAITS, "waits", waits),
         _render_group("Details", "details", collapsed[: len(results)]),
         _render_group("Set-up and method", "method", collapsed[len(results) :]),
     )

@@ -11,6 +11,7 @@ from labkit._internal import files
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.charts import Chart
 from labkit.analysis.charts.over_time import build_overview_chart, has_request_time_series, over_time
+from labkit.analysis.charts.wait_events import render_wait_events
 from labkit.analysis.failover_playback import Replay, replay
 from labkit.analysis.report import csv_downloads, page
 from labkit.analysis.report.notebook_json import ExecutedNotebook as ExecutedNotebook
@@ -73,6 +74,7 @@ def write_run_report(
         home=home,
         replay=_load_replay(run),
         thresholds=judged,
+        waits=_render_waits(run),
     )
     return export_notebook_as_html(executed, html, front)
 
@@ -81,6 +83,12 @@ def _load_replay(run: Run) -> Replay | None:
     with contextlib.suppress(RunUnreadable):  # the summary already names the damaged file
         return replay(run)
     return None
+
+
+def _render_waits(run: Run) -> str:
+    with contextlib.suppress(RunUnreadable):  # the summary already names the damaged file
+        return render_wait_events(run)
+    return ""
 
 
 def write_comparison_report(

@@ -1,4 +1,4 @@
-"""Context managers that sample metrics during a run: either all metrics, or only the host's CPU usage by process."""
+"""Context managers that sample metrics during a run: all metrics, or only wait events and the host's CPU usage."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from labkit.clusters.providers.embedded.network import read_delays_ms
 from labkit.errors import ClusterError
 from labkit.metrics.container_probe import ContainerProbe
 from labkit.metrics.probe import Probe
-from labkit.metrics.sampler import Sampler
+from labkit.metrics.sampler import FLUSH_INTERVAL_S, Sampler
+from labkit.metrics.wait_events import WaitEventSampler
 from labkit.results.checkers.host_cpu import GENERATOR, NON_SERVERS, find_blocks_with_cpu_interference
 from labkit.results.checkers.server_settings import NETWORK_DELAY, format_network_delay
 from labkit.results.schema import ReplicationStatRow
@@ -47,11 +48,12 @@ def sample_all_metrics(
     if probes:
         run.update(containers=[probe.node for probe in probes])
     sampler = Sampler(cluster.nodes, run, interval_s, pids, probes=[*extra.probes, *probes], published_ports=ports)
-    with _record_setting_changes(run, cluster, sampler), _sample_and_record_host_cpu(run, sampler):
+    waits = WaitEventSampler(cluster.nodes, run, flush_interval_s=FLUSH_INTERVAL_S)
+    with _record_setting_changes(run, cluster, sampler), waits, _sample_and_record_host_cpu(run, sampler):
         yield sampler
     run.update(
         replication_after=_read_replication_status(cluster),
-        not_measured=sampler.not_measured,
+        not_measured=waits.add_limitations(sampler.not_measured),
         sampler=sampler.summarize_overhead(),
     )
 
@@ -94,6 +96,7 @@ def read_network_delay_setting(cluster: Cluster, node: str) -> dict[str, str]:
     return {NETWORK_DELAY: format_network_delay(read_delays_ms(cluster.network).get(node, 0))}
 
 
+@contextlib.contextmanager
 def sample_host_cpu(
     run: Run,
     cluster: Cluster,
@@ -102,14 +105,17 @@ def sample_host_cpu(
     interval_s: float = HOST_CPU_INTERVAL_S,
     other_run_pids: Sequence[int] | None = None,
     block: int | None = None,
-) -> contextlib.AbstractContextManager[Sampler]:
-    """Sample only the host's CPU usage by process. On exit, record it in the blocks that were measured meanwhile.
+) -> Iterator[Sampler]:
+    """Sample wait events and the host's CPU usage. On exit, record the usage in the blocks that were measured.
 
     If several blocks run concurrently, pass the number of the one to update as `block`. Pass the pids of the other
     blocks' processes as `other_run_pids`, so that they do not count as other programs.
     """
     pids = {GENERATOR: generators} | ({} if other_run_pids is None else {OTHER_RUN_PROCESSES: other_run_pids})
-    return _sample_and_record_host_cpu(run, Sampler(cluster.nodes, run, interval_s, pids=pids, cpu_only=True), block)
+    cpu = Sampler(cluster.nodes, run, interval_s, pids=pids, cpu_only=True)
+    with WaitEventSampler(cluster.nodes, run, block=block) as waits, _sample_and_record_host_cpu(run, cpu, block):
+        yield cpu
+    run.update(not_measured=waits.add_limitations(run.record.not_measured))
 
 
 @contextlib.contextmanager
