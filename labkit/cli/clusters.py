@@ -18,7 +18,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
-from labkit.clusters import reservation, sql, stall_diagnosis
+from labkit.clusters import connection_reuse, reservation, sql, stall_diagnosis, subscriptions, topology
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider
@@ -146,7 +146,7 @@ def up_command(
 @provider_option
 @as_json_option
 def status_command(name: str | None, provider_name: str, as_json: bool) -> None:
-    """Show each cluster's nodes: role, port, process, LSN, lag and directory.
+    """Show each cluster's nodes: role, upstream, port, process, LSN, lag and directory.
 
     The exit code is 2 if an attached server refuses the login.
     """
@@ -273,7 +273,7 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
             if isinstance(cluster, AttachedCluster):  # without a primary, the error of `lag` lists these problems
                 problems += map(ClusterError, cluster.problems)
             problems += [] if interrupted_failover else cluster.find_non_replicating_nodes().values()
-            primary = next(node for node in cluster.nodes if node.name not in lags)
+            primary = next(node for node in cluster.members if node.name not in lags)
             problems += _find_blocked_commit_errors(cluster, primary)
             with primary.session() as connection:
                 slots = sql.list_inactive_slots(connection)
@@ -296,6 +296,7 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
         _describe_node(node, lags.get(node.name), login_refused=node.name in refused, replay_paused=node.name in paused)
         for node in cluster.nodes
     ]
+    _add_topology(cluster, nodes)
     manager = None
     if isinstance(cluster, ManagedCluster):
         roles = {node["name"]: node["role"] for node in nodes}
@@ -314,6 +315,25 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
     }
 
 
+@connection_reuse.reuse_connections()
+def _add_topology(cluster: Cluster, nodes: Sequence[dict[str, Any]]) -> None:
+    """Add to each node's status its kind, its upstream and its recovery_min_apply_delay."""
+    slots, kinds = subscriptions.read_subscribed_slots(cluster.nodes), subscriptions.query_kinds(cluster.nodes)
+    for node, status in zip(cluster.nodes, nodes, strict=True):
+        upstream, delay_s = None, None
+        if status["role"] or not status["running"]:
+            upstream = topology.read_upstream(node, cluster.nodes)
+        if status["role"] == "replica":
+            with contextlib.suppress(ClusterError), node.session() as connection:
+                delay_s = stall_diagnosis.read_apply_delay_s(connection)
+        kind = "member"
+        if node.is_standalone:
+            kind = "subscriber" if node.name in slots else kinds[node.name] or "standalone"
+            upstream = slots[node.name][0][0] if node.name in slots else upstream
+            status["role"] = status["role"] and kind
+        status.update(kind=kind, upstream=upstream and upstream.name, apply_delay_s=delay_s)
+
+
 def _has_running_node(cluster: Cluster) -> bool:
     return any(node.control.running() for node in cluster.nodes)
 
@@ -326,7 +346,7 @@ def _find_blocked_commit_errors(cluster: Cluster, primary: Node) -> list[Cluster
         if not isinstance(cluster, ManagedCluster):
             timeline = offline_state.read_timeline(primary) or 0
             on_older_timeline = [
-                node for node in cluster.nodes if 0 < (offline_state.read_timeline(node) or 0) < timeline
+                node for node in cluster.members if 0 < (offline_state.read_timeline(node) or 0) < timeline
             ]
             old_primaries = [node for node in on_older_timeline if offline_state.has_standby_signal(node) is False]
             remedies = [
@@ -406,15 +426,16 @@ def _format_cluster_status(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
 def _format_role(node: Mapping[str, Any]) -> str:
     if node["login_refused"]:
         return "login refused"
-    return node["role"] or ("no reply" if node["running"] else "down")
+    state = "no reply" if node["running"] else "down"
+    return node["role"] or (state if node["kind"] == "member" else f"{node['kind']}, {state}")
 
 
 def _format_node_table(nodes: Sequence[dict[str, Any]], manager_states: Mapping[str, str]) -> Iterator[str]:
     roles = [_format_role(node) for node in nodes]
-    width = max(10, *map(len, roles))
+    width, name_width = max(10, *map(len, roles)), max(5, *(len(node["name"]) for node in nodes))
     yield (
-        f"  {'node':<5} {'role':<{width}} {'port':>5} {'pid':>8}  {'LSN':<12} {'lag bytes':>10} {'lag s':>8}"
-        "  replication" + ("   manager's view" if manager_states else "")
+        f"  {'node':<{name_width}} {'role':<{width}} {'port':>5} {'pid':>8}  {'LSN':<12} {'lag bytes':>10} {'lag s':>8}"
+        f"  {'upstream':<{max(8, name_width)}}  replication" + ("   manager's view" if manager_states else "")
     )
     for node, role in zip(nodes, roles, strict=True):
         lag_bytes = "-" if node["lag_bytes"] is None else f"{node['lag_bytes']:,}"
@@ -422,11 +443,14 @@ def _format_node_table(nodes: Sequence[dict[str, Any]], manager_states: Mapping[
         replication = " ".join(word for word in (node["replication"], node["sync_state"]) if word) or "-"
         if node["replay_paused"]:
             replication += ", replay paused"
+        if node["apply_delay_s"]:
+            replication += f", delayed {node['apply_delay_s']:g} s"
         yield (
-            f"  {node['name']:<5} {role:<{width}} {node['port']:>5} {node.get('pid') or '-':>8}  "
-            f"{node['lsn'] or '-':<12} {lag_bytes:>10} {lag_s:>8}  {replication:<12}  "
+            f"  {node['name']:<{name_width}} {role:<{width}} {node['port']:>5} {node.get('pid') or '-':>8}  "
+            f"{node['lsn'] or '-':<12} {lag_bytes:>10} {lag_s:>8}  "
+            f"{node['upstream'] or '-':<{max(8, name_width)}}  {replication:<12}  "
             f"{manager_states.get(node['name'], '')}".rstrip()
         )
     for node in nodes:
         if "data_directory" in node:
-            yield f"  {node['name']:<5} data {node['data_directory']}  log {node['log']}"
+            yield f"  {node['name']:<{name_width}} data {node['data_directory']}  log {node['log']}"

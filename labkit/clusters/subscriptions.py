@@ -7,15 +7,17 @@ exiting after a conflict.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Container, Iterable, Sequence
+from typing import Literal, NamedTuple
 
 from labkit.clusters import topology
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 
-SUBSCRIPTIONS_QUERY = "SELECT subslotname::text AS slot, subconninfo FROM pg_subscription WHERE subslotname IS NOT NULL"
+Kind = Literal["subscriber", "standalone"]
+
+SUBSCRIPTIONS_QUERY = "SELECT subslotname::text, subconninfo FROM pg_subscription WHERE subslotname IS NOT NULL"
 # confirmed_flush_lsn trails the apply position until the subscriber has flushed its WAL, so prefer replay_lsn.
 LOGICAL_SLOTS_QUERY = """
 SELECT slot_name::text, (greatest(confirmed_flush_lsn, replay_lsn) - '0/0')::bigint AS lsn,
@@ -40,13 +42,17 @@ def select_cluster_slots(subscriptions: Iterable[Sequence[str]], nodes: Collecti
     return {slot for slot, conninfo in subscriptions if topology.find_upstream(conninfo, members)}
 
 
-def find_slots_in_catalog_file(node: Node, slot_names: Iterable[str]) -> set[str]:
-    """Return those of `slot_names` that appear in the pg_subscription file of a node that cannot be queried."""
-    with contextlib.suppress(ClusterError):
-        if isinstance(node.control, SupportsOfflineFileAccess):
-            catalog = node.control.read_file(_PG_SUBSCRIPTION_FILE, 0, _MAX_CATALOG_BYTES)
-            return {name for name in slot_names if name.encode().ljust(_NAME_BYTES, b"\0") in catalog}
-    return set()
+class StoredSlotNames:
+    """The slot names in the pg_subscription file of a node that cannot be queried, for testing with `in`."""
+
+    def __init__(self, node: Node) -> None:
+        self._catalog = b""
+        with contextlib.suppress(ClusterError):
+            if isinstance(node.control, SupportsOfflineFileAccess):
+                self._catalog = node.control.read_file(_PG_SUBSCRIPTION_FILE, 0, _MAX_CATALOG_BYTES)
+
+    def __contains__(self, name: object) -> bool:
+        return str(name).encode().ljust(_NAME_BYTES, b"\0") in self._catalog
 
 
 def read_subscribed_slots(nodes: Collection[Node]) -> dict[str, list[tuple[Node, LogicalSlot]]]:
@@ -61,13 +67,25 @@ def read_subscribed_slots(nodes: Collection[Node]) -> dict[str, list[tuple[Node,
                     slots[slot.slot_name] = member, slot
     subscribed = {}
     for node in standalone if slots else ():
-        if names := _list_slots_of_node(node, nodes, slots) & slots.keys():
-            subscribed[node.name] = [slots[name] for name in sorted(names)]
+        names = _read_slot_names(node, nodes)
+        if own := [slots[name] for name in sorted(slots) if name in names]:
+            subscribed[node.name] = own
     return subscribed
 
 
-def _list_slots_of_node(node: Node, nodes: Collection[Node], slot_names: Iterable[str]) -> set[str]:
+def query_kinds(nodes: Collection[Node]) -> dict[str, Kind | None]:
+    """Map the name of each standalone node to `subscriber` or `standalone`; None if the node is unresponsive."""
+    kinds: dict[str, Kind | None] = {}
+    for node in [node for node in nodes if node.is_standalone]:
+        kinds[node.name] = None
+        with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+            has_subscription = connection.execute("SELECT FROM pg_subscription").rowcount
+            kinds[node.name] = "subscriber" if has_subscription else "standalone"
+    return kinds
+
+
+def _read_slot_names(node: Node, nodes: Collection[Node]) -> Container[str]:
     if not node.is_frozen():
         with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
             return select_cluster_slots(connection.execute(SUBSCRIPTIONS_QUERY), nodes)
-    return find_slots_in_catalog_file(node, slot_names)
+    return StoredSlotNames(node)

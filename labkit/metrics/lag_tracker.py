@@ -2,15 +2,17 @@
 
 pg_stat_replication.replay_lag changes only when a replica reports its position. For a partitioned, frozen or stopped
 replica it keeps its last value, and after wal_sender_timeout the row disappears. The primary's earlier samples still
-show how long the WAL that the replica lacks has existed.
+show how long the WAL that the replica lacks has existed. Cascaded replicas and logical subscribers are measured against
+the same samples.
 """
 
 from __future__ import annotations
 
 import bisect
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Container, Iterator, Mapping
 from typing import NamedTuple
 
+from labkit.clusters.subscriptions import LogicalSlot
 from labkit.clusters.wal import PAGE_BYTES
 from labkit.metrics.probe import Reading
 
@@ -21,6 +23,7 @@ class ReplicaFeedback(NamedTuple):
     flush_lsn: int
     replay_lsn: int
     replay_lag_s: float | None
+    flush_lag_s: float | None = None
 
 
 class PrimarySample(NamedTuple):
@@ -31,67 +34,111 @@ class PrimarySample(NamedTuple):
     flushed_lsn: int
 
 
+class ReplicationState(NamedTuple):
+    """A member's WAL senders and replication slots."""
+
+    feedback: Mapping[str, ReplicaFeedback]  # by node
+    restart_lsns: Mapping[str, int | None]  # by slot
+    logical_slots: Collection[LogicalSlot] = ()
+
+
 class LagTracker:
-    """The WAL positions that the probes of one cluster have sampled, from which it computes each replica's lag."""
+    """The WAL positions that the probes of one cluster have sampled, from which it computes each node's lag.
+
+    A direct standby's lag is known from the primary's sample alone. That of any other node needs the samples of several
+    nodes, so `finish_tick` computes it.
+    """
 
     def __init__(self) -> None:
         self._histories: dict[str, list[PrimarySample]] = {}  # for each primary, the first sample of each flushed LSN
         self._responsive_primaries: set[str] = set()
         self._replay_lsns: dict[str, int] = {}
-        # For each replica that was replaying when it last responded: how many more samples of the primary assume so.
-        self._advancing: dict[str, int] = {}
+        self._subscribed_slots: dict[str, Container[str]] = {}
+        self._tick_primary: tuple[str, PrimarySample, Collection[str]] | None = None
+        self._tick_states: dict[str, ReplicationState] = {}
 
-    def record_replica(self, node: str, replay_lsn: int) -> None:
-        """Record a replica's own pg_last_wal_replay_lsn()."""
+    def record_replica(self, node: str, replay_lsn: int, state: ReplicationState | None = None) -> None:
+        """Record a replica's own pg_last_wal_replay_lsn(), and the state of the nodes that replicate from it."""
         self._histories.pop(node, None)
         self._responsive_primaries.discard(node)
-        self._advancing[node] = 0 if self._replay_lsns.get(node) == replay_lsn else 2
+        self._subscribed_slots.pop(node, None)
         self._replay_lsns[node] = replay_lsn
+        self._tick_states[node] = state or ReplicationState({}, {})
+
+    def record_subscriber(self, node: str, slots: Container[str]) -> None:
+        """Record the slots of a standalone node's subscriptions."""
+        self._subscribed_slots[node] = slots
 
     def record_failure(self, node: str) -> None:
         """Record that a node could not be queried."""
         self._responsive_primaries.discard(node)
 
     def record_primary(
-        self,
-        node: str,
-        sample: PrimarySample,
-        feedback: Mapping[str, ReplicaFeedback],
-        slot_lsns: Mapping[str, int | None],
+        self, node: str, sample: PrimarySample, state: ReplicationState, replicas: Collection[str]
     ) -> list[Reading]:
-        """Record a sample of a primary, and return the lag_bytes and lag_s of its replicas.
-
-        `feedback` has the replicas in pg_stat_replication. `slot_lsns` has all other nodes, each with the restart_lsn
-        of its replication slot, if any.
-        """
+        """Record a sample of a primary, and return the lag of its direct standbys. `replicas` are all other members."""
         self._responsive_primaries.add(node)
         if node not in self._histories:  # A promoted replica continues the WAL of the old primary.
             inherited = next(reversed(self._histories.values()), [])
             self._histories[node] = [earlier for earlier in inherited if earlier.flushed_lsn <= sample.flushed_lsn]
         history = self._histories[node]
-        if is_writing := not history or sample.flushed_lsn > history[-1].flushed_lsn:
+        if not history or sample.flushed_lsn > history[-1].flushed_lsn:
             history.append(sample)
-        readings: list[Reading] = []
-        for replica, row in (*feedback.items(), *self._find_stalled_replicas(slot_lsns)):
-            self._replay_lsns[replica] = row.replay_lsn
-            lag_bytes = max(0, sample.written_lsn - row.replay_lsn)
-            # On an idle primary, replay_lag keeps the value of the last write for a while.
-            reported_s = (row.replay_lag_s or 0.0) if lag_bytes or is_writing else 0.0
-            lag_s = max(reported_s, _compute_missing_wal_age_s(history, row, sample.at_s))
-            readings += [(replica, "lag_bytes", float(lag_bytes)), (replica, "lag_s", lag_s)]
-        return readings
+        self._tick_primary, self._tick_states[node] = (node, sample, replicas), state
+        self._replay_lsns |= {replica: row.replay_lsn for replica, row in state.feedback.items()}
+        return [reading for item in state.feedback.items() for reading in _compute_lag(*item, sample, history)]
 
-    def _find_stalled_replicas(self, slot_lsns: Mapping[str, int | None]) -> Iterator[tuple[str, ReplicaFeedback]]:
-        """Yield the last known position of each replica that is not connected to the primary and is not replaying.
+    def finish_tick(self) -> tuple[float, list[Reading]]:
+        """Return the time of the primary's sample, and the lag of the nodes that are not its direct standbys."""
+        sampled, states = self._tick_primary, self._tick_states
+        self._tick_primary, self._tick_states = None, {}
+        if sampled is None or self._responsive_primaries != {sampled[0]}:
+            return 0.0, []
+        primary, sample, replicas = sampled
+        indirect = [name for name in replicas if name not in states[primary].feedback and name not in self._histories]
+        rows = [*self._locate_replicas(indirect, primary, states), *self._locate_subscribers(primary, states)]
+        history = self._histories[primary]
+        return sample.at_s, [reading for item in rows for reading in _compute_lag(*item, sample, history)]
 
-        A replica that is replaying has another source of WAL, and its last sampled position is out of date.
-        """
-        for replica, slot_lsn in slot_lsns.items():
-            lsn = self._replay_lsns.get(replica, slot_lsn)
-            if self._advancing.get(replica):
-                self._advancing[replica] -= 1
-            elif lsn is not None and replica not in self._histories and len(self._responsive_primaries) == 1:
-                yield replica, ReplicaFeedback(lsn, lsn, None)
+    def _locate_replicas(
+        self, replicas: Collection[str], primary: str, states: Mapping[str, ReplicationState]
+    ) -> Iterator[tuple[str, ReplicaFeedback]]:
+        """Yield the position of each cascaded or disconnected replica: the last one known, or else its slot's."""
+        links = {name: (upstream, row) for upstream, state in states.items() for name, row in state.feedback.items()}
+        for replica in replicas:
+            upstream, row = links.get(replica, (primary, None))
+            if row and replica not in states:
+                self._replay_lsns[replica] = row.replay_lsn
+            slot_lsns = [lsn for state in states.values() if (lsn := state.restart_lsns.get(replica)) is not None]
+            if (lsn := self._replay_lsns.get(replica, max(slot_lsns, default=None))) is None:
+                continue
+            # A replica measures replay_lag only from itself, so add the flush_lag of each link up to the primary.
+            lag_s, unvisited = (row.replay_lag_s or 0.0) if row else 0.0, dict(links)
+            while upstream in unvisited:
+                upstream, link = unvisited.pop(upstream)
+                lag_s += link.flush_lag_s or 0.0
+            is_connected = row is not None and upstream == primary
+            yield replica, ReplicaFeedback(row.flush_lsn if row else lsn, lsn, lag_s if is_connected else None)
+
+    def _locate_subscribers(
+        self, primary: str, states: Mapping[str, ReplicationState]
+    ) -> Iterator[tuple[str, ReplicaFeedback]]:
+        """Yield the position of each subscriber's slowest subscription."""
+        # The primary comes last, because a replica may hold a synchronized copy of its slot.
+        slots = {slot.slot_name: slot for state in (*states.values(), states[primary]) for slot in state.logical_slots}
+        for node, names in self._subscribed_slots.items():
+            if own := [slot for name, slot in slots.items() if name in names]:
+                lsn = min(slot.lsn for slot in own)
+                yield node, ReplicaFeedback(lsn, lsn, max(slot.replay_lag_s or 0.0 for slot in own))
+
+
+def _compute_lag(node: str, row: ReplicaFeedback, sample: PrimarySample, history: list[PrimarySample]) -> list[Reading]:
+    lag_bytes = max(0, sample.written_lsn - row.replay_lsn)
+    # On an idle primary, replay_lag keeps the value of the last write for a while.
+    is_writing = history[-1] is sample
+    reported_s = (row.replay_lag_s or 0.0) if lag_bytes or is_writing else 0.0
+    lag_s = max(reported_s, _compute_missing_wal_age_s(history, row, sample.at_s))
+    return [(node, "lag_bytes", float(lag_bytes)), (node, "lag_s", lag_s)]
 
 
 def _compute_missing_wal_age_s(history: list[PrimarySample], replica: ReplicaFeedback, now_s: float) -> float:

@@ -160,7 +160,7 @@ class Sampler:
             not isinstance(n.control, SupportsUsageMetrics) and is_local_host(n.host) for n in nodes
         )
         self._disk_probes: list[Probe] = []
-        lags = LagTracker()
+        self._lags = lags = LagTracker()
         for node in nodes:
             if not cpu_only:
                 others = [other for other in nodes if other is not node]
@@ -342,6 +342,9 @@ class Sampler:
             elif time.monotonic() - started_at >= PROBE_TIMEOUT_S:
                 # Do not reword this message: analysis/frames/node_outages.py searches stored runs for it.
                 self._report_failure(probe, f"no answer within {PROBE_TIMEOUT_S:g} s")
+        sampled_s, lags = self._lags.finish_tick()
+        self._buffer += [(round(sampled_s * 1e9) - self._run.epoch_ns, reading) for reading in lags]
+        self._sampled.update((node, metric) for node, metric, _ in lags)
         if time.monotonic() - self._flushed_at >= FLUSH_INTERVAL_S:
             self._write_buffered_samples()
 

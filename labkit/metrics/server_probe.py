@@ -15,18 +15,17 @@ from typing import Any
 
 import psycopg
 
+from labkit.clusters import subscriptions
 from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
 from labkit.clusters.replica_lag import match_replication_rows
-from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback
+from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback, ReplicationState
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
 
 APPLICATION_NAME = "labkit-sampler"
 _CURRENT_SETTINGS = ", ".join(f"current_setting('{name}')" for name in DECISIVE_SETTINGS)
 
-# Lag is read only on the primary. pg_current_wal_lsn() fails during recovery, and on a replica pg_stat_replication
-# shows how far its cascading replicas lag behind that replica, not behind the primary.
 _QUERY = f"""
 WITH clients AS (
     SELECT state FROM pg_stat_activity
@@ -34,7 +33,7 @@ WITH clients AS (
 ), feedback AS (
     SELECT pid, application_name, host(client_addr) AS client_addr,
            coalesce(flush_lsn, replay_lsn) - '0/0' AS flush_lsn, replay_lsn - '0/0' AS replay_lsn,
-           extract(epoch FROM replay_lag)::float8 AS replay_lag_s
+           extract(epoch FROM replay_lag)::float8 AS replay_lag_s, extract(epoch FROM flush_lag)::float8 AS flush_lag_s
     FROM pg_stat_replication WHERE replay_lsn IS NOT NULL
 )
 SELECT count(*) AS clients,
@@ -43,11 +42,10 @@ SELECT count(*) AS clients,
        count(*) FILTER (WHERE state LIKE 'idle in transaction%') AS idle_in_transaction,
        ARRAY[{_CURRENT_SETTINGS}] AS settings,
        (pg_last_wal_replay_lsn() - '0/0')::bigint AS replay_lsn,
-       CASE WHEN NOT pg_is_in_recovery() THEN json_build_object(
-           'feedback', (SELECT json_agg(feedback) FROM feedback),
-           'slot_lsns', (SELECT json_object_agg(slot_name, restart_lsn - '0/0') FROM pg_replication_slots),
-           'flushed_lsn', pg_current_wal_flush_lsn() - '0/0',
-           'written_lsn', pg_current_wal_lsn() - '0/0') END AS primary_state
+       (SELECT json_agg(feedback) FROM feedback) AS feedback,
+       (SELECT json_object_agg(slot_name, restart_lsn - '0/0') FROM pg_replication_slots) AS restart_lsns,
+       CASE WHEN NOT pg_is_in_recovery() THEN (pg_current_wal_flush_lsn() - '0/0')::bigint END AS flushed_lsn,
+       CASE WHEN NOT pg_is_in_recovery() THEN (pg_current_wal_lsn() - '0/0')::bigint END AS written_lsn
 FROM clients"""
 _SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
@@ -123,7 +121,8 @@ def explain_unmeasurable_metrics(node: Node) -> dict[str, str]:
 class ServerStatisticsProbe(Probe):
     """A probe of a server's role, client connections by state (without the sampler's), pg_wal and replicas' lag.
 
-    lag_bytes is the WAL that the primary has written and the replica has not replayed.
+    lag_bytes is the WAL that the primary has written and the replica has not replayed. A standalone node has no
+    in_recovery, which marks the cluster's primary, and has lag only if it is a logical subscriber.
 
     lag_s is pg_stat_replication.replay_lag on the primary, or the age of the oldest WAL that the replica lacks if that
     is higher; see `LagTracker`, which the probes of one cluster share. The common alternative,
@@ -146,6 +145,10 @@ class ServerStatisticsProbe(Probe):
         # A replica without an application_name of its own is recognized by its address, if it has one.
         self._replicas = [other for other in others if other.application_name or other.list_client_addresses()]
         self._replica_by_pid: dict[int, str | None] = {}
+        self._server, self._others = node, others
+        self._has_standalone_nodes = any(other.is_standalone for other in others)
+        if node.is_standalone:  # in case it is down from the start
+            self._lags.record_subscriber(node.name, subscriptions.StoredSlotNames(node))
         # Set client-side timeouts, because statement_timeout has no effect if the server is frozen.
         self._build_conninfo = functools.partial(
             node.own_conninfo,
@@ -166,22 +169,30 @@ class ServerStatisticsProbe(Probe):
             row = await self._query_statistics()
         assert row is not None
         sampled_s = time.monotonic()
-        clients, *counts, settings, replay_lsn, primary_state = row
-        role = "replica" if primary_state is None else "primary"
-        self._on_settings(self.node, role, dict(zip(DECISIVE_SETTINGS, settings, strict=True)))
+        clients, *counts, settings, replay_lsn, senders, restart_lsns, flushed_lsn, written_lsn = row
         readings: list[Reading] = [
             (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
         ]
         # `connections_other` counts backends that are starting, in a fast-path call, or have track_activities off.
         readings.append((self.node, "connections_other", float(clients - sum(counts))))
-        readings.append((self.node, "in_recovery", float(primary_state is None)))
         if self._wal_bytes is not None:
             readings.append((self.node, "pg_wal_bytes", self._wal_bytes))
-        if primary_state is not None:
-            await self._identify_replicas(primary_state["feedback"] or [])
-            return readings + self._read_lags(primary_state, sampled_s)
-        self._lags.record_replica(self.node, replay_lsn)
-        return readings
+        if self._server.is_standalone:
+            rows = await self._fetch_rows(subscriptions.SUBSCRIPTIONS_QUERY)
+            self._lags.record_subscriber(self.node, subscriptions.select_cluster_slots(rows, self._others))
+            return readings
+        role = "replica" if written_lsn is None else "primary"
+        self._on_settings(self.node, role, dict(zip(DECISIVE_SETTINGS, settings, strict=True)))
+        readings.append((self.node, "in_recovery", float(role == "replica")))
+        state = await self._read_replication_state(senders or [], restart_lsns or {})
+        if role == "replica":
+            self._lags.record_replica(self.node, replay_lsn, state)
+            return readings
+        sample = PrimarySample(sampled_s, written_lsn, flushed_lsn)
+        return readings + self._lags.record_primary(self.node, sample, state, [n.name for n in self._list_members()])
+
+    def _list_members(self) -> list[Node]:
+        return [node for node in self._replicas if not node.is_standalone]
 
     async def _identify_replicas(self, rows: list[dict[str, Any]]) -> None:
         """Find the node behind each new WAL sender. Looking up a container's address must not block other probes."""
@@ -190,17 +201,24 @@ class ServerStatisticsProbe(Probe):
             names = {row["pid"]: name for name, row in matched.items()}
             self._replica_by_pid = {row["pid"]: names.get(row["pid"]) for row in rows}
 
-    def _read_lags(self, state: dict[str, Any], sampled_s: float) -> list[Reading]:
+    async def _read_replication_state(
+        self, senders: list[dict[str, Any]], restart_lsns: Mapping[str, int | None]
+    ) -> ReplicationState:
+        await self._identify_replicas(senders)
+        members = {node.name for node in self._list_members()}
         feedback = {
             replica: ReplicaFeedback(*(row[name] for name in ReplicaFeedback._fields))
-            for row in state["feedback"] or ()
-            if (replica := self._replica_by_pid[row["pid"]])  # Skip clients that are not nodes, such as pg_basebackup.
+            for row in senders
+            # Skip other clients, such as pg_basebackup, or a subscription that is named after its node.
+            if (replica := self._replica_by_pid[row["pid"]] or "") in members
         }
-        slot_lsns = {
-            node.name: (state["slot_lsns"] or {}).get(node.name) for node in self._replicas if node.name not in feedback
-        }
-        sample = PrimarySample(sampled_s, state["written_lsn"], state["flushed_lsn"])
-        return self._lags.record_primary(self.node, sample, feedback, slot_lsns)
+        is_publisher = self._has_standalone_nodes and restart_lsns
+        slots = await self._fetch_rows(subscriptions.LOGICAL_SLOTS_QUERY) if is_publisher else []
+        return ReplicationState(feedback, restart_lsns, [subscriptions.LogicalSlot(*slot) for slot in slots])
+
+    async def _fetch_rows(self, query: str) -> list[tuple[Any, ...]]:
+        """Run a further query on the open connection. If that is broken, the next reading reconnects."""
+        return await (await self._connection.execute(query)).fetchall() if self._connection else []
 
     async def _query_statistics(self) -> tuple[Any, ...] | None:
         try:

@@ -157,17 +157,20 @@ def validate_and_route_scripts(
     Raises BadInput and ClusterError.
     """
     primary = cluster.primary()
-    replicas = {
-        node.name: node for arm_nodes in serving.values() for node in arm_nodes.nodes if node.name != primary.name
-    }
-    load, write_messages = _validate_scripts(p, primary, [*replicas.values()])
+    nodes = list(dict.fromkeys(node for arm_nodes in serving.values() for node in arm_nodes.nodes))
+    writable = {node for node in nodes if node.is_standalone and node.role() == "primary"}
+    # An arm of writable standalone nodes, such as a subscriber, runs its writes itself.
+    routed = {arm: arm_nodes for arm, arm_nodes in serving.items() if not writable.issuperset(arm_nodes.nodes)}
+    replicas = {node.name for arm_nodes in routed.values() for node in arm_nodes.nodes} - {primary.name}
+    first = nodes[0] if nodes and all(node.is_standalone for node in nodes) else primary
+    load, write_messages = _validate_scripts(p, first, [node for node in nodes if node.name != first.name])
     if replicas and all(load.script_write_flags):
         arms = ", ".join(
-            str(arm) for arm, arm_nodes in serving.items() if {node.name for node in arm_nodes.nodes} & {*replicas}
+            str(arm) for arm, arm_nodes in routed.items() if {node.name for node in arm_nodes.nodes} & replicas
         )
         raise BadInput(write_messages, remedy=make_text_remedy(f"omit arms with replicas, which are read-only: {arms}"))
     if replicas and write_messages:
-        serving = {arm: _split_reads_and_writes(arm_nodes, primary) for arm, arm_nodes in serving.items()}
+        serving = {**serving, **{arm: _split_reads_and_writes(arm_nodes, primary) for arm, arm_nodes in routed.items()}}
         check_connection_counts(p, serving)
     return load, serving
 

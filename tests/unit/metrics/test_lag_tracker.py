@@ -1,13 +1,14 @@
 """Replica lag from samples of WAL positions."""
 
 from labkit.clusters.wal import PAGE_BYTES
-from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback
+from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback, ReplicationState
 
 
 def sample(tracker, at_s, lsn, feedback=None, *, primary="pg1", slot_lsn=None):
     """Record a sample of the primary, and return the (lag_bytes, lag_s) of pg3, or () if it has none."""
     rows, slots = ({"pg3": ReplicaFeedback(*feedback)}, {}) if feedback else ({}, {"pg3": slot_lsn})
-    readings = tracker.record_primary(primary, PrimarySample(at_s, lsn, lsn), rows, slots)
+    readings = tracker.record_primary(primary, PrimarySample(at_s, lsn, lsn), ReplicationState(rows, slots), ["pg3"])
+    readings += tracker.finish_tick()[1]
     return tuple(value for _, _, value in readings)
 
 
@@ -41,8 +42,21 @@ def test_a_replica_that_was_already_down_lags_from_its_slot():
     assert sample(tracker, 3, 500, slot_lsn=100) == (400, 3)
 
 
-def test_a_cascading_replica_with_an_old_slot_gets_no_false_lag():
+def test_a_cascading_replica_lags_from_its_own_position_and_not_from_an_old_slot():
     tracker = LagTracker()
     for at_s in range(5):
         tracker.record_replica("pg3", 1000 + 100 * at_s)
-        assert sample(tracker, at_s, 1050 + 100 * at_s, slot_lsn=100) == ()
+        assert sample(tracker, at_s, 1050 + 100 * at_s, slot_lsn=100) == (50, 0)
+
+
+def test_the_delays_of_all_links_of_a_cascade_add_up():
+    tracker = LagTracker()
+    tracker.record_replica("pg4", 700)
+    tracker.record_replica("pg3", 800, ReplicationState({"pg4": ReplicaFeedback(700, 700, 0.25, 0.125)}, {}))
+    tracker.record_replica("pg2", 100, ReplicationState({"pg3": ReplicaFeedback(800, 800, 0.75, 0.5)}, {}))
+    delayed = ReplicationState({"pg2": ReplicaFeedback(900, 100, 60.0, 1.0)}, {})
+    tracker.record_primary("pg1", PrimarySample(5, 1000, 1000), delayed, ["pg2", "pg3", "pg4"])
+    assert tracker.finish_tick() == (
+        5,
+        [("pg3", "lag_bytes", 200), ("pg3", "lag_s", 1.75), ("pg4", "lag_bytes", 300), ("pg4", "lag_s", 1.75)],
+    )
