@@ -131,7 +131,8 @@ def _build_frame_per_node(
     frames = [bins.join(pd.DataFrame(host, bins.index))]
     for node in run.record.nodes:
         in_recovery = pd.Series(average(node.name, "in_recovery")).ffill().bfill()
-        role = np.where(in_recovery.isna(), node.role or "down", np.where(in_recovery >= 0.5, "replica", "primary"))
+        unsampled_role = node.role or ("standalone" if node.is_standalone else "down")
+        role = np.where(in_recovery.isna(), unsampled_role, np.where(in_recovery >= 0.5, "replica", "primary"))
         for trial in (
             block for block in run.blocks if isinstance(block, BuiltinFailoverBlock) and block.new == node.name
         ):

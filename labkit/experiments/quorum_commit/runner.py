@@ -42,7 +42,11 @@ def quorum_commit(parameters: QuorumCommit) -> Run:
     p = parameters
     if p.run_id:
         return open_recorded_run(p)
-    with open_run_and_cluster(p) as (run, cluster), preserve_sync_replication(cluster), GeneratorPool() as generators:
+    with (
+        open_run_and_cluster(p, controls_replication=True) as (run, cluster),
+        preserve_sync_replication(cluster),
+        GeneratorPool() as generators,
+    ):
         schedule = [
             (round_number, arm)
             for round_number in range(p.rounds)

@@ -64,7 +64,7 @@ def read_consistency(parameters: ReadConsistency) -> Run:
         for policy in reverse_in_odd_rounds(round_number, p.policies)
     ]
     with (
-        open_run_and_cluster(p) as (run, cluster),
+        open_run_and_cluster(p, controls_replication=True) as (run, cluster),
         _drop_registers_on_exit(p, cluster),
         _delay_replica_replay(p, cluster),
         GeneratorPool() as generators,

@@ -108,7 +108,7 @@ def routing(parameters: Routing) -> Run:
     replica_trials = [
         (number, failure) for number in range(p.trials) for failure in p.troubles if failure not in PRIMARY_FAULTS
     ]
-    with open_run_and_cluster(p) as (run, cluster):
+    with open_run_and_cluster(p, controls_replication=True) as (run, cluster):
         balancers = {str(route.balancer): version for route, version in versions.items() if route.balancer}
         run.update(versions={**run.record.versions, **balancers}, left_out=[*missing, *skipped_patroni])
         extra_sampling = ExtraMetricSources(pids={SERVICE: pids})

@@ -57,7 +57,7 @@ def streaming_replication(parameters: StreamingReplication) -> Run:
     p = parameters
     if p.run_id:
         return open_recorded_run(p)
-    with open_run_and_cluster(p) as (run, cluster):
+    with open_run_and_cluster(p, controls_replication=True) as (run, cluster):
         run.update(planned=dict.fromkeys(p.levels, 1))
         with cluster.primary().session() as connection:
             table_ownership.check_replaceable(connection, "replication_lesson")

@@ -18,7 +18,16 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import print_notice, show_step_in_notebook
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
-from labkit.clusters import connection_reuse, host_info, private_folders, providers, reservation, sync_replication
+from labkit.clusters import (
+    connection_reuse,
+    host_info,
+    private_folders,
+    providers,
+    reservation,
+    subscriptions,
+    sync_replication,
+    topology,
+)
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.cluster_template import TemplateCloner
 from labkit.clusters.providers.interface import ClusterSpec
@@ -92,13 +101,15 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
 
 
 @contextlib.contextmanager
-def open_run_and_cluster(p: ClusterParameters) -> Iterator[tuple[Run, Cluster]]:
+def open_run_and_cluster(p: ClusterParameters, *, controls_replication: bool = False) -> Iterator[tuple[Run, Cluster]]:
     """Yield a new run and its cluster. On exit, stop the cluster if this run started it, unless `keep_cluster` is set.
 
     The run is marked complete, or failed with the reason, and the server logs are saved in it. On SIGTERM, the run
-    is closed before this process exits.
+    is closed before this process exits. With `controls_replication`, a cascaded or delayed replica raises Declined.
     """
     with interrupts.raise_on_sigterm(), run_on_cluster_without_sigterm_handler(p) as run_and_cluster:
+        if controls_replication:
+            _check_direct_standbys(run_and_cluster[1])
         yield run_and_cluster
 
 
@@ -125,6 +136,8 @@ def run_on_cluster_without_sigterm_handler(
             cluster = lease.enter_context(
                 cluster_for_run.lease_cluster(p.provider, spec, run.id, stays=p.keep_cluster, by_hand=by_hand)
             )
+        if not by_hand:  # Experiments measure physical replication only.
+            cluster = cluster.without_standalone_nodes()
         try:
             _record_cluster(run, p, cluster)
             yield run, cluster
@@ -234,6 +247,7 @@ def open_run_with_cluster_factory(
 
 @connection_reuse.reuse_connections()
 def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
+    roles = {**cluster.roles(), **subscriptions.query_kinds(cluster.nodes)}
     run.update(
         provider=p.provider,
         cluster=cluster.name,
@@ -242,12 +256,13 @@ def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
         ),
         nodes=[
             ServerRoleAndSettings(
-                name=name,
-                role=role,
-                settings=(cluster.node(name).settings(_RECORDED_SETTINGS) if role else {})
-                | read_network_delay_setting(cluster, name),
+                name=node.name,
+                role=roles.get(node.name),
+                settings=(node.settings(_RECORDED_SETTINGS) if roles.get(node.name) and not node.is_standalone else {})
+                | read_network_delay_setting(cluster, node.name),
+                is_standalone=node.is_standalone,
             )
-            for name, role in cluster.roles().items()
+            for node in cluster.nodes
         ],
     )
 
@@ -255,7 +270,7 @@ def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
 def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> None:
     """Add a note to `error` for each node that has stopped: "connection refused" alone suggests a wrong address."""
     with contextlib.suppress(LabkitError):
-        for node in cluster.nodes if run.record.nodes else ():
+        for node in cluster.members if run.record.nodes else ():
             if not node.control.running():
                 where = f"{node.name} ({node.host}:{node.port})"
                 error.add_note(f"{where} responded at the start of the run, but is now down or unreachable.")
@@ -272,6 +287,21 @@ def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000, mas
         agents = {f"{name}-{agent.name}": agent for name, agent in cluster.agents.items()}
         for name, agent in (agents | {store.name: store for store in cluster.stores}).items():
             run.save_log(f"{of}{name}", agent.log_tail(lines))
+
+
+def _check_direct_standbys(cluster: Cluster) -> None:
+    """Raise Declined for a cascaded or long-delayed replica, in an experiment that controls replication itself."""
+    if not providers.get_provider(cluster.provider).declaration.owns_servers:
+        return
+    replicas = cluster.replicas()
+    for name, upstream in topology.read_upstreams(replicas).items():
+        remedy = make_text_remedy(f"`cluster.node({name!r}).repoint(cluster.primary())` ends the cascade")
+        reason = f"it streams from {upstream.name}, and this experiment needs every replica to stream from the primary"
+        raise Declined(reason, node=name, remedy=remedy)
+    for name, cause in cluster.find_paused_or_delayed_replicas(replicas).items():
+        remedy = make_text_remedy("choose another cluster with the parameter `cluster`")
+        reason = f"{cause.reason}, and this experiment needs every replica to keep up"
+        raise Declined(reason, node=name, remedy=[*cause.remedies, remedy])
 
 
 @contextlib.contextmanager

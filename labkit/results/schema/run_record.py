@@ -73,8 +73,9 @@ class ServerRoleAndSettings(StoredModel):
     """A server's role and settings at the start of the run."""
 
     name: str
-    role: str | None  # primary or replica; None if it was not known
+    role: str | None  # primary, replica, subscriber or standalone; None if it was not known
     settings: dict[str, str]  # the relevant settings, as PostgreSQL shows them, and `network delay`
+    is_standalone: bool = False  # True for an added node that has never streamed from the cluster
 
 
 class SettingChange(StoredModel):
