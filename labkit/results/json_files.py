@@ -67,6 +67,22 @@ def read_events(file: Path) -> list[Event]:
     return [_parse_event(line, f"{file}, line {number}") for number, line in enumerate(lines, start=1)]
 
 
+def append_json_lines(file: Path, records: list[dict[str, Any]]) -> None:
+    """Append records to a file of JSON lines, which is created if it is missing."""
+    with file.open("a", encoding="utf-8") as opened:
+        opened.writelines(json.dumps(record, ensure_ascii=False, separators=(",", ":")) + "\n" for record in records)
+
+
+def read_json_lines(file: Path) -> list[dict[str, Any]]:
+    """Return the records of a file of JSON lines, without a truncated last line. Raises RunUnreadable."""
+    try:
+        return [from_json(line) for line in file.read_bytes().split(b"\n")[:-1]]
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError) as error:
+        raise RunUnreadable(f"{file} cannot be read: {error}") from error
+
+
 def has_truncated_last_line(file: Path) -> bool:
     """Return whether the last line of events.jsonl is truncated. Raises RunUnreadable."""
     return bool(_split_lines(file)[1])

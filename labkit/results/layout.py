@@ -30,6 +30,7 @@ View = Literal["promoted", "other", "old"]
 """The node that rows were read back from: the new primary, the other replica, or the failed primary."""
 
 RECORD, EVENTS = "run.json", "events.jsonl"
+SERVER_LOG, QUERY_SAMPLES = "server_log.jsonl", "query_samples.jsonl"
 LOGS, WRITE_LOGS, KEY_LOGS, DERIVED = "logs", "ledger", "keys", "derived"
 NOTEBOOK, PAGE, SUMMARY = "notebook.ipynb", "report.html", "summary.json"
 DISK_RESERVE_FILE = ".reserve"  # reserves space for run.json, so that a run that filled the disk can be marked failed

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from labkit.clusters import operation_events
@@ -12,6 +12,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.network import read_delays_ms
 from labkit.errors import ClusterError
 from labkit.metrics.container_probe import ContainerProbe
+from labkit.metrics.log_recorder import record_server_logs
 from labkit.metrics.probe import Probe
 from labkit.metrics.sampler import FLUSH_INTERVAL_S, Sampler
 from labkit.metrics.wait_events import WaitEventSampler
@@ -37,7 +38,7 @@ def sample_all_metrics(
 ) -> Iterator[Sampler]:
     """Sample the servers, the other containers of a Compose project, the host and the generators (given by pid).
 
-    Record `pg_stat_replication` before and after.
+    Record `pg_stat_replication` before and after, and what the servers log meanwhile.
     """
     run.update(
         replication=_read_replication_status(cluster), disk_write_source=_DISK_WRITE_SOURCES.get(cluster.provider)
@@ -49,7 +50,8 @@ def sample_all_metrics(
         run.update(containers=[probe.node for probe in probes])
     sampler = Sampler(cluster.nodes, run, interval_s, pids, probes=[*extra.probes, *probes], published_ports=ports)
     waits = WaitEventSampler(cluster.nodes, run, flush_interval_s=FLUSH_INTERVAL_S)
-    with _record_setting_changes(run, cluster, sampler), waits, _sample_and_record_host_cpu(run, sampler):
+    logs = record_server_logs(run, cluster, extra.mask_log)
+    with logs, _record_setting_changes(run, cluster, sampler), waits, _sample_and_record_host_cpu(run, sampler):
         yield sampler
     run.update(
         replication_after=_read_replication_status(cluster),
@@ -165,8 +167,10 @@ class ExtraMetricSources:
     """Processes and probes to sample in addition to the servers and the load generators.
 
     `pids` maps a name, which appears in the metrics like a node's name, to a list of pids. The caller may add pids to a
-    list during sampling, and may remove a pid before its process exits.
+    list during sampling, and may remove a pid before its process exits. `mask_log` removes the workload's secrets
+    from the servers' log messages.
     """
 
     pids: Mapping[str, Sequence[int]] = dataclasses.field(default_factory=dict)
     probes: Sequence[Probe] = ()
+    mask_log: Callable[[str], str] = str

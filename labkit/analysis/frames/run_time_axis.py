@@ -1,0 +1,44 @@
+"""Conversion of times on a run's clock to the time axis of `per_second`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import pandas as pd
+
+from labkit.analysis.frames.block_timeline import tabulate_block_times
+from labkit.results.schema import TURN_LEAD_OUT_NS, LoadBlock
+from labkit.results.store import Run
+
+
+def locate_times(run: Run, times_ns: Sequence[int]) -> pd.DataFrame:
+    """Return a row for each time: its workload, arm and second, and whether it falls under measured load (`measured`).
+
+    A time between two blocks is moved to the edge of one. A time before the first block has a negative second.
+    """
+    blocks, times = tabulate_block_times(run).sort_values("from_ns"), np.array(times_ns, np.int64)
+    if blocks.empty:  # The run failed before it recorded a block, so count from the run's start.
+        return pd.DataFrame({"workload": "", "arm": "", "second": times / 1e9, "measured": True})
+    from_ns, to_ns = blocks["from_ns"].to_numpy(np.int64), blocks["to_ns"].to_numpy(np.int64)
+    # A turn is sampled in its lead-in and lead-out, which stand for its measured part.
+    turns = {block.block: block for block in run.blocks if isinstance(block, LoadBlock) and block.batch is not None}
+    load_from_ns = np.array([turns[n].from_ns if n in turns else ns for n, ns in blocks["from_ns"].items()], np.int64)
+    load_to_ns = to_ns + np.where(blocks.index.isin(list(turns)), TURN_LEAD_OUT_NS, 0)
+    index = (np.searchsorted(load_from_ns, times, side="right") - 1).clip(min=0)
+    is_outside_run = (times < load_from_ns[0]) | (times > load_to_ns[-1])
+    since_ns = np.where(is_outside_run, times, times.clip(from_ns[index], to_ns[index])) - from_ns[index]
+    return pd.DataFrame(
+        {
+            "workload": blocks["workload"].to_numpy()[index],
+            "arm": blocks["arm"].to_numpy()[index],
+            "second": blocks["begins_s"].to_numpy(float)[index] + since_ns / 1e9,
+            "measured": (load_from_ns[index] <= times) & (times <= load_to_ns[index]),
+        }
+    )
+
+
+def list_time_columns(run: Run) -> list[str]:
+    """Return the columns that identify a time: second, preceded by workload and arm if the run has several."""
+    has_several_axes = len(tabulate_block_times(run)[["workload", "arm"]].drop_duplicates()) > 1
+    return ["workload", "arm", "second"] if has_several_axes else ["second"]

@@ -1,0 +1,86 @@
+"""`Node.log`, `Run.log` and the log lines that errors quote."""
+
+import contextlib
+
+import pytest
+from fixtures.clusters import MakeCluster
+
+import labkit
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError
+from labkit.metrics import log_recorder
+
+
+def test_node_log_joins_fields_and_hides_passwords_and_replication_commands(each_cluster: Cluster) -> None:
+    node = each_cluster.primary()
+    statements = [
+        "ALTER ROLE nobody\nPASSWORD\n'hunter2'",
+        "ALTER ROLE nobody PASSWORD $x$hunter2$x$",
+        r"ALTER ROLE nobody PASSWORD E'a\'hunter2'",
+        "ALTER SUBSCRIPTION nobody CONNECTION 'password=''a hunter2'' host=x'",
+        "ALTER SUBSCRIPTION nobody CONNECTION 'postgresql://me:hunter2@x/db'",
+    ]
+    with labkit.record(each_cluster) as recording:
+        for statement in statements:
+            with contextlib.suppress(ClusterError):
+                node.sql(statement)
+        wait_until(lambda: len(node.log("STATEMENT: +ALTER .* nobody")) == len(statements), 20, "the errors")
+    during = recording.run.log()
+    for log in (node.log("nobody"), during[during["message"].str.contains("nobody")]):
+        assert list(zip(log["node"], log["level"], strict=True)) == [(node.name, "ERROR")] * len(statements)
+        assert "ALTER ROLE nobody\nPASSWORD\n" in log["message"].iloc[0]
+        assert "hunter2" not in "".join(log["message"])
+    raw = node.control.log_tail(10_000)
+    for text in ("\n".join(node.log()["message"]), str(ClusterError("failed", log_tail=raw))):
+        assert [word for word in ("IDENTIFY_SYSTEM", "hunter2") if word in raw and word not in text] == [
+            "IDENTIFY_SYSTEM",
+            "hunter2",
+        ]
+    assert node.log("no such text").empty
+    with pytest.raises(BadInput):
+        node.log("(")
+
+
+def test_run_log_is_on_the_run_time_axis_under_any_prefix_and_zone(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(replicas=0)
+    node = cluster.primary()
+    node.configure({"log_timezone": "Asia/Kathmandu"})
+    node.sql("DO $$BEGIN RAISE LOG 'mark: before'; END$$")
+    spans_ns = []
+    with labkit.record(cluster) as recording:
+        for prefix in ("%m [%p] ", "%n ", "[%p] "):
+            node.configure({"log_line_prefix": prefix})
+            from_ns = recording.run.now_ns()
+            node.sql("DO $$BEGIN RAISE LOG 'mark: during'; END$$")
+            spans_ns.append((from_ns, recording.run.now_ns()))
+            node.kill()
+            node.start()
+        node.sql("ALTER SYSTEM SET primary_conninfo = 'password=hunter2'")
+        node.reload()
+        wait_until(lambda: len(node.log("primary_conninfo")), 20, "the reload")
+        node.kill()
+    run = labkit.open_run(recording.run.path)
+    log = run.log()
+    assert list(log) == ["second", "node", "level", "message"]
+    marks = log.loc[log["message"].str.startswith("mark"), "second"] * 1e9 + run.blocks[0].from_ns
+    assert len(marks) == 3
+    for mark_ns, (from_ns, to_ns) in zip(marks[:2], spans_ns, strict=False):
+        assert from_ns - 5e7 <= mark_ns <= to_ns + 5e7
+    assert log["message"].str.contains("ready to accept connections").sum() == 3
+    assert not [file for file in run.path.rglob("*") if file.is_file() and b"hunter2" in file.read_bytes()]
+
+
+def test_large_log_keeps_its_beginning_and_end_and_warns(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_recorder, "MAX_BYTES_PER_NODE", 20_000)
+    with labkit.record(cluster) as recording:
+        cluster.primary().sql("DO $$BEGIN FOR i IN 1..2000 LOOP RAISE LOG 'line %', i; END LOOP; END$$")
+    with pytest.warns(UserWarning, match="truncated"):
+        numbers = recording.run.log()["message"].str.extract(r"^line (\d+)")[0].dropna().astype(int)
+    assert (numbers.iloc[0], numbers.iloc[-1]) == (1, 2000)
+    assert len(numbers) < 200
+
+
+def test_run_of_an_earlier_release_has_an_empty_log() -> None:
+    with pytest.warns(UserWarning, match="no server log"):
+        assert labkit.open_run("777bd0").log().empty
