@@ -14,7 +14,14 @@ from labkit._internal import paths
 from labkit._internal.number_formatting import format_quantity
 from labkit.analysis import frames
 from labkit.analysis.formatting import SentenceList, describe_validity_problems
-from labkit.analysis.frames import block_timeline, disk_write_counter, request_table, wait_events
+from labkit.analysis.frames import (
+    block_timeline,
+    disk_write_counter,
+    query_samples,
+    request_table,
+    server_log,
+    wait_events,
+)
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.request_stats import tabulate_sweep_steps
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
@@ -194,6 +201,18 @@ def tabulate_waits(run: Run) -> pd.DataFrame:
         warnings.warn(f"{run.id} has no wait events: {wait_events.explain_missing_waits(run)}", stacklevel=3)
     elif limitations := wait_events.describe_limitations(run):
         warnings.warn(f"{run.id} has incomplete wait events: {limitations}", stacklevel=3)
+    return frame
+
+
+def tabulate_log(run: Run) -> pd.DataFrame:
+    return server_log.tabulate_server_log(run)
+
+
+def tabulate_samples(run: Run, name: str) -> pd.DataFrame:
+    """Return the samples of one of the user's queries. Warn if some failed."""
+    frame = query_samples.tabulate_samples(run, name)
+    if failures := query_samples.read_query_samples(run)[name].describe_failures():
+        warnings.warn(f"{run.id}: {name}: {failures}", stacklevel=3)
     return frame
 
 

@@ -33,6 +33,7 @@ from labkit.kit.parameters.load_parameters import (
     find_process_count_problems,
 )
 from labkit.kit.parameters.offered_load import OfferedLoadParameters
+from labkit.kit.sample_argument import validate_sampled_queries
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.spec import LoadSpec, MultiHostClientSpec, Target
 from labkit.loadgen.http_api.workload import ApiWorkload
@@ -41,6 +42,7 @@ from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import READ_WORKLOADS
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.script_files import ScriptMix, parse_variable_definitions
+from labkit.metrics.query_probe import SampledQuery
 from labkit.results import run_labels
 from labkit.results.schema import SeedingStats
 
@@ -156,6 +158,11 @@ class ValidatedLoadTest:
     label: str
     note: str
     api_workload: ApiWorkload | None = None
+    sampled_queries: Sequence[SampledQuery] = ()
+
+    def mask_secrets(self, log: str) -> str:
+        """Mask the secrets of the HTTP requests in a server's log, which quotes the backend's failed statements."""
+        return self.api_workload.mask_secrets(log) if self.api_workload else log
 
 
 @dataclass(frozen=True)
@@ -200,9 +207,13 @@ def validate_load_test(
         raise BadInput(f"cluster: {cluster!r:.60} is not a cluster; `labkit.up()` returns one")
     given = {name: value for name, value in arguments.items() if value is not None}
     executor, label, note = given.pop("executor", None), given.pop("label", ""), given.pop("note", "")
+    sample = given.pop("sample", None)
     known = LoadTestOptions.list_option_names()
-    problems = [notebook_parameters.describe_unknown_parameter(name, known) for name in given if name not in known]
+    problems = [
+        notebook_parameters.describe_unknown_parameter(name, [*known, "sample"]) for name in given if name not in known
+    ]
     problems += run_labels.validate_label_and_note(label, note)
+    queries = validate_sampled_queries(cluster, sample, problems)
     values = {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
     roles = cluster.roles()
     api = http_arguments.build_api_workload(workload) if http_arguments.is_http_workload(workload) else None
@@ -239,7 +250,7 @@ def validate_load_test(
         options = options.model_copy(update={"workload": api.name, "connections": connections})
         target = ApiTarget(targets[names.API], connections, url=api.origin.url)
         arm = Arm(names.API, primary=True, replicas="all")
-        return ValidatedLoadTest(cluster, options, {arm: target}, None, executor, label, note, api)
+        return ValidatedLoadTest(cluster, options, {arm: target}, None, executor, label, note, api, queries)
     if "connections" not in given and options.vus and not options.stages:
         # Limit the default to one connection per virtual user and node, because more would stay idle. For a pgbench
         # script, count all nodes of the cluster: a script that writes connects to the primary as well as to its target.
@@ -254,7 +265,7 @@ def validate_load_test(
             standbys = [node for node in cluster.nodes if node not in nodes]
             serving[arm] = FailoverAwarePrimaryTarget(nodes, options.connections, standbys=standbys)
     check_connection_counts(options, serving)
-    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note)
+    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, sampled_queries=queries)
 
 
 def _convert_to_plain_value(value: Any) -> Any:

@@ -26,9 +26,11 @@ from labkit.kit.keyed_writes import prepare_key_logging
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.interleaved_time_slices import measure_arms
 from labkit.kit.measuring.measured_rounds import plan_rounds
+from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
 from labkit.kit.measuring.prepared_load import PreparedLoad, start_measurement
 from labkit.kit.measuring.run_setup import run_on_existing_cluster, save_logs
 from labkit.kit.parameters.offered_load import build_arrival_process
+from labkit.kit.sample_argument import SampleArgument
 from labkit.kit.seeding import precompute_user_keys
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
@@ -36,6 +38,7 @@ from labkit.loadgen.generator.background_job import BackgroundJob
 from labkit.loadgen.workloads import create_workload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
+from labkit.metrics.query_probe import QueryProbe
 from labkit.results import layout, run_labels
 from labkit.results.schema.events import InsertWorkloadTarget, UserOperation
 from labkit.results.store import Run
@@ -52,6 +55,7 @@ def load_test(
     rate: float | None = None,
     duration_s: float = 10.0,
     connections: int | None = None,
+    sample: SampleArgument | None = None,
     **options: Any,
 ) -> Run:
     """Run one load test on a cluster, sample its nodes and the host meanwhile, and return the recorded run.
@@ -73,6 +77,9 @@ def load_test(
         duration_s: the measured seconds, which follow a warm-up of `warmup_s` (0.5 s by default).
         connections: the total, divided among the nodes; by default as many as the users can keep busy, at most 32.
             HTTP requests get one per user, or one per request per second of `rate` (32 to 1,000).
+        sample: your own queries by name, for `run.samples(name)` and `run.plot(name)`. Each runs on the current primary
+            at every sample; `(node, query)` names another node. Text columns name the series, and numeric columns are
+            the values. A query may return 100 rows, and leaves a gap if it takes over 2 s.
         options: the other load options of the experiments: `think_s`, `stages`, `arrival`, `max_in_flight`, `policy`,
             `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
             `comparison`, `turns_s`, `repeat_disturbed`; for "insert", `rows_per_tx` and `payload_bytes`. Also `label`
@@ -84,7 +91,7 @@ def load_test(
     its commits would wait for a disconnected synchronous replica.
     """
     arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
-    request = validate_load_test(cluster, workload, on, arguments, in_background=False)
+    request = validate_load_test(cluster, workload, on, arguments | {"sample": sample}, in_background=False)
     p, targets = request.options, len(request.serving)
     load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
     target_names = on if isinstance(on, str) and not request.api_workload else p.on
@@ -129,8 +136,10 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[Pr
         def record_cluster_operation(operation: str, started_ns: int) -> None:
             run.record_event(UserOperation(what=operation, at_ns=started_ns - run.epoch_ns))
 
+        probes = [QueryProbe(query, cluster, run) for query in request.sampled_queries]
+        extra = ExtraMetricSources(probes=probes, mask_log=request.mask_secrets)
         with connection_reuse.reuse_connections():  # from here on, the sampler writes the run's table `samples`
-            load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, loads))
+            load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, loads, extra))
         stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
         yield dataclasses.replace(load, live=None)  # Only the experiments show live charts.
 
@@ -163,9 +172,7 @@ def _save_logs_after_operation_or_error(run: Run, request: ValidatedLoadTest) ->
     """Save the server logs if the run saw a cluster operation or a failed request."""
     with interrupts.defer_sigterm(), contextlib.suppress(LabkitError):
         if run.events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
-            # PostgreSQL logs a backend's failed statement, which may contain the password of an HTTP request.
-            mask = request.api_workload.mask_secrets if request.api_workload else str
-            save_logs(run, request.cluster, lines=_LOG_LINES, mask=mask)
+            save_logs(run, request.cluster, lines=_LOG_LINES, mask=request.mask_secrets)
 
 
 def background_load(
@@ -176,6 +183,7 @@ def background_load(
     vus: int | None = None,
     rate: float | None = None,
     connections: int | None = None,
+    sample: SampleArgument | None = None,
     **options: Any,
 ) -> BackgroundLoad:
     """Run a load test in the background until a with-block ends. Several such loads can run at once.
@@ -195,7 +203,7 @@ def background_load(
     the run. An exception or Ctrl-C stops the load too; the run is then marked failed, and keeps what was measured.
     """
     defaults = {"duration_s": write_load.MAX_DURATION_S, "warmup_s": 0.0}
-    arguments = {**defaults, "vus": vus, "rate": rate, "connections": connections, **options}
+    arguments = {**defaults, "vus": vus, "rate": rate, "connections": connections, "sample": sample, **options}
     return BackgroundLoad(validate_load_test(cluster, workload, on, arguments, in_background=True))
 
 

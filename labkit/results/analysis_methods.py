@@ -151,6 +151,27 @@ class AnalysisMixin:
 
         return tabulate_waits(self)
 
+    def log(self: Any) -> pd.DataFrame:
+        """Return what the servers logged during the load: one row per entry, with second, node, level and message.
+
+        `second` is on the time axis of `per_second()`, and negative in the warm-up. A run of several workloads or arms
+        also has these two columns. Messages are as in `Node.log`. Warns if a log is truncated or was not recorded, as
+        on attached servers.
+        """
+        from labkit.experiments.run_analysis_methods import tabulate_log
+
+        return tabulate_log(self)
+
+    def samples(self: Any, name: str) -> pd.DataFrame:
+        """Return the rows that a query of `sample=` gave during the measured load: second, and the query's columns.
+
+        Intervals are in seconds, LSNs in bytes, and booleans 0 or 1. A run of several arms also has the columns
+        workload and arm. A sample that failed has no rows, and causes a warning. Raises BadInput for an unknown name.
+        """
+        from labkit.experiments.run_analysis_methods import tabulate_samples
+
+        return tabulate_samples(self, name)
+
     def plot(
         self: Any, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
     ) -> Any:

@@ -23,6 +23,7 @@ from labkit.analysis.frames import (
     measured_blocks,
     metric_series,
     node_roles,
+    query_samples,
     search_hit_ratio,
 )
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, METRICS, OVERVIEW_METRICS, MetricDefinition
@@ -114,6 +115,9 @@ def build_overview_chart(run: Run) -> Chart:
         ):
             reason = "; ".join(load.find_missing_nodes(metric, lines)) or load.explain_absence(metric)
             missing.setdefault(reason, []).append(metric.title)
+    for name, samples in query_samples.read_query_samples(run).items():
+        for workload, panels_of_workload in rows.items():
+            panels_of_workload.append(_build_query_panels(load, workload, name, samples))
     footnotes = [f"{' · '.join(titles)}: not measured ({reason})." for reason, titles in missing.items()]
     figures = {
         workload: WorkloadOverviewChart(search_hit_ratio.workload_label(run, workload), panels)
@@ -272,6 +276,23 @@ def _build_panels(load: _LoadTimeSeries, metric: MetricDefinition, lines: LinesB
     missing = metric_series.describe_missing_nodes(load.find_missing_nodes(metric, lines))
     note = "; ".join(filter(None, (metric_series.warn_about_metric(load.runs, metric), missing)))
     return PlotRows(", ".join(filter(None, (metric.title, metric.unit))), rows, hint, note)
+
+
+def _build_query_panels(
+    load: _LoadTimeSeries, workload: str, name: str, samples: query_samples.QuerySamples
+) -> PlotRows:
+    """Return a plot per arm of one of the user's sampled queries, with the query's text as the hint."""
+    plots, notes, numbers = [], [], dict[str, int]()
+    for arm in (arm for arm in load.columns if (workload, arm) in load.measured):
+        lines, note = query_samples.build_lines(samples, workload=workload, arm=arm)
+        series = []
+        for label in lines.columns:
+            index = numbers.setdefault(label, len(numbers))
+            x, y = downsample(lines.index.to_numpy(), lines[label].to_numpy())
+            series.append(Series(label, x.tolist(), y.tolist(), TONES[index % len(TONES)], _SHAPES[index % 3]))
+        plots.append(Plot(arm_label(arm), series, _CONTINUOUS_TIME_AXIS, height=6))
+        notes.append(note)
+    return PlotRows(name, {workload: plots}, samples.query, "; ".join(dict.fromkeys(filter(None, notes))))
 
 
 def _break_at_gaps(x: FloatArray, y: FloatArray) -> tuple[FloatArray, FloatArray]:

@@ -13,12 +13,22 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.ticker import EngFormatter
 
 from labkit.analysis import frames
 from labkit.analysis.charts.markup import COLOURS
+from labkit.analysis.charts.over_time import downsample
 from labkit.analysis.charts.wait_events import assign_event_tones
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
-from labkit.analysis.frames import containers, metric_series, node_roles, node_time_series, request_table, wait_events
+from labkit.analysis.frames import (
+    containers,
+    metric_series,
+    node_roles,
+    node_time_series,
+    query_samples,
+    request_table,
+    wait_events,
+)
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
@@ -60,6 +70,7 @@ def side_by_side(
             or arms gets a column for each.
         metrics: names such as errors, waits, network, lag, lag_time and connections; docs/reports.md lists them all. By
             default throughput, latency, cpu, memory, disk and load_average.
+            The name of a query of `sample=` also works.
         ax: the Axes to draw into, for one metric of one run.
         axes: the Axes to draw into, one per metric and column, row by row, as `plt.subplots` returns them.
         workload: show only this workload.
@@ -75,7 +86,10 @@ def side_by_side(
     grid = _create_axes_grid(len(names), len(columns)) if given_axes is None else given_axes.reshape(len(names), -1)
     with style_context():
         for number, (name, row) in enumerate(zip(names, grid, strict=True)):
-            _draw_row(PLOT_METRICS[name], columns, row, is_first=number == 0)
+            if name in PLOT_METRICS:
+                _draw_row(PLOT_METRICS[name], columns, row, is_first=number == 0)
+            else:
+                _draw_sampled_query(name, columns, row, is_first=number == 0)
         for cell, column in zip(grid[0], columns, strict=True):
             cell.set_title(wrap_text(column.title, 32), fontweight="bold", parse_math=False)
         for cell in grid[-1]:
@@ -134,9 +148,12 @@ def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axe
     problems = [] if names else ["metrics: the list is empty"]
     if not columns:
         problems.append("runs: no run was given")
-    for name in (name for name in names if name not in PLOT_METRICS):
-        suggestions = difflib.get_close_matches(str(name).lower(), PLOT_METRICS, n=1)
-        hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"there are: {', '.join(PLOT_METRICS)}"
+    known = dict.fromkeys(PLOT_METRICS)
+    if not all(name in known for name in names):
+        known |= {name: None for column in columns for name in query_samples.read_query_samples(column.run)}
+    for name in (name for name in names if name not in known):
+        suggestions = difflib.get_close_matches(str(name).lower(), known, n=1)
+        hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"there are: {', '.join(known)}"
         problems.append(f"metrics: {name!r} is not a metric; {hint}")
     needed = len(names), len(columns)
     if axes is not None and (axes.size != needed[0] * needed[1] or (axes.ndim == 2 and axes.shape != needed)):
@@ -226,6 +243,47 @@ def _stack_wait_events(
     row[0].set_ylabel(metric.label)
     if names := [name for name in reversed(tones) if name in legend]:
         row[-1].legend([legend[name] for name in names], names, loc="center left", bbox_to_anchor=(1, 0.5))
+
+
+def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
+    """Draw the series of a query of `sample=`. Its names are the user's text, and must not be parsed as mathtext."""
+    legend: dict[str, Any] = {}
+    bottom = top = 0.0
+    for ax, column in zip(row, columns, strict=True):
+        samples = query_samples.read_query_samples(column.run).get(name)
+        lines, note = (
+            query_samples.build_lines(samples, **column.selection)
+            if samples
+            else (pd.DataFrame(), "not sampled in this run")
+        )
+        for label, values in lines.items():
+            colour, dashes = LINE_STYLES[[*legend, label].index(label) % len(LINE_STYLES)]
+            x, y = downsample(values.index.to_numpy(), values.to_numpy())
+            is_gap = np.pad(np.isnan(y), 1, constant_values=True)
+            is_isolated = is_gap[:-2] & is_gap[2:]  # Without a marker, a sample between two gaps would be invisible.
+            style: dict[str, Any] = {"color": colour, "linestyle": dashes, "clip_on": False}
+            (legend[str(label)],) = ax.plot(
+                x, y, marker="." if is_isolated.any() else "", markevery=is_isolated, **style
+            )
+            bottom, top = min(bottom, values.min()), max(top, values.max())
+        note = wrap_text(note, 40 if len(columns) > 1 else 64)
+        ax.text(0.02, 0.97, note, va="top", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes, parse_math=False)
+        ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
+        _mark_faults(ax, column.faults, with_labels=is_first)
+        units = samples.values if samples and samples.labels and len(samples.values) == 1 else []
+        if samples:
+            row[0].set_ylabel("\n".join(wrap_text(text, 18) for text in (name, *units)), parse_math=False)
+    for ax in row:
+        ax.set_ylim(1.1 * bottom, 1.1 * top or 1.0)
+        if max(top, -bottom) >= 10_000:
+            ax.yaxis.set_major_formatter(EngFormatter(sep=""))
+    if legend:
+        # Set the labels afterwards, because matplotlib hides an entry whose label begins with an underscore.
+        box = row[-1].legend(
+            legend.values(), ["-"] * len(legend), loc="center left", bbox_to_anchor=(1, 0.5), labelspacing=0.2
+        )
+        for text, label in zip(box.get_texts(), legend, strict=True):
+            text.set(text=wrap_text(label, 30), parse_math=False)
 
 
 def _style_lines(

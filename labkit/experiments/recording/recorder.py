@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from labkit._internal import interrupts, text_decoding
@@ -17,11 +17,13 @@ from labkit.errors import BadInput, LabkitError, RunError
 from labkit.experiments.imported.parsed_log import sanitize_name
 from labkit.experiments.recording import request_log
 from labkit.kit.background_run import BackgroundRun
-from labkit.kit.measuring.metrics_sampling import sample_all_metrics
+from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_all_metrics
 from labkit.kit.measuring.run_setup import run_on_existing_cluster, save_logs
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import ReadLoadParameters
 from labkit.kit.parameters.server_parameters import ServerParameters
+from labkit.kit.sample_argument import SampleArgument, validate_sampled_queries
+from labkit.metrics.query_probe import QueryProbe, SampledQuery
 from labkit.results import run_labels
 from labkit.results.schema import RECORDING, ImportedBlock
 from labkit.results.schema.events import UserOperation
@@ -44,6 +46,7 @@ def record(
     log: str | os.PathLike[str] | None = None,
     *,
     encoding: str = "",
+    sample: SampleArgument | None = None,
     sample_interval_s: float = 1.0,
     label: str = "",
     note: str = "",
@@ -62,6 +65,7 @@ def record(
             recording stops, and only requests within the recording count. The run's tables and plots then cover the
             time from the first of these requests to the last, and `table()` has a row for each label.
         encoding: the log's encoding, if labkit guesses it wrongly.
+        sample: your own queries by name, as in `labkit.load_test`.
         sample_interval_s: the seconds between two samples.
         label, note: a name and a note for the run.
 
@@ -75,6 +79,7 @@ def record(
         path = Path(log).expanduser().absolute()
     elif log is not None:
         problems.append(f"log: {log!r:.60} is not the path of a file")
+    queries = validate_sampled_queries(cluster, sample, problems)
     values = {"provider": cluster.provider, "cluster": cluster.name, "sample_interval_s": sample_interval_s}
     try:
         options = RecordingOptions.build(values | {"log": sanitize_name(path.name) if path else ""})
@@ -83,7 +88,7 @@ def record(
         problems += error.problems
     if problems:
         raise BadInput(problems, subject="arguments")
-    return Recording(lambda: _record_run(cluster, options, path, encoding, label, note))
+    return Recording(lambda: _record_run(cluster, options, path, encoding, label, note, queries))
 
 
 class Recording(BackgroundRun):
@@ -107,7 +112,13 @@ class Recording(BackgroundRun):
 
 @contextlib.contextmanager
 def _record_run(
-    cluster: Cluster, p: RecordingOptions, log: Path | None, encoding: str, label: str, note: str
+    cluster: Cluster,
+    p: RecordingOptions,
+    log: Path | None,
+    encoding: str,
+    label: str,
+    note: str,
+    queries: Sequence[SampledQuery],
 ) -> Iterator[Run]:
     """Yield a new run while sampling. On exit, even after an error, store its one block with the log's requests."""
     with contextlib.ExitStack() as stack:
@@ -115,7 +126,8 @@ def _record_run(
             run = stack.enter_context(run_on_existing_cluster(p, cluster))
             running = [server.name for server in run.record.nodes if server.role]
             run.update(configured=config_snapshot.read_configurations([cluster.node(name) for name in running]))
-            sampler = stack.enter_context(sample_all_metrics(run, cluster, p.sample_interval_s, []))
+            extra = ExtraMetricSources(probes=[QueryProbe(query, cluster, run) for query in queries])
+            sampler = stack.enter_context(sample_all_metrics(run, cluster, p.sample_interval_s, [], extra))
 
         def record_operation(operation: str, at_ns: int) -> None:
             run.record_event(UserOperation(what=operation, at_ns=at_ns - run.epoch_ns))
