@@ -102,6 +102,7 @@ STEPS = (
     Step("load-generators", 2, module="benchmarks.load", options="--rounds 5 --seconds 1"),
     Step("scripts-beside-pgbench", 2, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
     Step("kit", 3, module="benchmarks.kit"),
+    Step("sampling", 4, module="benchmarks.sampling"),
     Step("playground", 2, module="benchmarks.playground", options="--screenshot docs/playground.png"),
 )
 

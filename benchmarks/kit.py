@@ -1,8 +1,7 @@
-"""Measure the overhead of `labkit.load_test` and of its metrics sampler: `python -m benchmarks.kit`."""
+"""Measure the overhead of `labkit.load_test`: `python -m benchmarks.kit`."""
 
 from __future__ import annotations
 
-import contextlib
 import statistics
 import tempfile
 import time
@@ -18,9 +17,7 @@ from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.workloads import create_workload
-from labkit.metrics import Sampler
 from labkit.results.schema import LoadBlock
-from labkit.results.store import RunStore
 
 _CLUSTER = "bench-kit"
 VUS, CONNECTIONS = 100, 32
@@ -48,18 +45,6 @@ def measure_generator_alone(cluster: labkit.Cluster, users: int, seconds: float)
     return stats.measured / stats.measured_s
 
 
-def measure_sampler_cpu(cluster: labkit.Cluster, seconds: float) -> float:
-    """Return the share of a core that one sample per second takes, with 20 idle connections to each node."""
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as connections:
-        for node in list(cluster.nodes) * 20:
-            connections.enter_context(node.connect("app"))
-        with Sampler(cluster.nodes, RunStore(Path(folder)).create("sampling", {}), 1.0) as sampler:
-            time.sleep(1.5)  # the first sample opens the sampler's connections
-            before_s = sampler.summarize_overhead().cpu_s
-            time.sleep(seconds)
-            return (sampler.summarize_overhead().cpu_s - before_s) / seconds
-
-
 @click.command()
 @click.option("--provider", type=click.Choice(["embedded", "docker"]), default="embedded", show_default=True)
 @click.option("--users", default=1_000_000, show_default=True)
@@ -75,7 +60,6 @@ def main(provider: str, users: int, repeats: int, pairs: int) -> None:
                 f"{statistics.median(durations):.2f} s (at most {max(durations):.2f})" for durations in (starts, ends)
             ]
             click.echo(f"{name}: starts after {spans[0]}, returns after {spans[1]}")
-        click.echo(f"sampler: {100 * measure_sampler_cpu(cluster, 20):.1f} % of a core")
         rates: dict[str, list[float]] = {"bare": [], "kit": []}
         for variant in (variant for pair in range(pairs) for variant in reverse_in_odd_rounds(pair, rates)):
             rates[variant].append(

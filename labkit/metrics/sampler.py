@@ -49,7 +49,7 @@ from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFai
 from labkit.results.store import Run
 
 # Sample disk usage rarely: scanning a data directory of 1300 files takes 5 ms, longer than all other probes together.
-DISK_INTERVAL_S = 10.0
+DISK_INTERVAL_S = 60.0
 PROBE_TIMEOUT_S = 2.0  # a probe that takes longer counts as failed
 FLUSH_INTERVAL_S = 60.0
 _PROBE_ERRORS = (ClusterError, psycopg.Error, psutil.Error, OSError)

@@ -24,7 +24,7 @@ from labkit.metrics.server_probe import APPLICATION_NAME
 from labkit.results.parquet import SCHEMAS
 from labkit.results.store import Run
 
-INTERVAL_S = 0.2
+INTERVAL_S = 0.25
 _RECONNECT_S = 1.0
 _STOP_GRACE_S = 0.1  # the time that a responsive node has to finish its last sample and disconnect cleanly
 # Background processes, such as autovacuum and the startup process, are left out: they are not part of a request's

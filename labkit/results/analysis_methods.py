@@ -142,7 +142,7 @@ class AnalysisMixin:
         second: float.
         wait_event_type, wait_event: str, as in pg_stat_activity. Both are `CPU` for a session that is not waiting.
         A session that is idle inside a transaction has the type `Client` and the event `idle in transaction`.
-        sessions: float, the mean over the interval's samples, about five a second; 0 if the event was not seen.
+        sessions: float, the mean over the interval's samples, about four a second; 0 if the event was not seen.
 
         Client sessions and their parallel workers count; idle sessions and background processes do not. A node has no
         rows while it does not respond. The frame is empty, with a warning, for a run without these samples.

@@ -68,6 +68,7 @@ class UsageMeter:
         self._exited_children_cpu_s = self._cpu_s = 0.0
         self._read_bytes = self._written_bytes = 0
         self._shared_bytes, self._next_scan_s = 0, 0.0
+        self._segments: list[Path] = []
 
     def read(self) -> ResourceUsage:
         """Return the usage so far. Raises psutil.NoSuchProcess if the postmaster has exited."""
@@ -117,11 +118,10 @@ class UsageMeter:
         per process, so it is updated only rarely, and in a thread that does not delay the sample.
         """
         with contextlib.suppress(OSError):
-            segments = _SHARED_SEGMENT_PATTERN.findall(procfs.read_proc_list(f"/proc/{pid}/maps"))
-            return sum(
-                Path(f"/proc/{pid}/map_files/{address_range.decode()}").stat().st_blocks * 512
-                for address_range in segments
-            )
+            if not self._segments or not all(segment.exists() for segment in self._segments):  # remapped after a crash
+                ranges = _SHARED_SEGMENT_PATTERN.findall(procfs.read_proc_list(f"/proc/{pid}/maps"))
+                self._segments = [Path(f"/proc/{pid}/map_files/{address_range.decode()}") for address_range in ranges]
+            return sum(segment.stat().st_blocks * 512 for segment in self._segments)
         if not self._next_scan_s:
             self._scan_shared_memory(pid)
         elif time.monotonic() >= self._next_scan_s:
