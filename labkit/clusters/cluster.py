@@ -8,6 +8,7 @@ import numbers
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from labkit._internal.listed_members import UserFacing
@@ -16,6 +17,7 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import (
+    archiving,
     connection_reuse,
     pending_sync_config,
     replay_blockers,
@@ -137,6 +139,8 @@ class Cluster(UserFacing):
 
     def without_standalone_nodes(self) -> Cluster:
         """Return a view of this cluster that has only its members, or the cluster itself if all nodes are members."""
+        for node in self.nodes:
+            node.update_membership()
         if len(members := self.members) == len(self.nodes):
             return self
         view = copy.copy(self)
@@ -160,7 +164,7 @@ class Cluster(UserFacing):
 
     def roles(self) -> dict[str, Role | None]:
         """Return node name -> role as each server reports it, or None if it is unresponsive. Skip standalone nodes."""
-        return {node.name: query_role_or_none(node) for node in self.members}
+        return {node.name: query_role_or_none(node) for node in self.without_standalone_nodes().nodes}
 
     def primary(self) -> Node:
         """Return the node that is not in recovery. Raises ClusterError if there is none, or more than one."""
@@ -465,6 +469,47 @@ class Cluster(UserFacing):
 
     def _check_catches_up(self, node: Node, connection: Connection, target: int, deadline_s: float) -> None:
         """Let subclasses raise ClusterError if `node` can never catch up. The default does nothing."""
+
+    # --- nodes built by hand ----------------------------------------------------------------------------------------
+    # The methods below import the embedded provider themselves, because that package imports this module.
+
+    def add_node(self, name: str, *, initdb: bool = False) -> Node:
+        """Add a stopped node with a port and an empty data directory, or return the node that was added as `name`.
+
+            node = cluster.add_node("pg4")  # fill it with node.run("pg_basebackup", …), then node.start()
+
+        With `initdb=True`, the node is a new, running server with labkit's roles and database. An added node is
+        standalone until it streams from the cluster; from then on it is a replica like the others. Needs embedded
+        servers from `labkit.up`, without an HA manager. Raises BadInput, ClusterError.
+        """
+        from labkit.clusters.providers.embedded import added_nodes
+
+        return added_nodes.add_node(self, name, initdb=initdb)
+
+    def remove_node(self, node: Node | str) -> None:
+        """Stop a node, delete its data and its replication slots, and take it out of synchronous_standby_names.
+
+        Raises Declined, with nothing changed, if it is the primary, a replica streams from it, or commits would hang.
+        """
+        from labkit.clusters.providers.embedded import node_removal
+
+        with self._operation(f"remove {getattr(node, 'name', node)}"):
+            node_removal.remove_node(self, node)
+
+    def directory(self, name: str) -> Path:
+        """Return a folder that all servers may write to, such as a WAL archive. It is deleted with the cluster."""
+        from labkit.clusters.providers.embedded import added_nodes
+
+        return added_nodes.ensure_directory(self, name)
+
+    def wait_for_archive(self, deadline_s: float = 60.0) -> None:
+        """Switch the primary's WAL segment, with pg_switch_wal(), and wait until it is archived.
+
+        Raises ClusterError with the cause if archiving is off or archive_command fails, and WaitTimeout.
+        """
+        if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
+            self.check_may_be_changed("made to switch its WAL segment")
+        archiving.wait_for_archive(self.primary(), deadline_s)
 
     # --- the network between the nodes ------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ import time
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import psycopg
@@ -48,6 +49,7 @@ ROLE_NAMES: Mapping[User, str] = {"app": "labkit_app", "admin": "labkit_admin", 
 DATABASE = "labkit"
 SCRAM = "scram-sha-256"
 _CONNECT_TIMEOUT_S = 5
+_JOIN_DEADLINE_S = 30.0
 # Wait this long before checking why a replica is not streaming. Most start sooner, and the check competes for CPU.
 _DIAGNOSE_AFTER_S = 0.1
 _LABKIT_CONNECTION_OPTIONS = ("application_name", "connect_timeout")
@@ -60,13 +62,12 @@ class Node(UserFacing):
         name: pg1, pg2 and so on; it does not change with the role.
         host, port: the address that clients connect to. `url` has the same address plus the credentials.
         control: the provider's handle on the process or container, which `kill`, `stop` and the like use.
-        is_standalone: whether this is an added node that has never streamed from the cluster, such as a subscriber.
     """
 
     _UNLISTED = (
         *("addresses", "application_name", "build_replication_settings", "cluster_nodes", "own_conninfo", "passfile"),
         *("peer", "relay", "replication_address", "repoint_without_waiting", "session", "source", "wait_following"),
-        *("identity", "list_client_addresses", "wait_ready"),
+        *("identity", "list_client_addresses", "update_membership", "wait_ready"),
     )
     _honours_pgservice = False
 
@@ -83,7 +84,6 @@ class Node(UserFacing):
         socket: str | None = None,
     ) -> None:
         self.name, self.host, self.port, self.control = name, host, port, control
-        self.is_standalone = False
         self._peer = peer or (host, port)
         self.relay: Callable[[], tuple[str, int] | None] | None = None
         """A function that returns the address of the fault-injecting TCP relay in front of this node, if any."""
@@ -104,6 +104,18 @@ class Node(UserFacing):
     def identity(self) -> Hashable:
         """A value that is equal for all Node objects of one server."""
         return self.host, self.port
+
+    @property
+    def is_standalone(self) -> bool:
+        """Whether this is an added node that has never streamed from the cluster, such as a subscriber."""
+        return getattr(self.control, "is_standalone", False)
+
+    @property
+    def data_directory(self) -> Path:
+        """The data directory of an embedded server. Raises ClusterError for another provider's node."""
+        from labkit.clusters.providers.embedded.server import require_embedded_server
+
+        return require_embedded_server(self, "data_directory").data_directory
 
     @property
     def peer(self) -> tuple[str, int]:
@@ -203,15 +215,49 @@ class Node(UserFacing):
         """Shut the server down cleanly, which disconnects its clients: `node.stop()`. Raises WaitTimeout."""
         self._inject("switchover")
 
-    def start(self, deadline_s: float = 60.0) -> None:
+    def start(
+        self,
+        deadline_s: float = 60.0,
+        *,
+        signal: Literal["standby", "recovery"] | None = None,
+        settings: Mapping[str, reconfiguration.SettingValue] | None = None,
+    ) -> None:
         """Start the server in its previous role, and wait up to `deadline_s` until it is ready: `node.start()`.
 
-        For an old primary after a failover, use `cluster.rejoin(node)` instead. Raises ClusterError.
+            node.start(signal="recovery", settings={"restore_command": "cp …/%f %p", "recovery_target_lsn": lsn})
+
+        `signal` creates standby.signal or recovery.signal, and `settings` go into postgresql.auto.conf; both need an
+        embedded server, and are undone if it does not start. An added node is ready once it streams from the cluster,
+        or has reached its recovery target. There it becomes writable, unless `settings` has a recovery_target_action.
+
+        For an old primary after a failover, use `cluster.rejoin(node)` instead. Raises BadInput, and ClusterError with
+        the server's message.
         """
+        from labkit.clusters.providers.embedded import manual_start
+
+        _check_deadline(deadline_s)
         with announce_operation(self, f"start {self.name}"):
-            self.control.start()
-            self.wait_ready(deadline_s)
+            if self.is_standalone or signal is not None or settings is not None:
+                manual_start.start_node(self, deadline_s, signal, settings)
+            else:
+                self.control.start()
+                self.wait_ready(deadline_s)
             topology.drop_abandoned_slots([self], self.cluster_nodes)
+
+    def run(self, program: str, *arguments: str | float | os.PathLike[str], deadline_s: float = 600.0) -> str:
+        """Run one of PostgreSQL's programs as the servers' user, and return its standard output.
+
+            node.run("pg_basebackup", "-d", cluster.primary().conninfo("replication"), "-D", node.data_directory, "-R")
+            node.run("pg_controldata")
+
+        The program's default data directory and connection are this node's. A password in a connection string or URL
+        is moved to a passfile. Needs an embedded server. Raises ClusterError with the program's message if it fails,
+        and WaitTimeout, after stopping it, at `deadline_s`.
+        """
+        from labkit.clusters.providers.embedded import programs
+
+        _check_deadline(deadline_s)
+        return programs.run_program(self, program, arguments, deadline_s)
 
     def freeze(self) -> None:
         """Make the server hang, with its connections open: `node.freeze(); time.sleep(2); node.resume()`.
@@ -254,7 +300,8 @@ class Node(UserFacing):
         overrides the PG* environment variables. The exception is PGOPTIONS, which still applies to `app`, the database
         user of load tests.
         """
-        conninfo, defaults = self.conninfo(user, **{"require_auth": SCRAM} | options), sql.build_pg_env_overrides()
+        own_options = {"require_auth": SCRAM, "application_name": "labkit"} | options
+        conninfo, defaults = self.conninfo(user, **own_options), sql.build_pg_env_overrides()
         if _resolve_role_name(user) == ROLE_NAMES["app"]:
             defaults.pop("options", None)
         return make_conninfo("", **defaults | conninfo_to_dict(conninfo))
@@ -271,9 +318,10 @@ class Node(UserFacing):
             "dbname": DATABASE,
             "user": role_name,
             "password": self._passwords[role_name],
-            "application_name": "labkit",
             "connect_timeout": _CONNECT_TIMEOUT_S,
         }
+        if role_name == ROLE_NAMES["app"]:  # for the other roles, it would replace a subscription's or replica's name
+            keywords["application_name"] = "labkit"
         return make_conninfo(**(keywords | self._options | options))
 
     def connect(self, user: User = "admin", **kwargs: Any) -> Connection:
@@ -344,6 +392,10 @@ class Node(UserFacing):
         """
         for message in reconfiguration.configure_node(self, settings, restart=restart):
             warnings.warn(message, stacklevel=2)
+        if self.is_standalone and "primary_conninfo" in settings:
+            from labkit.clusters.providers.embedded import manual_start
+
+            manual_start.wait_for_membership(self, _JOIN_DEADLINE_S)
 
     def reload(self) -> None:
         """Reload the server's configuration files, with pg_reload_conf()."""
@@ -453,6 +505,19 @@ class Node(UserFacing):
             return False
 
         wait_until(is_streaming, deadline_s, f"WAL streaming from {to.name}", self)
+        self.update_membership()
+
+    def update_membership(self) -> None:
+        """Make a standalone node a member of its cluster if it streams from a member."""
+        if self.is_standalone:
+            from labkit.clusters.providers.embedded import manual_start
+
+            manual_start.join_if_streaming(self)
+
+
+def _check_deadline(deadline_s: object) -> None:
+    if not isinstance(deadline_s, numbers.Real) or not float(deadline_s) >= 0:
+        raise BadInput(f"deadline_s: {deadline_s!r} is not a number of seconds")
 
 
 def _resolve_role_name(user: str) -> str:

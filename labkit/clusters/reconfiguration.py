@@ -62,7 +62,7 @@ def configure_node(node: Node, settings: Mapping[str, SettingValue], *, restart:
     """
     if not isinstance(settings, Mapping):
         raise BadInput(f"settings: a {type(settings).__name__} is not a dict, such as {{'work_mem': '64MB'}}")
-    values, problems = _format_settings(settings)
+    values, problems = format_settings(settings)
     # Show only single-word values: a longer one, such as a connection string, may hold a password.
     descriptions = (
         f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items()
@@ -97,7 +97,7 @@ def configure_node(node: Node, settings: Mapping[str, SettingValue], *, restart:
     return warnings
 
 
-def _format_settings(settings: Mapping[str, SettingValue]) -> tuple[dict[str, str | None], list[str]]:
+def format_settings(settings: Mapping[str, SettingValue]) -> tuple[dict[str, str | None], list[str]]:
     """Return the settings with lower-case names and PostgreSQL's spelling of each value, and the problems found."""
     values: dict[str, str | None] = {}
     problems = []

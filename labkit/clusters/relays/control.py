@@ -155,6 +155,7 @@ def start_relays(
     stores: Sequence[int] = (),
     rests: Mapping[str, int] | None = None,
     primary: int = 0,
+    rules: TrafficRules | None = None,
 ) -> Relays:
     """Start relays for these ports on 127.0.0.1, whether or not anything listens on them yet; idempotent.
 
@@ -167,6 +168,7 @@ def start_relays(
         stores: the ports of the DCS members.
         rests: the port of the REST API of each node's HA agent.
         primary: if not 0, a port on which a relay forwards clients to the current primary.
+        rules: the faults that a new relay process applies from its first connection on.
     """
     hosts = {node: _NODE_HOST.format(n) for n, node in enumerate(servers, 1)}
     endpoints: list[tuple[str, RouteKind, str, int]] = [
@@ -195,7 +197,7 @@ def start_relays(
         for (owner, kind, target), address in zip(targets, listen, strict=True)
     ]
     files.write_atomically(folder / ROUTES_FILE, json.dumps([asdict(route) for route in routes]))
-    number = _write_rules(folder, TrafficRules())
+    number = _write_rules(folder, rules or TrafficRules())
     (folder / APPLIED_RULES_FILE).unlink(missing_ok=True)
     relays = Relays(folder, routes)
     # Run as the user who runs labkit: the servers' user may have no access to this Python interpreter.

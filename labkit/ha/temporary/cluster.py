@@ -57,9 +57,9 @@ class TemporaryNode(Node):
         frozen_time.use_real_time()
         super().heal(fault)
 
-    def start(self, deadline_s: float = 60.0) -> None:
+    def start(self, deadline_s: float = 60.0, **options: Any) -> None:
         frozen_time.use_real_time()
-        super().start(deadline_s)
+        super().start(deadline_s, **options)
 
     def connect(self, user: User = "admin", **kwargs: Any) -> sql.Connection:
         """Connect as `Node.connect` does, but raise ClusterError at once if the node is frozen."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import warnings
 from collections.abc import Mapping
+from typing import Any
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
@@ -24,12 +25,12 @@ _MANAGED_SETTINGS: Mapping[str, managers.Task] = {
 class OperableNode(ComposeNode):
     """A server of a Compose project, named after its service. It can be configured, promoted and repointed."""
 
-    def start(self, deadline_s: float = 60.0) -> None:
+    def start(self, deadline_s: float = 60.0, **options: Any) -> None:
         """Start the container, and wait up to `deadline_s` until its server is ready. Raises ClusterError.
 
         Warns if the node comes back as a second primary, or as a replica that follows no primary.
         """
-        super().start(deadline_s)
+        super().start(deadline_s, **options)
         self._warn_unless_following()
 
     def resume(self) -> None:

@@ -123,6 +123,7 @@ def run_pg_basebackup(
             host=source_host,
             port=source_port,
             user=user,
+            dbname=DATABASE,  # slot synchronization connects to a database
             passfile=str(node.passfile),
             application_name=node.name,
             **CONNECTION_OPTIONS,
@@ -182,7 +183,7 @@ def wait_for_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> N
 def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, binaries: PostgresBinaries) -> None:
     """Raise ClusterError if the cluster on disk is incompatible with the specification or the chosen binaries."""
     recreate = Remedy("recreate", "recreates the cluster and deletes its data", name=recorded.name)
-    ready = [node for node in recorded.nodes if node.ready]
+    ready = [node for node in recorded.members if node.ready]
     if ready and not any(node.has_data for node in ready):
         raise ClusterError("its data directory is gone or damaged", node=ready[0].name, remedy=recreate)
     for node in (node for node in ready if node.has_data):
@@ -203,7 +204,7 @@ def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, binaries: Post
                 node=node.name,
                 remedy=remedies,
             )
-    check_replica_count(spec, len(ready), recreate)
+    check_replica_count(spec, sum(not node.added for node in ready), recreate)
     if spec.base_port and spec.base_port != recorded.base_port:
         raise make_port_mismatch_error(spec, [node.port for node in ready], recreate)
 

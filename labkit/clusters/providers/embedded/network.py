@@ -12,12 +12,13 @@ from pathlib import Path
 
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.capabilities import SupportsNetworkFaults
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
-from labkit.clusters.relays.relay import read_rules
+from labkit.clusters.relays.relay import TrafficRules, read_rules
 from labkit.clusters.system import conf_files
 from labkit.errors import ClusterError
 
@@ -36,12 +37,16 @@ class OnDemandRelays:
 
     def relay_address(self, node: str) -> tuple[str, int] | None:
         """Return the address of a node's relay; None while no relays run."""
-        return relays.peer_address(node) if (relays := self._find_running_relays()) else None
+        with contextlib.suppress(ClusterError):  # a node that is just being added has no relay yet
+            return relays.peer_address(node) if (relays := self._find_running_relays()) else None
+        return None
 
     def partition(self, node: str) -> None:
+        self._check_is_member(node)
         self._ensure_relays().partition(node)
 
     def delay(self, node: str, delay_ms: float) -> None:
+        self._check_is_member(node)
         self._ensure_relays().delay(node, delay_ms)
 
     def heal(self, node: str = "") -> None:
@@ -51,11 +56,26 @@ class OnDemandRelays:
     def partitioned(self) -> set[str]:
         return relays.partitioned() if (relays := self._find_running_relays()) else set()
 
+    def add_missing_relays(self) -> None:
+        """Restart running relays with one more for a new node. Delays and partitions stay in effect."""
+        if self._find_running_relays():
+            old_addresses = {node.name: node.addresses for node in self._nodes}
+            self._start_relays(old_addresses, read_rules(self._folder))
+
+    def _check_is_member(self, name: str) -> None:
+        if any(node.name == name and node.is_standalone for node in self._nodes):
+            reason = "delays and partitions apply only to physical replication, and the node is no replica"
+            raise ClusterError(reason, node=name, remedy=make_text_remedy("`node.freeze()` stalls it instead"))
+
     def remove(self) -> None:
         """Stop the relays, if there are any, and let the replicas connect directly again."""
         if relays := self._find_installed_relays():
             relays.agent.kill()
-            self._update_primary_conninfo({node.name: [relays.peer_address(node.name)] for node in self._nodes})
+            addresses = {}
+            for node in self._nodes:
+                with contextlib.suppress(ClusterError):  # the node was added after the relays had died
+                    addresses[node.name] = [relays.peer_address(node.name)]
+            self._update_primary_conninfo(addresses)
             relays.delete_files()
         (self._folder / _MARKER).unlink(missing_ok=True)
 
@@ -69,12 +89,20 @@ class OnDemandRelays:
         if relays := self._find_running_relays():
             return relays
         self.remove()  # clean up after relays that have died
-        direct_addresses = {node.name: node.addresses for node in self._nodes}
-        streaming = [node for node in self._nodes if _is_streaming(node)]
+        return self._start_relays({node.name: node.addresses for node in self._nodes}, TrafficRules())
+
+    def _start_relays(
+        self, old_addresses: Mapping[str, Collection[tuple[str, int]]], rules: TrafficRules
+    ) -> control.Relays:
+        streaming = [node for node in self._nodes if node.name not in rules.cut and _is_streaming(node)]
         (self._folder / _MARKER).touch()
-        relays = control.start_relays(self._folder, {node.name: node.port for node in self._nodes})
-        for replica, upstream in self._update_primary_conninfo(direct_addresses).items():
-            if replica in streaming and not get_embedded_server(upstream).is_paused():
+        relays = control.start_relays(self._folder, {node.name: node.port for node in self._nodes}, rules=rules)
+        for replica, upstream in self._update_primary_conninfo(old_addresses).items():
+            if (
+                replica in streaming
+                and upstream.name not in rules.cut
+                and not get_embedded_server(upstream).is_paused()
+            ):
                 with replica.session() as connection:
                     replica.wait_following(upstream, connection)
         return relays
@@ -84,9 +112,13 @@ class OnDemandRelays:
 
         Return a dict that maps each changed replica to its upstream node.
         """
-        node_by_address = {(host, str(port)): node for node in self._nodes for host, port in old_addresses[node.name]}
+        node_by_address = {
+            (host, str(port)): node for node in self._nodes for host, port in old_addresses.get(node.name, ())
+        }
         upstreams = {}
-        for node in (node for node in self._nodes if get_embedded_server(node).state.has_data):
+        for node in (
+            node for node in self._nodes if not node.is_standalone and get_embedded_server(node).state.has_data
+        ):
             server = get_embedded_server(node)
             current = conninfo_to_dict(server.read_setting("primary_conninfo"))
             if upstream := node_by_address.get((str(current.get("host")), str(current.get("port")))):

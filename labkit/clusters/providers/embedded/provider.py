@@ -14,14 +14,14 @@ from dataclasses import replace
 
 from labkit._internal import interrupts, paths
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.progress import print_notice
+from labkit._internal.progress import log, print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import private_folders, sql
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
 from labkit.clusters.providers import config_files, settings_change, startup_checks
-from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, state
+from labkit.clusters.providers.embedded import cpu_quota, creation, low_level_backup, manual_start, state
 from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server
 from labkit.clusters.providers.embedded.state import ClusterState, NodeState
@@ -39,7 +39,7 @@ from labkit.clusters.system import (
 from labkit.errors import ClusterError, WaitTimeout
 
 READY_DEADLINE_S = 60.0
-_ROLE_CREATION_SETTINGS = {"synchronous_standby_names": "", "password_encryption": "scram-sha-256"}
+ROLE_CREATION_SETTINGS = {"synchronous_standby_names": "", "password_encryption": "scram-sha-256"}
 """Settings for creating labkit's roles, whatever the user has set: no replica exists yet, and labkit needs SCRAM."""
 
 
@@ -79,7 +79,7 @@ class EmbeddedProvider:
         recorded = state.read_cluster_state(paths.clusters_folder(), name)
         if recorded is None or recorded.phase == "creating":
             return None
-        return self._build_cluster(recorded, [node for node in recorded.nodes if node.ready])
+        return self.build_cluster(recorded, [node for node in recorded.nodes if node.ready])
 
     def list_cluster_names(self) -> list[str]:
         """Return the sorted names of the existing clusters."""
@@ -117,8 +117,8 @@ class EmbeddedProvider:
         Raises ClusterError if the node is the only primary, or if there is no primary that can be backed up.
         """
         with startup_checks.lock_cluster(paths.clusters_folder(), name, self.lock_deadline_s):
-            recorded = self._read_state(name)
-            cluster = self._build_cluster(recorded, recorded.nodes)
+            recorded = self.read_state(name)
+            cluster = self.build_cluster(recorded, recorded.nodes)
             target = get_embedded_server(cluster.node(node))
             primary = cluster.find_rebuild_source(node)
             account = server_account.choose_server_account()
@@ -130,17 +130,18 @@ class EmbeddedProvider:
             # that flag. After an interrupted rebuild, the node may already be streaming and hold the only copy of a
             # commit.
             target.delete_data_directory()
-            pair = self._build_cluster(recorded, [get_embedded_server(primary).state, target.state])
+            pair = self.build_cluster(recorded, [get_embedded_server(primary).state, target.state])
+            target.record_membership()
             self._add_replicas(recorded, pair, [target.state], postgres, account)
             state.write_cluster_state(paths.clusters_folder(), recorded)
 
     def remove_replicas(self, name: str) -> list[str]:
-        """Remove every node except the primary, with its data and replication slot; return their names."""
+        """Remove every member except the primary, with its data and replication slot; return their names."""
         with startup_checks.lock_cluster(paths.clusters_folder(), name, self.lock_deadline_s):
-            recorded = self._read_state(name)
-            cluster = self._build_cluster(recorded, recorded.nodes)
+            recorded = self.read_state(name)
+            cluster = self.build_cluster(recorded, recorded.nodes)
             primary = cluster.primary()
-            replicas = [node for node in recorded.nodes if node.name != primary.name]
+            replicas = [node for node in recorded.nodes if node.name != primary.name and not node.is_standalone]
             for node in replicas:
                 node.ready = False
             state.write_cluster_state(paths.clusters_folder(), recorded)
@@ -149,11 +150,12 @@ class EmbeddedProvider:
             with primary.session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)
-            recorded.nodes = [get_embedded_server(primary).state]
+            recorded.nodes = [node for node in recorded.nodes if node not in replicas]
             state.write_cluster_state(paths.clusters_folder(), recorded)
             return [node.name for node in replicas]
 
-    def _read_state(self, name: str) -> ClusterState:
+    def read_state(self, name: str) -> ClusterState:
+        """Return the content of a cluster's cluster.json. Raises ClusterError if there is no such cluster."""
         recorded = state.read_cluster_state(paths.clusters_folder(), name)
         if recorded is None or recorded.phase == "creating":
             raise ClusterError(f"there is no cluster {name}", remedy=Remedy("up", "creates it", name=name))
@@ -192,12 +194,12 @@ class EmbeddedProvider:
             admin = ROLE_NAMES["admin"]
             creation.run_initdb(recorded.nodes[0], postgres, account, admin, passwords[admin], sync=False)
             initial_state = replace(
-                recorded, settings=settings | creation.INITIALIZATION_SETTINGS | _ROLE_CREATION_SETTINGS
+                recorded, settings=settings | creation.INITIALIZATION_SETTINGS | ROLE_CREATION_SETTINGS
             )
-            primary = self._build_cluster(initial_state, recorded.nodes[:1]).nodes[0]
+            primary = self.build_cluster(initial_state, recorded.nodes[:1]).nodes[0]
             creation.initialize_primary(primary, passwords, READY_DEADLINE_S)
             creation.copy_data_directory(recorded.nodes[0], recorded.nodes[1:], account)
-            cluster = self._build_cluster(recorded, recorded.nodes)
+            cluster = self.build_cluster(recorded, recorded.nodes)
             creation.configure_replicas(cluster)
             with creation.fsync_in_background(recorded.nodes if recorded.uses_fsync else []):
                 creation.start_new_cluster(cluster, READY_DEADLINE_S)
@@ -256,20 +258,20 @@ class EmbeddedProvider:
         postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
         clusters = paths.clusters_folder()
         creation.check_matches_spec(recorded, spec, postgres)
-        without_data = [node.name for node in recorded.nodes if node.ready and not node.has_data]
+        without_data = [node.name for node in recorded.members if node.ready and not node.has_data]
         for node in [node for node in recorded.nodes if not node.ready]:
             # Remove the remains of an interrupted attempt to add this node.
             server_account_files.kill_processes_and_delete_folder(node.folder)
             recorded.nodes.remove(node)
         recorded.binaries, recorded.version = postgres.folder, postgres.version
-        OnDemandRelays(recorded.servers, self._build_cluster(recorded, recorded.nodes).nodes).remove()
+        OnDemandRelays(recorded.servers, self.build_cluster(recorded, recorded.nodes).nodes).remove()
         # If another process has taken a node's port, give the node a new one. Do this before `check_one_primary`: if it
         # finds two primaries, the user must rejoin the old one, which needs a free port to start. Under an HA manager
         # the ports cannot change, because they are stored in its DCS.
         if not (state.get_cluster_folder(clusters, recorded.name) / "manager.json").exists():
             self.reassign_taken_ports(recorded, spec)
         settings = recorded.settings if spec.settings is None else {k: str(v) for k, v in spec.settings.items()}
-        cluster = self._build_cluster(recorded, recorded.nodes)
+        cluster = self.build_cluster(recorded, recorded.nodes).without_standalone_nodes()
         with_data = [node for node in cluster.nodes if node.name not in without_data]
         primaries = [node.name for node in with_data if get_embedded_server(node).starts_as_primary]
         startup_checks.check_one_primary(cluster, primaries)
@@ -279,8 +281,8 @@ class EmbeddedProvider:
         set_or_cleared = set() if spec.settings is None else {*settings, *recorded.settings}
         if settings != recorded.settings and not without_data:
             self._apply_settings(recorded, settings)
-        cluster = self._build_cluster(recorded, recorded.nodes)
-        startup_checks.start_all_nodes(cluster, READY_DEADLINE_S, without_data)
+        cluster = self.build_cluster(recorded, recorded.nodes)
+        startup_checks.start_all_nodes(cluster.without_standalone_nodes(), READY_DEADLINE_S, without_data)
         if postgres.major >= 16 and (
             outdated := [
                 node.name for node in recorded.nodes if processes.was_started_without_require_auth(node.data_directory)
@@ -292,11 +294,14 @@ class EmbeddedProvider:
                 stderr=True,
             )
         missing = [name for name in spec.node_names if name not in {node.name for node in recorded.nodes}]
+        # After a removal or a failover, the remaining nodes need not be the first ones.
+        present = [node for node in recorded.nodes if not node.added or node.name in spec.node_names]
+        missing = missing[: max(0, len(spec.node_names) - len(present))]
         if missing:
             with cluster.primary().session() as connection:
                 low_level_backup.check_no_tablespaces(connection, missing[0])
             taken = [node.port for node in recorded.nodes]
-            size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster.nodes)
+            size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster.members)
             needed = len(missing) * (size + startup_checks.DISK_BYTES_PER_NODE)
             startup_checks.check_disk_space(recorded.servers, needed, format_quantity(len(missing), "more replica"))
             if spec.base_port:
@@ -306,16 +311,17 @@ class EmbeddedProvider:
             else:
                 ports = local_ports.find_free_ports(len(missing), 0, missing, taken)
             added = [NodeState(name, port, recorded.servers / name) for name, port in zip(missing, ports, strict=True)]
-            recorded.nodes = sorted([*recorded.nodes, *added], key=lambda node: node.name)
+            recorded.nodes = sorted([*recorded.nodes, *added], key=lambda node: (node.added, node.name))
             state.write_cluster_state(clusters, recorded)
             for node in added:
                 server_account_files.kill_processes_and_delete_folder(node.folder)
-            cluster = self._build_cluster(recorded, recorded.nodes)
+            cluster = self.build_cluster(recorded, recorded.nodes)
             self._add_replicas(recorded, cluster, added, postgres, account)
         else:
             cluster.wait_streaming(READY_DEADLINE_S, skip_delayed=True)
         state.write_cluster_state(clusters, recorded)
-        settings_change.warn_about_overrides(cluster, set_or_cleared)
+        settings_change.warn_about_overrides(cluster.without_standalone_nodes(), set_or_cleared)
+        _resume_standalone_nodes(cluster)
         return cluster
 
     def reassign_taken_ports(self, recorded: ClusterState, spec: ClusterSpec) -> None:
@@ -323,7 +329,7 @@ class EmbeddedProvider:
 
         If the user chose the ports with `spec.base_port`, raise ClusterError for a taken port instead.
         """
-        servers = [get_embedded_server(node) for node in self._build_cluster(recorded, recorded.nodes).nodes]
+        servers = [get_embedded_server(node) for node in self.build_cluster(recorded, recorded.nodes).nodes]
         for node in [server.state for server in servers if not server.running()]:
             try:
                 local_ports.claim_port(node.port)
@@ -345,7 +351,8 @@ class EmbeddedProvider:
 
     def _apply_settings(self, recorded: ClusterState, settings: dict[str, str]) -> None:
         """Start every node with `settings`, and record them. Raises ClusterError; the old ones then stay in effect."""
-        cluster, before = self._build_cluster(recorded, recorded.nodes), recorded.settings
+        cluster, before = self.build_cluster(recorded, recorded.members), recorded.settings
+        differing = {name for name, _ in before.items() ^ settings.items()}
         servers = [get_embedded_server(node) for node in cluster.nodes]
         relays = find_relays(recorded.servers)  # under an HA manager, the replicas need them to stream again
 
@@ -361,16 +368,25 @@ class EmbeddedProvider:
 
         settings_change.apply_and_start(
             cluster,
-            {name for name, _ in before.items() ^ settings.items()},
+            differing,
             write_new=write_new,
             write_old=write_old,
-            stop_servers=lambda: self._stop_servers(recorded, spare_agent=relays.agent.name if relays else ""),
+            stop_servers=lambda: self._stop_servers(
+                replace(recorded, nodes=recorded.members), spare_agent=relays.agent.name if relays else ""
+            ),
             deadline_s=READY_DEADLINE_S,
         )
         recorded.settings = settings
         state.write_cluster_state(paths.clusters_folder(), recorded)
+        for node in self.build_cluster(recorded, recorded.nodes).nodes:
+            if node.is_standalone and node.control.running():
+                node.control.resume()
+                get_embedded_server(node).write_experiment_settings()
+                if startup_checks.reload_and_find_pending_restart([node], {name.lower() for name in differing}):
+                    node.control.stop()  # `_resume_standalone_nodes` starts it again
 
-    def _build_cluster(self, recorded: ClusterState, nodes: Sequence[NodeState]) -> Cluster:
+    def build_cluster(self, recorded: ClusterState, nodes: Sequence[NodeState]) -> Cluster:
+        """Return a Cluster object for some or all of the recorded nodes."""
         account = server_account.choose_server_account()
         passwords = state.read_passwords(paths.clusters_folder(), recorded.name)
         for node in nodes:
@@ -430,3 +446,16 @@ class EmbeddedProvider:
             servers = server_account.choose_server_folder(folder / "servers", server_account.choose_server_account())
             server_account_files.kill_processes_and_delete_folder(servers)
             server_account_files.kill_processes_and_delete_folder(folder)
+
+
+def _resume_standalone_nodes(cluster: Cluster) -> None:
+    """Start the standalone nodes that have run before. The cluster works without them, so a failure is a warning.
+
+    A base backup that has never been started stays stopped: a start would end its chance of a point-in-time recovery.
+    """
+    for node in cluster.nodes:
+        if node.is_standalone and get_embedded_server(node).has_run:
+            try:
+                manual_start.start_node(node, READY_DEADLINE_S, None, None)
+            except ClusterError as error:
+                log.warning("%s", error)

@@ -39,6 +39,9 @@ pg_rewind leaves no standby.signal; labkit creates it afterwards. A server that 
 second primary on the same timeline. To prevent that, `start` creates standby.signal whenever backup_label exists.
 """
 _EXTRA_HBA_FILE = "more_hba.conf"
+_AUTO_CONF = "postgresql.auto.conf"
+_BACKUP_SETTINGS_FILE = "labkit_settings.conf"
+_NOT_FOR_BACKUPS = re.compile(r"include.*|archive_.*|synchronous_standby_names")
 _SIGNALS = {"smart": signal.SIGTERM, "fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 
 
@@ -68,6 +71,36 @@ class EmbeddedServer:
     def starts_as_primary(self) -> bool:
         """Whether the server's files would make it start as a primary. For a running server, use `Node.role`."""
         return not any((self.state.data_directory / name).exists() for name in ("standby.signal", _BACKUP_LABEL))
+
+    @property
+    def is_standalone(self) -> bool:
+        return self.state.is_standalone
+
+    def record_membership(self) -> None:
+        """Record that an added node has streamed from the cluster, which makes it a member for good."""
+        if self.is_standalone:
+            files.write_atomically(self.state.membership_file, "")
+
+    @property
+    def has_run(self) -> bool:
+        """Whether a server has started in this data directory since initdb or a copy filled it."""
+        return f'"{self.data_directory}"'.encode() in self.read_file("postmaster.opts", 0, 2**16)
+
+    def check_exists(self) -> None:
+        """Raise ClusterError if the node has been removed."""
+        if not self.state.folder.exists():
+            raise ClusterError("the node has been removed", node=self.state.name)
+
+    def check_has_data(self) -> None:
+        """Raise ClusterError if the node has been removed, or is an added node that is still empty."""
+        self.check_exists()
+        if self.is_standalone and not self.state.has_data:
+            backup = (
+                'node.run("pg_basebackup", "-d", cluster.primary().conninfo("replication"), "-D", node.data_directory)'
+            )
+            remedies = [f"fill it with `{backup}`", f"run `cluster.add_node({self.state.name!r}, initdb=True)`"]
+            reason = "its data directory holds no database"
+            raise ClusterError(reason, node=self.state.name, remedy=[make_text_remedy(text) for text in remedies])
 
     @property
     def socket_folder(self) -> str | None:
@@ -102,7 +135,9 @@ class EmbeddedServer:
                 self.resume()
             return
         self._remove_crash_leftovers()
-        if (self.state.data_directory / _BACKUP_LABEL).exists():
+        if self.is_standalone:  # its user decides whether a base backup becomes a replica
+            self.check_has_data()
+        elif (self.state.data_directory / _BACKUP_LABEL).exists():
             self.write_file("standby.signal", "")
         try:
             check_port_free(self.state.name, self.state.port, self.cluster)
@@ -149,6 +184,39 @@ class EmbeddedServer:
         file = self.state.folder / config_files.EXPERIMENT_FILE
         file.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
         self._restrict_to_server_account(file)
+        self._write_settings_for_backups()
+
+    def _write_settings_for_backups(self) -> None:
+        """Repeat the server's settings inside its data directory, so that pg_ctl can start a base backup of it.
+
+        labkit's servers read the postgresql.conf in the node's folder, which no base backup includes.
+        """
+        own_conf = self.state.folder / "postgresql.conf"
+        initdb_conf = self.read_file("postgresql.conf", 0, 2**20)
+        if not initdb_conf.startswith(b"# ---") or not own_conf.exists():  # an HA manager writes a file of its own
+            return
+        text = own_conf.read_text(encoding="utf-8", errors="replace") + conf_files.render_settings(self.settings)
+        lines = [
+            f"{line}\n"
+            for line in text.split("\n")
+            if any(not _NOT_FOR_BACKUPS.fullmatch(name) for name in config_files.parse_settings(line))
+        ]
+        self.write_file(_BACKUP_SETTINGS_FILE, "".join(["# Written by labkit, for copies of this server.\n", *lines]))
+        if _BACKUP_SETTINGS_FILE.encode() not in initdb_conf:
+            self.write_file("postgresql.conf", f"include_if_exists = '{_BACKUP_SETTINGS_FILE}'\n", append=True)
+
+    def read_auto_conf(self) -> dict[str, str]:
+        """Return the settings in postgresql.auto.conf, where ALTER SYSTEM and pg_basebackup -R write."""
+        settings = config_files.parse_settings(self.read_file(_AUTO_CONF, 0, 2**20).decode(errors="replace"))
+        return {name: value.replace("\\\\", "\\") for name, value in settings.items()}
+
+    def update_auto_conf(self, changes: Mapping[str, str | None]) -> None:
+        """Do what ALTER SYSTEM does, for a stopped server. A value of None resets that setting."""
+        lines = self.read_file(_AUTO_CONF, 0, 2**20).decode(errors="replace").splitlines()
+        kept = "".join(f"{line}\n" for line in lines if not config_files.parse_settings(line).keys() & changes.keys())
+        values = {name: value for name, value in changes.items() if value is not None}
+        if changes:
+            self.write_file(_AUTO_CONF, kept + conf_files.render_settings(values))
 
     def add_hba_lines(self, lines: str) -> None:
         """Add permanent lines to pg_hba.conf, effective at the next reload. Can fail like `write_settings`."""
@@ -157,7 +225,7 @@ class EmbeddedServer:
 
     def change_upstream_port(self, old_port: int, new_port: int) -> None:
         """Replace `old_port` by `new_port` in this server's primary_conninfo, whether or not it is running."""
-        file = self.state.data_directory / "postgresql.auto.conf"
+        file = self.state.data_directory / _AUTO_CONF
         before = file.read_text(encoding="utf-8") if file.exists() else ""
         after = re.sub(rf"(?m)^(primary_conninfo\b.*\bport='*){old_port}\b", rf"\g<1>{new_port}", before)
         if after != before:
@@ -427,6 +495,16 @@ class EmbeddedServer:
         """Make the server's user the owner of a file, and its only reader."""
         path.chmod(0o600)
         self.account.chown(path)
+
+
+def require_embedded_server(node: Node, operation: str) -> EmbeddedServer:
+    """Return the node's EmbeddedServer. Raises ClusterError, which names `operation`, for another provider's node."""
+    if not isinstance(node.control, EmbeddedServer):
+        raise ClusterError(
+            f"{operation} needs embedded servers, whose programs and files are on this machine",
+            remedy=make_text_remedy("use a cluster from `labkit.up(NAME)`, without `provider`"),
+        )
+    return node.control
 
 
 def get_embedded_server(node: Node) -> EmbeddedServer:

@@ -19,12 +19,25 @@ SCHEMA_VERSION = 1
 
 @dataclass
 class NodeState:
-    """One node's entry in cluster.json. `ready` is false until the new node has served its first query."""
+    """One node's entry in cluster.json. `ready` is false until the new node has served its first query.
+
+    `added` marks a node from `Cluster.add_node`. It is ready at once, even without data.
+    """
 
     name: str
     port: int
     folder: Path
     ready: bool = False
+    added: bool = False
+
+    @property
+    def membership_file(self) -> Path:
+        """A file that exists once an added node has streamed from the cluster. Every process sees it at once."""
+        return self.folder / "member"
+
+    @property
+    def is_standalone(self) -> bool:
+        return self.added and not self.membership_file.exists()
 
     @property
     def data_directory(self) -> Path:
@@ -65,6 +78,11 @@ class ClusterState:
     extension: str = ""
 
     @property
+    def members(self) -> list[NodeState]:
+        """The nodes that take part in physical replication: all but the standalone ones."""
+        return [node for node in self.nodes if not node.is_standalone]
+
+    @property
     def uses_fsync(self) -> bool:
         """Whether the servers run with fsync on. If not, labkit also skips fsync when it creates their files."""
         return self.settings.get("fsync") != "off"
@@ -103,6 +121,9 @@ def write_cluster_state(clusters: Path, state: ClusterState) -> None:
     folder = get_cluster_folder(clusters, state.name)
     folder.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"schema": SCHEMA_VERSION, **asdict(state)}
+    for node in content["nodes"]:
+        if not node["added"]:
+            del node["added"]  # earlier releases reject an unknown key
     files.write_atomically(folder / "cluster.json", json.dumps(content, indent=1, default=str) + "\n")
 
 
