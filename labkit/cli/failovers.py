@@ -19,7 +19,15 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover import FailoverSteps, Policy, logical_slots, progress_journal, rejoining
+from labkit.ha.failover import (
+    FailoverSteps,
+    Policy,
+    cascades,
+    logical_slots,
+    progress_journal,
+    rejoining,
+    standalone_nodes,
+)
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results.event_types import build_event
 
@@ -87,6 +95,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
     lost_slots = logical_slots.warn_about_lost_slots(
         logical_slots.read_logical_slot_names(old_primary), old_primary, new
     )
+    standalone_nodes.warn_about_subscriptions(cluster, old_primary, new)
     if as_json:
         content = {"primary": new.name, "given_up": False, "old": old_primary.name, "took_ms": elapsed_ms}
         content |= {
@@ -174,7 +183,7 @@ def rejoin_command(node: str, keep: Path | None, name: str, provider_name: str, 
         reject_exercise_cluster(cluster)
         old = cluster.node(node)
         roles = cluster.roles()
-        if roles[node] == "primary" and list(roles.values()).count("primary") == 1:
+        if roles.get(node) == "primary" and list(roles.values()).count("primary") == 1:
             raise BadInput(f"{node} is the primary", remedy=make_text_remedy("specify the former primary"))
         with progress_journal.hold_failover_lock(cluster):
             _rejoin_without_manager(cluster, old, rejoining.find_source_primary(cluster, old), keep, as_json)
@@ -196,9 +205,9 @@ def _rejoin_through_manager(cluster: ManagedCluster, node: str, as_json: bool) -
     print_result(as_json, {"node": node, "primary": primary, "manager": cluster.manager}, message, indent=None)
 
 
-def _is_following_new_primary(old: Node, new: Node, source: sql.Connection) -> bool:
+def _is_following(old: Node, upstream: Node, source: sql.Connection) -> bool:
     with contextlib.suppress(ClusterError), old.session() as connection:  # usually the old primary is down
-        old.wait_following(new, connection, 1.0, source)
+        old.wait_following(upstream, connection, 1.0, source)
         return True
     return False
 
@@ -216,10 +225,12 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
     node = old.name
     with new.session() as connection:
         before = sync_replication.read_sync_setting(connection)
+    upstream = cascades.find_healthy_upstream(cluster, old, new) or new
+    with upstream.session() as connection:
         is_resumed = progress_journal.read_rejoin_state(cluster, node).begun
-        if not is_resumed and _is_following_new_primary(old, new, connection):
+        if not is_resumed and _is_following(old, upstream, connection):
             remedy = cluster.make_remedy("rebuild", "rebuilds it anyway", node=node)
-            raise BadInput(f"{node} follows {new.name} already", remedy=remedy)
+            raise BadInput(f"{node} follows {upstream.name} already", remedy=remedy)
     sync_setting = rejoining.read_sync_setting_before_failover(cluster, old, new)
     discarded = rejoining.count_discarded_commits(cluster, old, new)
     if discarded != 0:

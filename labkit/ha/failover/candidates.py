@@ -110,6 +110,8 @@ class FailedPrimaryEvidence:
             have seen them acknowledged despite synchronous replication, or "" if that is ruled out.
         why_unverified: why the log cannot confirm that commits waited for replicas, if the WAL is unreadable. This does
             not prevent the promotion, but the loss is then unknown.
+        why_acknowledged_elsewhere: a function like `why_unproven`. It names the standbys that are no candidates, such
+            as a synchronous subscriber, and may have acknowledged the unreplicated commits.
     """
 
     sync_settings: Sequence[SyncReplicationSetting] = ()
@@ -119,6 +121,7 @@ class FailedPrimaryEvidence:
     split_brain_nodes: Sequence[str] = ()
     why_unproven: Callable[[UnreplicatedWal | None], str] | None = None
     why_unverified: str = ""
+    why_acknowledged_elsewhere: Callable[[UnreplicatedWal | None], str] | None = None
 
 
 def choose_candidate(
@@ -152,7 +155,11 @@ def choose_candidate(
     # commit. `chosen` may be another replica, for example if the caller has named it in `to`.
     has_most_wal = not rules.list_replicas_ahead_of(chosen, survivors)
     weakest = rules.pick_weakest_sync_setting(sync_settings)
-    if not timeline_problems and has_most_wal and rules.is_quorum_proven(survivors, weakest, chosen):
+    may_lose_commits = not primary.is_wal_end_known or (loss is not None and loss.commits != 0)
+    explain_elsewhere = primary.why_acknowledged_elsewhere
+    if elsewhere := explain_elsewhere(loss) if explain_elsewhere and may_lose_commits else "":
+        unproven = elsewhere
+    elif not timeline_problems and has_most_wal and rules.is_quorum_proven(survivors, weakest, chosen):
         unproven = primary.why_unproven(loss) if primary.why_unproven else ""
         if not unproven:
             loss, unconfirmed = None, loss if loss and loss.commits else None
@@ -165,6 +172,8 @@ def choose_candidate(
     if unproven and not primary.is_wal_end_known:
         reason = f"the quorum cannot be proven: {unproven}; the primary's WAL cannot be read"
         refusals.append(FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason))
+    elif elsewhere:
+        refusals.append(FailoverSafetyRule.NO_DATA_LOSS.format_refusal(f"the quorum cannot be proven: {elsewhere}"))
     if lag_bytes > max_lag_bytes:
         reason = f"{chosen.name} is {lag_bytes:,} bytes of WAL behind the last known position of the primary"
         reason += f"; the limit is {max_lag_bytes:,} (max_lag_bytes)"
@@ -178,7 +187,7 @@ def choose_candidate(
             0, node=" or ".join(sorted({*primary.split_brain_nodes, *([loss.node] if loss else [])}))
         )
     unresponsive = [s.name for s in survivors if not s.answers]
-    suggestions = [make_text_remedy("start the old primary again")] if timeline_problems else []
+    suggestions = [make_text_remedy("start the old primary again")] if timeline_problems or elsewhere else []
     suggestions += [make_text_remedy(f"start {' and '.join(unresponsive)}")] if refusals and unresponsive else []
     suggestions += [
         make_text_remedy(f"let {name} replay all of its WAL")

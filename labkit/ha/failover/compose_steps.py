@@ -50,7 +50,7 @@ class ComposeFailoverSteps(FailoverSteps):
         Those of a hung primary keep running. The fence step kills that primary, and then surveys the replicas again.
         """
         if not self.old.control.running():
-            sessions = self._sessions.values()
+            sessions = [session for name, session in self._sessions.items() if name not in self._upstreams]
             becomes_true_within(lambda: not any(map(sql.has_wal_receiver, sessions)), _RECEIVER_EXIT_S)
 
     def _reattach_replicas(self) -> None:

@@ -8,11 +8,21 @@ from collections.abc import Callable
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
-from labkit.clusters import sql, sync_replication
+from labkit.clusters import sql, sync_replication, topology
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.errors import ClusterError
-from labkit.ha.failover import FailoverSteps, Policy, Refused, logical_slots, progress_journal, rejoining, switchover
+from labkit.ha.failover import (
+    FailoverSteps,
+    Policy,
+    Refused,
+    cascades,
+    logical_slots,
+    progress_journal,
+    rejoining,
+    standalone_nodes,
+    switchover,
+)
 from labkit.ha.failover.partitioned_nodes import freeze_partitioned_nodes, hide_partitioned_nodes
 from labkit.ha.failover.rules import format_commit_count
 from labkit.ha.managers.builtin.node_recovery import recover_node
@@ -26,6 +36,8 @@ def fail_over(
 
     `failed` names the failed primary; if it is empty, that node is identified automatically.
     """
+    standalone_nodes.check_is_member(cluster, successor, "it cannot be promoted")
+    standalone_nodes.check_is_member(cluster, failed, "it was not the primary")
     steps_class = FailoverSteps
     if cluster.provider == "compose":
         from labkit.ha.failover import compose_steps  # imported late, because it loads the Docker SDK
@@ -81,6 +93,7 @@ def fail_over(
     for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
         log.warning("%s", warning)
     logical_slots.warn_about_lost_slots(logical_slots.read_logical_slot_names(steps.old), steps.old, new)
+    standalone_nodes.warn_about_subscriptions(cluster, steps.old, new)
     return new
 
 
@@ -96,6 +109,7 @@ def switch_over(cluster: Cluster, successor: str) -> Node:
         old.start()
         raise
     logical_slots.warn_about_lost_slots(logical_slots.read_logical_slot_names(old), old, new)
+    standalone_nodes.warn_about_subscriptions(cluster, old, new)
     rejoin(cluster, old)
     return new
 
@@ -117,7 +131,8 @@ def rejoin(cluster: Cluster, node: Node) -> str:
                 node.kill()
         outcome = recover_node(cluster, node, primary) or "the node follows the primary again"
         with node.session() as connection:
-            node.wait_following(primary, connection)
+            node.wait_following(cascades.find_healthy_upstream(cluster, node, primary) or primary, connection)
+        topology.drop_abandoned_slots([node], cluster.members)
         rejoining.restore_sync_if_lowered(cluster, node, primary)
     log.info("%s: %s", node.name, outcome)
     return outcome
@@ -152,8 +167,12 @@ def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
     """Raise ClusterError if a new primary would have fewer replicas than `synchronous_standby_names` requires."""
     with primary.session() as connection:
         setting, streaming = sync_replication.read_sync_setting(connection), sql.list_streaming_replicas(connection, 0)
-    not_streaming = [n for n in cluster.nodes if n is not primary and not (n.name in streaming and n.control.running())]
-    if (followers := len(cluster.nodes) - 1 - len(not_streaming)) < setting.guaranteed_replicas:
+    for replica in cluster.replicas():  # the switchover makes a cascaded replica a direct standby if commits need it
+        with replica.session() as connection:
+            streaming |= sql.list_streaming_replicas(connection, 0)
+    others = [node for node in cluster.members if node is not primary]
+    not_streaming = [node for node in others if not (node.name in streaming and node.control.running())]
+    if (followers := len(others) - len(not_streaming)) < setting.guaranteed_replicas:
         reason = (
             f"a switchover would lower {setting}: {format_quantity(followers, 'replica')} would follow the new primary"
         )

@@ -10,6 +10,7 @@ import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
+from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy
 from labkit.clusters import replay_blockers, sql, timeline_history
 from labkit.clusters.cluster import Cluster
@@ -17,7 +18,7 @@ from labkit.clusters.node import Node
 from labkit.clusters.streaming_check import describe_divergence, describe_missing_wal
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import ClusterError
-from labkit.ha.failover import divergence
+from labkit.ha.failover import cascades, divergence
 from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
 from labkit.ha.failover.rules import SurveyedReplica
 from labkit.ha.failover.surviving_replicas import APPLY_DELAY_SETTING, has_apply_delay
@@ -65,27 +66,83 @@ class FollowingReplicas:
                 ):
                     raise error
 
-    def repoint(self, new: Node, deadline_s: float) -> None:
+    def repoint(
+        self, new: Node, deadline_s: float, upstreams: Mapping[str, str] | None = None, direct_needed: int = 0
+    ) -> None:
         """Point the replicas at the new primary, and wait until those that are able to follow it are streaming.
 
-        Replicas that need a rejoin are skipped.
+        Replicas that need a rejoin are skipped. A cascaded replica keeps its entry in `upstreams` if that node can
+        follow, unless the new primary would have fewer than `direct_needed` direct standbys.
         """
-        source = self._sessions[new.name]
         # Never repoint a diverged replica. It would report the end of its own WAL to the new primary, and so
         # acknowledge commits that it has not received.
         excluded = {*divergence.read_diverged_nodes(self._cluster), *self._need_rejoin}
-        for name in [
+        replicas = [
             *self.eligible_replica_names,
             *(name for name in self._names if name in self.left_behind.keys() - excluded),
-        ]:
-            with self._exclude_replica_on_error(name, new) as (node, session):
-                node.repoint_without_waiting(new, session, source)
+        ]
+        former = {name: upstream for name, upstream in (upstreams or {}).items() if name in (*replicas, new.name)}
+        former_slots = {name: self._read_slot_name(name, new) for name in former}
+        kept = {
+            name: upstream for name, upstream in former.items() if self._has_slot(upstream, former_slots[name], new)
+        }
         deadline = time.monotonic() + deadline_s
-        for name in self.eligible_replica_names:
-            # Give each replica at least a second, even if an earlier replica has used up the deadline.
-            left_s = max(1.0, deadline - time.monotonic())
-            with self._exclude_replica_on_error(name, new, left_s) as (node, session):
-                node.wait_following(new, session, left_s, source)
+        applied: dict[str, str] = {}
+        needed: set[str] = set()
+        # Plan again whenever a replica fails to follow: it may be an upstream, or a direct standby that commits need.
+        while applied != (
+            plan := cascades.plan_upstreams(replicas, kept, new.name, self.eligible_replica_names, direct_needed)
+        ):
+            changed = [name for name in replicas if plan[name] != applied.get(name)]
+            needed |= {
+                name for name in changed if plan[name] == new.name and kept.get(name) in self.eligible_replica_names
+            }
+            applied, kept = plan, dict(plan)
+            for name in changed:
+                self._point_replica_at(name, self._cluster.node(plan[name]), new)
+            for name in sorted(changed, key=lambda name: len(cascades.list_upstream_chain(name, applied))):
+                if self.left_behind.keys().isdisjoint([name, *cascades.list_upstream_chain(name, plan)]):
+                    self._wait_following(name, self._cluster.node(plan[name]), new, deadline)
+                    if plan[name] != new.name and self.left_behind.pop(name, None):
+                        del kept[name]  # its upstream cannot serve it, but the new primary may
+        for name, upstream in former.items():
+            has_moved = applied.get(name) != upstream
+            if has_moved and name != new.name:
+                reason = (
+                    "commits need it as a synchronous standby" if name in needed else f"{upstream} cannot serve it now"
+                )
+                log.warning("%s now follows %s instead of %s: %s", name, new.name, upstream, reason)
+            if former_slots[name] and (has_moved or self._read_slot_name(name, new) not in (former_slots[name], "")):
+                self._drop_former_slot(upstream, former_slots[name])
+
+    def _point_replica_at(self, name: str, upstream: Node, new: Node) -> None:
+        with self._exclude_replica_on_error(name, new) as (node, session):
+            if upstream is new or cascades.read_upstream(self._cluster, node, session)[0] is not upstream:
+                node.repoint_without_waiting(upstream, session, self._sessions[upstream.name])
+
+    def _wait_following(self, name: str, upstream: Node, new: Node, deadline: float) -> None:
+        # Give each replica at least a second, even if an earlier replica has used up the deadline.
+        left_s = max(1.0, deadline - time.monotonic())
+        with self._exclude_replica_on_error(name, new, left_s) as (node, session):
+            node.wait_following(upstream, session, left_s, self._sessions[upstream.name])
+
+    def _read_slot_name(self, name: str, new: Node) -> str:
+        with self._exclude_replica_on_error(name, new) as (node, session):
+            return cascades.read_upstream(self._cluster, node, session)[1]
+        return ""
+
+    def _has_slot(self, upstream: str, slot: str, new: Node) -> bool:
+        if upstream in self.eligible_replica_names:
+            with self._exclude_replica_on_error(upstream, new) as (_, session):
+                return cascades.has_slot(session, slot)
+        return False
+
+    def _drop_former_slot(self, upstream: str, slot: str) -> None:
+        try:
+            with enforce_timeout(2 * STATEMENT_TIMEOUT_S, self._sessions):
+                cascades.drop_former_slot(self._cluster.node(upstream), self._sessions.get(upstream), slot)
+        except ClusterError as error:
+            log.warning("%s: the unused slot %s retains WAL until you drop it: %s", upstream, slot, error.reason)
 
     @contextlib.contextmanager
     def _exclude_replica_on_error(
@@ -96,8 +153,9 @@ class FollowingReplicas:
         The error is raised only if the new primary `new` has failed.
         """
         session = self._sessions[name]
+        watched = {other: self._sessions[other] for other in self._names}  # its upstream may hang too
         try:
-            with enforce_timeout(wait_s + STATEMENT_TIMEOUT_S, {name: session}):
+            with enforce_timeout(wait_s + STATEMENT_TIMEOUT_S, watched):
                 yield self._cluster.node(name), session
         except ClusterError as error:
             if self._sessions[new.name].broken:

@@ -18,7 +18,7 @@ from functools import partial
 
 from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.sync_replication_setting import SyncReplicationSetting
+from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
 from labkit.clusters import server_log, wal
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
@@ -49,6 +49,8 @@ PROMOTE_FILE = "promote"
 _CHANGED = re.compile(
     r'parameter "(synchronous_standby_names|synchronous_commit)" (?:changed to "(?:(.*)"$)?|(removed))', re.IGNORECASE
 )
+_LOGICAL_DECODING_MESSAGE = "starting logical decoding for slot"
+_PROCESS_ID = re.compile(r"\[(\d+)\]")
 _STANDBY_NAMES = "synchronous_standby_names"
 _DEFAULTS = {_STANDBY_NAMES: "", "synchronous_commit": "on"}
 
@@ -67,13 +69,20 @@ class SyncReplicationHistory:
         has_sync_standby: whether the log shows a standby becoming synchronous after `in_force_since`.
         weaker_until: the last time at which commits waited for too few replicas, or for standbys outside the cluster.
             None if the log shows no such time.
-        external_standbys: synchronous standbys since the last start that are not nodes of the cluster.
+        external_standbys: synchronous standbys since the last start that are not members of the cluster.
+        external_until: for each such standby, also before the last start, the last time at which it could acknowledge
+            commits. Infinite if it could until the end.
     """
 
     in_force_since: float = math.inf
     has_sync_standby: bool = False
     weaker_until: float | None = None
     external_standbys: set[str] = field(default_factory=set)
+    external_until: dict[str, float] = field(default_factory=dict)
+
+    def list_external_standbys_since(self, missing_since: float | None) -> list[str]:
+        """Return the standbys outside the cluster that could acknowledge commits at or after `missing_since`."""
+        return sorted(name for name, until in self.external_until.items() if (missing_since or 0) <= until)
 
     def explain_unproven_quorum(self, missing_since: float | None, replayed_until: float | None) -> str:
         """Explain why clients may have seen unreplicated commits acknowledged, or return "" if the log rules it out.
@@ -114,18 +123,27 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
     # The keys are synchronous_standby_names and synchronous_commit. Each value is the number of standbys that a commit
     # waits for, judging by the last change of that setting in the log.
     standbys_by_setting: dict[str, int] = {}
+    logical_senders: set[str] = set()
     for prefix, message in server_log.parse_log_entries(log):
         if message.startswith(STARTUP_MESSAGE):
             was_weaker = (
                 history.external_standbys or min(standbys_by_setting.values(), default=math.inf) < replicas_needed
             )
             weaker_until = (parse_timestamp(prefix) or math.inf) if was_weaker else history.weaker_until
-            history = SyncReplicationHistory(parse_timestamp(prefix) or math.inf, False, weaker_until)
+            started_at = parse_timestamp(prefix) or math.inf
+            external_until = {name: min(until, started_at) for name, until in history.external_until.items()}
+            history = SyncReplicationHistory(started_at, False, weaker_until, external_until=external_until)
             has_start = True
-            standbys_by_setting = {}
+            standbys_by_setting, logical_senders = {}, set()
+        elif message.startswith(_LOGICAL_DECODING_MESSAGE):
+            logical_senders.update(_PROCESS_ID.findall(prefix))
         elif announced := SYNC_STANDBY_LOG_LINE.match(message):
             history.has_sync_standby = True
-            history.external_standbys |= {announced[1].lower()} - set(nodes)  # standby names are case-insensitive
+            standby = announced[1].lower()  # standby names are case-insensitive
+            # A subscriber is outside the cluster even if it uses the name of a member.
+            if standby not in nodes or logical_senders.intersection(_PROCESS_ID.findall(prefix)):
+                history.external_standbys.add(standby)
+                history.external_until[standby] = math.inf
         elif changed := _CHANGED.match(message):
             name = changed[1].lower()
             value = _DEFAULTS[name] if changed[3] else changed[2] or ""
@@ -135,6 +153,13 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
             if standbys_by_setting.get(name, at_start) < replicas_needed:
                 history.in_force_since, history.has_sync_standby = parse_timestamp(prefix) or math.inf, False
                 history.weaker_until = history.in_force_since
+            if name == _STANDBY_NAMES:
+                listed = {standby.lower() for standby in list_standby_names(value)}
+                for standby in history.external_standbys:
+                    # A value that continues on the next line is unknown, and may list any standby.
+                    is_listed = listed & {standby, "*"} or not (changed[3] or changed[2] is not None)
+                    unlisted_at = min(history.external_until[standby], parse_timestamp(prefix) or math.inf)
+                    history.external_until[standby] = math.inf if is_listed else unlisted_at
             standbys_by_setting[name] = _count_required_standbys(name, value, replicas_needed)
     # The configuration files may require more standbys than the last value in the log, if the server never reloaded
     # them. Commits then waited for too few replicas until the primary failed.
@@ -389,6 +414,14 @@ def find_wal_segment_range(names: Iterable[str], timeline: int, segment_bytes: i
         if int(name[:8], 16) == newest
     ]
     return newest, min(numbers) * segment_bytes, (max(numbers) + 1) * segment_bytes
+
+
+def read_listed_standbys(node: Node) -> set[str]:
+    """Return the lower-case names in the synchronous_standby_names of the node's configuration files, if readable."""
+    if isinstance(node.control, SupportsOfflineFileAccess):
+        with contextlib.suppress(ClusterError):
+            return set(list_standby_names(node.control.read_setting(_STANDBY_NAMES).lower()))
+    return set()
 
 
 def read_sync_setting(node: Node) -> SyncReplicationSetting | None:

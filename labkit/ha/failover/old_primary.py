@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import cache, partial
 
 from labkit._internal import sync_replication_setting
+from labkit._internal.number_formatting import join_with_and
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import pending_sync_config, sql, sync_replication, timeline_history
@@ -15,7 +16,15 @@ from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.errors import ClusterError
-from labkit.ha.failover import candidates, divergence, log_completeness, offline_state, progress_journal, rules
+from labkit.ha.failover import (
+    candidates,
+    divergence,
+    log_completeness,
+    logical_slots,
+    offline_state,
+    progress_journal,
+    rules,
+)
 from labkit.ha.failover.candidates import FailedPrimaryEvidence, PromotionDecision, SurveyedReplica
 from labkit.ha.failover.liveness import is_responding
 from labkit.ha.failover.log_completeness import ReportedLogging
@@ -234,7 +243,14 @@ class OldPrimary:
         if end is None and weakest.guaranteed_replicas:
             why_unverified = explain_gap() or history.explain_unproven_quorum(replayed_until, replayed_until)
         self._evidence = FailedPrimaryEvidence(
-            settings, self._timeline, end is not None, measure_loss, split_brain_nodes, why_unproven, why_unverified
+            settings,
+            self._timeline,
+            end is not None,
+            measure_loss,
+            split_brain_nodes,
+            why_unproven,
+            why_unverified,
+            partial(self._explain_external_acknowledgement, cluster, latest_node, replayed_until),
         )
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
 
@@ -255,9 +271,30 @@ class OldPrimary:
             return SyncReplicationHistory(), lambda: ""
         log, reported = log_completeness.read_log_since_start(primary), self._logging if primary is self.node else None
         override = next(filter(None, map(log_completeness.explain_role_overrides, sessions.values())), "")
-        names = [*(node.name for node in cluster.nodes), *self.standby_names]
-        history = offline_state.parse_sync_history(log, [name.lower() for name in names], needed)
+        history = offline_state.parse_sync_history(log, self._list_member_names(cluster), needed)
         return history, cache(lambda: override or log_completeness.explain_incomplete_log(primary, log, reported))
+
+    def _list_member_names(self, cluster: Cluster) -> set[str]:
+        return {name.lower() for name in (*(node.name for node in cluster.members), *self.standby_names)}
+
+    def _explain_external_acknowledgement(
+        self, cluster: Cluster, primary: Node, replayed_until: float | None, loss: rules.UnreplicatedWal | None
+    ) -> str:
+        """Name the standbys outside the cluster that may have acknowledged the commits in `loss`; "" if none can have.
+
+        These are subscribers, pg_receivewal and removed nodes. The log names each standby that became synchronous. If
+        the log is incomplete, every standby that synchronous_standby_names admits counts.
+        """
+        log, members = log_completeness.read_log_since_start(primary), self._list_member_names(cluster)
+        missing_since = (loss and loss.oldest_commit_at) or replayed_until
+        names = offline_state.parse_sync_history(log, members, 0).list_external_standbys_since(missing_since)
+        if not names and (admitted := offline_state.read_listed_standbys(primary) - members):
+            # In a Compose project, `*` is the usual way to list the replicas.
+            if not self.shares_sync_setting and not logical_slots.read_logical_slot_names(primary):
+                admitted.discard("*")
+            if admitted and log_completeness.explain_incomplete_log(primary, log):
+                names = ["any standby that matches *" if name == "*" else name for name in sorted(admitted)]
+        return f"{join_with_and(names)}, outside this cluster's replicas, could acknowledge commits" if names else ""
 
     def has_restarted(self) -> bool:
         """Return whether the old primary may have run again since `gather_evidence`."""

@@ -54,4 +54,5 @@ def freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
 
 
 def _list_nodes_behind_blocked_relays(cluster: Cluster) -> list[Node]:
-    return [node for node in map(cluster.node, cluster.partitioned()) if not isinstance(node.control, Isolatable)]
+    partitioned = cluster.partitioned()
+    return [node for node in cluster.members if node.name in partitioned and not isinstance(node.control, Isolatable)]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 from contextlib import AbstractContextManager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from labkit._internal import files
@@ -31,6 +31,7 @@ class FailoverProgress:
         new: the chosen replica.
         fenced: whether the old primary was given a standby.signal file, so that it would start as a replica.
         promoting: the replica that was asked to promote, whether or not it has done so.
+        upstreams: each cascaded replica's upstream before the failover, which may clear its primary_conninfo.
     """
 
     old: str
@@ -38,6 +39,7 @@ class FailoverProgress:
     new: str | None = None
     fenced: bool = False
     promoting: str | None = None
+    upstreams: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

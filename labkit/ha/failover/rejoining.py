@@ -30,7 +30,16 @@ from labkit.clusters.capabilities import Isolatable, SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import divergence, followers, offline_state, own_configuration, progress_journal, rules
+from labkit.ha.failover import (
+    cascades,
+    divergence,
+    followers,
+    offline_state,
+    own_configuration,
+    progress_journal,
+    rules,
+    standalone_nodes,
+)
 from labkit.ha.failover.rules import SurveyedReplica
 from labkit.results.schema import trial_events
 
@@ -58,7 +67,7 @@ def rejoin(
 
     Raises ClusterError, WaitTimeout.
     """
-    control = _stop_for_rejoin(old, new)
+    control = _stop_for_rejoin(cluster, old, new)
     if _lacks_program(old, "pg_rewind"):
         check_can_rebuild(old, new)
     divergence.refresh_diverged_nodes(cluster, new)
@@ -84,25 +93,26 @@ def rejoin(
         progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=False, stray=False))
 
     method = "pg_rewind"
-    try:
-        if _lacks_program(old, "pg_rewind"):
-            raise ClusterError("these binaries have no pg_rewind", node=old.name)
-        if progress.replacing:
-            raise ClusterError("an earlier rejoin was interrupted, which left the data unusable", node=old.name)
-        if progress.stray and not _timeline_shows_divergence(old, new):
-            raise ClusterError(f"the same timeline ID may denote a different history on {new.name}", node=old.name)
-        _stop_cleanly(old, control, deadline_s)
-        progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
-        _rewind(new, control)
-        _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
-    except ClusterError as error:
-        if log is not None:
-            log(trial_events.RewindFailed.default_kind(), reason=str(error))
-        new.role()  # raises if the new primary has failed meanwhile, before any data is deleted
-        check_can_rebuild(old, new)
-        progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
-        method = _replace_with_base_backup(new, old, control)
-        _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
+    with _keep_cascade_slots(cluster, old):
+        try:
+            if _lacks_program(old, "pg_rewind"):
+                raise ClusterError("these binaries have no pg_rewind", node=old.name)
+            if progress.replacing:
+                raise ClusterError("an earlier rejoin was interrupted, which left the data unusable", node=old.name)
+            if progress.stray and not _timeline_shows_divergence(old, new):
+                raise ClusterError(f"the same timeline ID may denote a different history on {new.name}", node=old.name)
+            _stop_cleanly(old, control, deadline_s)
+            progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
+            _rewind(new, control)
+            _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
+        except ClusterError as error:
+            if log is not None:
+                log(trial_events.RewindFailed.default_kind(), reason=str(error))
+            new.role()  # raises if the new primary has failed meanwhile, before any data is deleted
+            check_can_rebuild(old, new)
+            progress_journal.write_rejoin_state(cluster, old.name, replace(progress, replacing=True))
+            method = _replace_with_base_backup(new, old, control)
+            _start_as_replica(old, new, control, deadline_s, record_data_is_consistent)
     own_configuration.restore_files(old, new, own_files, deadline_s)
     if progress.replication is not None:
         restore_sync_replication(cluster, new, progress.replication, flushed_lsn, old, deadline_s)
@@ -131,10 +141,11 @@ def find_source_primary(cluster: Cluster, old: Node) -> Node:
 
     Raises ClusterError if there is no primary, or WaitTimeout if it does not start in time.
     """
+    _check_may_rejoin(cluster, old)
     try:
         return cluster.find_rebuild_source(old.name)
     except ClusterError:
-        others = [node for node in cluster.nodes if node is not old and offline_state.has_standby_signal(node) is False]
+        others = [n for n in cluster.members if n is not old and offline_state.has_standby_signal(n) is False]
         if offline_state.has_standby_signal(old) or len(others) != 1 or others[0].control.running():
             raise
         others[0].control.start()
@@ -147,7 +158,7 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
 
     Returns None if the number cannot be determined. Raises ClusterError, WaitTimeout.
     """
-    _stop_for_rejoin(old, new)
+    _stop_for_rejoin(cluster, old, new)
     has_diverged = old.name in divergence.refresh_diverged_nodes(cluster, new)
     if progress_journal.read_rejoin_state(cluster, old.name).replacing or offline_state.has_standby_signal(old) is None:
         # The node's data directory is overwritten or unreadable, so there are no commits left to discard.
@@ -218,7 +229,7 @@ def restore_sync_replication(
     Raises ClusterError or WaitTimeout. After a timeout, `new` gets back the setting that it had before this call.
     """
     roles = cluster.roles()
-    responsive = [node for node in cluster.nodes if roles[node.name] is not None]  # a hung node cannot be configured
+    responsive = [node for node in cluster.members if roles[node.name]]  # a hung node cannot be configured
     with new.session() as source:
         streaming = sql.list_streaming_replicas(source, min_lsn) - cluster.nodes_partitioned_from(new)
         obstacles = {
@@ -235,7 +246,7 @@ def restore_sync_replication(
         ):
             for node in responsive:
                 others = rules.order_sync_standby_names(
-                    [other.name for other in cluster.nodes if other is not node], sync_candidates
+                    [other.name for other in cluster.members if other is not node], sync_candidates
                 )
                 node.configure(sync_replication.build_node_settings(capped if node is new else wanted, others))
             sync_replication.wait_until_enforced(new, source, capped, deadline_s)
@@ -273,6 +284,13 @@ def restore_sync_if_lowered(cluster: Cluster, rejoined: Node, new: Node) -> None
         current = sync_replication.read_sync_setting(connection)
     if read_sync_setting_before_failover(cluster, rejoined, new).guaranteed_replicas > current.guaranteed_replicas:
         with restore_sync_replication_on_exit(cluster, rejoined, new), rejoined.session() as session:
+            if upstream := cascades.find_healthy_upstream(cluster, rejoined, new):
+                print_to_stderr(
+                    f"warning: {rejoined.name} now streams from {new.name} instead of {upstream.name}: "
+                    "commits need it as a synchronous standby"
+                )
+                with new.session() as source:
+                    rejoined.repoint_without_waiting(new, session, source)
             rejoined.wait_following(new, session)
 
 
@@ -299,7 +317,8 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
     progress_journal.write_rejoin_state(cluster, old.name, progress)
     with new.session() as connection:
         flushed_lsn = sql.flush_wal(connection)
-    yield
+    with _keep_cascade_slots(cluster, old):
+        yield
     own_configuration.restore_files(old, new, own_files)
     restore_sync_replication(cluster, new, previous_setting, flushed_lsn, old)
     progress_journal.remove_rejoin_state(cluster, old.name)
@@ -310,11 +329,36 @@ def _read_own_files(old: Node, progress: progress_journal.RejoinState) -> dict[s
     return own_configuration.read_files(old) if progress.own_files is None else progress.own_files
 
 
-def _stop_for_rejoin(old: Node, new: Node) -> SupportsOfflineFileAccess:
+def _check_may_rejoin(cluster: Cluster, node: Node) -> None:
+    standalone_nodes.check_is_member(cluster, node.name, "it cannot rejoin: that would replace all of its data")
+
+
+@contextlib.contextmanager
+def _keep_cascade_slots(cluster: Cluster, node: Node) -> Iterator[None]:
+    """Wrap code that replaces the data of `node` and points it at the primary, and repair the slots afterwards.
+
+    The node's downstream replicas get their slots back, and its own slot on a former upstream replica is dropped. The
+    replicas of an old primary get no slots, because they have to follow the new one.
+    """
+    upstream, slot = cascades.read_upstream(cluster, node)
+    downstream_slots = cascades.list_downstream_slots(cluster, node) if upstream else {}
+    yield
+    with node.session() as session:
+        for name in downstream_slots.keys() - divergence.read_diverged_nodes(cluster):
+            sql.create_slot(session, downstream_slots[name])
+        if upstream is None or not slot or (upstream, slot) == cascades.read_upstream(cluster, node, session):
+            return
+    with contextlib.suppress(ClusterError), contextlib.ExitStack() as stack:
+        connection = stack.enter_context(upstream.session(connect_timeout=2)) if upstream.control.running() else None
+        cascades.drop_former_slot(upstream, connection, slot)
+
+
+def _stop_for_rejoin(cluster: Cluster, old: Node, new: Node) -> SupportsOfflineFileAccess:
     """Stop the old primary, and return `old.control`, the object that reads and writes its data directory.
 
     Raises ClusterError, without stopping the node, if it cannot rejoin, or WaitTimeout if it does not stop in time.
     """
+    _check_may_rejoin(cluster, old)
     if old.name == new.name or new.role() != "primary":
         target = "itself" if old.name == new.name else f"{new.name}, which is not a primary"
         remedy = make_text_remedy("promote another node first")

@@ -29,12 +29,14 @@ from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.ha.failover import (
     candidates,
+    cascades,
     divergence,
     fencing,
     offline_state,
     old_primary,
     progress_journal,
     rules,
+    standalone_nodes,
     surviving_replicas,
 )
 from labkit.ha.failover.candidates import PromotionDecision, SurveyedReplica
@@ -53,6 +55,8 @@ Log = Callable[..., None]
 T = TypeVar("T")
 # A statement times out after the step's deadline plus this margin. Only a hung server takes that long.
 _STEP_GRACE_S = 60.0
+# How long a cascaded replica may take to catch up before the survey, unless it is the only possible candidate.
+_CASCADE_WAIT_S = 0.5
 
 
 class Refused(ClusterError):
@@ -101,7 +105,10 @@ class FailoverSteps(UserFacing):
     ) -> None:
         old = cluster.node(old) if isinstance(old, str) else old
         cluster.check_may_be_changed("failed over")
-        self.cluster, self.policy = cluster, policy or Policy()
+        self.policy = policy or Policy()
+        standalone_nodes.check_is_member(cluster, old.name if old else None, "it was not the primary")
+        standalone_nodes.check_is_member(cluster, self.policy.to, "it cannot be promoted")
+        self.cluster = cluster = cluster.without_standalone_nodes()
         self.primary_lsn, self.replication = primary_lsn, replication
         self.decision: PromotionDecision | None = None
         self.new: Node | None = None
@@ -288,13 +295,17 @@ class FailoverSteps(UserFacing):
     def repoint(self) -> list[str]:
         """Point the other survivors at the new primary, with a slot each, and return their names once they stream.
 
+        A cascaded replica keeps a healthy upstream, unless commits need it as a synchronous standby.
+
         This step does not wait for the replicas in `left_behind`, which cannot follow now, and skips those that need a
         rejoin. A replica that does not stream in time is added to `left_behind`, and no commit waits for it.
         """
         with self._track_step(failover_steps.REPOINT) as details:
             new = self._require_chosen_replica()
             expected_followers = len(self._followers.eligible_replica_names)
-            self._followers.repoint(new, self.policy.deadline_s)
+            setting = self._require_sync_setting()
+            direct_needed = 0 if setting.mode == "off" else setting.k - self._is_old_primary_a_standby()
+            self._followers.repoint(new, self.policy.deadline_s, self._upstreams, direct_needed)
             followers = self._followers.eligible_replica_names
             # Reset the standby settings: they would apply again after a demotion, and in base backups of this node.
             standby_settings = ("primary_conninfo", "primary_slot_name", surviving_replicas.APPLY_DELAY_SETTING)
@@ -361,7 +372,7 @@ class FailoverSteps(UserFacing):
             )
         return self.replication
 
-    def _save_progress(self, **changes: str | bool | None) -> None:
+    def _save_progress(self, **changes: str | bool | dict[str, str] | None) -> None:
         self._progress = replace(self._progress, **changes)  # type: ignore[arg-type]
         progress_journal.write_failover_progress(self.cluster, self._progress)
 
@@ -398,17 +409,45 @@ class FailoverSteps(UserFacing):
         """Stop the WAL receivers, read each survivor's state, and find the old primary's last LSN and sync setting."""
         others = self._surviving_nodes
         surviving_replicas.connect_to_responsive_nodes(others, self._sessions)
+        self._record_upstreams()
         self._apply_to_nodes_or_refuse([self.old], lambda _: self._stop_wal_receivers())
+        candidate_names = [
+            node.name
+            for node in others
+            if self.policy.priorities.get(node.name, 1) and self.policy.to in (None, node.name)
+        ]
+        for name in candidate_names:
+            timeout_s = self.policy.deadline_s if len(candidate_names) == 1 else _CASCADE_WAIT_S
+            surviving_replicas.wait_for_cascaded_replica(name, self._upstreams, self._sessions, timeout_s)
         surveyed = surviving_replicas.read_node_states(others, self._sessions, self.policy.priorities)
         self._survivors = self._old_primary.mark_diverged_replicas(self.cluster, surveyed, self._sessions)
         self._old_primary.gather_evidence(self.cluster, self._survivors, self._sessions)
         self.primary_lsn, self.replication = self._old_primary.lsn, self._old_primary.sync_setting
 
+    @property
+    def _upstreams(self) -> dict[str, str]:
+        """Map each cascaded replica to its upstream, leaving out the nodes that have been removed since."""
+        names = {node.name for node in self._surviving_nodes}
+        return {name: upstream for name, upstream in self._progress.upstreams.items() if {name, upstream} <= names}
+
+    def _record_upstreams(self) -> None:
+        """Record the upstream of each cascaded replica in the journal, before its primary_conninfo may be cleared."""
+        upstreams = self._upstreams
+        for node in self._surviving_nodes:
+            if node.name in self._sessions:
+                upstream, _ = cascades.read_upstream(self.cluster, node, self._sessions[node.name])
+                upstreams |= {node.name: upstream.name} if upstream else {}
+        upstreams = {name: upstream for name, upstream in upstreams.items() if upstream != self.old.name}
+        if upstreams != self._progress.upstreams:
+            self._save_progress(upstreams=upstreams)
+
     def _stop_wal_receivers(self) -> None:
-        surviving_replicas.stop_wal_receivers(self.old, self._surviving_nodes, self._sessions, self.policy.deadline_s)
+        surviving_replicas.stop_wal_receivers(
+            self.old, self._surviving_nodes, self._sessions, self.policy.deadline_s, self._upstreams
+        )
 
     def _reattach_replicas(self) -> None:
-        surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions)
+        surviving_replicas.reattach_to_old_primary(self.old, self.cluster, self._sessions, self._upstreams)
 
     def _decide_on_candidate(self) -> PromotionDecision:
         decision = self._old_primary.choose_successor(self._survivors, self.policy.max_lag_bytes, self.policy.to)
@@ -487,10 +526,11 @@ class FailoverSteps(UserFacing):
         """
         followers = 0
         if hold_writes:
-            followers = len(self._followers.eligible_replica_names) + (
-                self.policy.old_returns or self._has_old_primary_rejoined()
-            )
+            followers = len(self._followers.eligible_replica_names) + self._is_old_primary_a_standby()
         return rules.cap_sync_setting(self._require_sync_setting(), followers)
+
+    def _is_old_primary_a_standby(self) -> bool:
+        return self.policy.old_returns or self._has_old_primary_rejoined()
 
     def _has_old_primary_rejoined(self) -> bool:
         """Return whether the old primary already streams from the new one, which can happen in a resumed failover."""

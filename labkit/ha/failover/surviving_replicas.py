@@ -12,7 +12,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import divergence, offline_state, rules
+from labkit.ha.failover import cascades, divergence, offline_state, rules
 from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
 from labkit.ha.failover.rules import SurveyedReplica
 
@@ -66,7 +66,11 @@ def is_being_promoted(node: Node, session: sql.Connection) -> bool:
 
 
 def stop_wal_receivers(
-    old: Node, nodes: Sequence[Node], sessions: Mapping[str, sql.Connection], deadline_s: float
+    old: Node,
+    nodes: Sequence[Node],
+    sessions: Mapping[str, sql.Connection],
+    deadline_s: float,
+    upstreams: Mapping[str, str] | None = None,
 ) -> None:
     """Make sure that no more WAL can arrive from `old`. Raises ClusterError, WaitTimeout.
 
@@ -76,25 +80,50 @@ def stop_wal_receivers(
     If a replica is already promoted, nothing is stopped, because the others may stream from it. A replica whose replay
     is stalled is skipped, because it would not act on the cleared setting until replay resumes. Its WAL receiver stops
     when the hung primary is fenced, and the failover then reads its LSNs again.
+
+    `upstreams` maps cascaded replicas to their upstreams. If its upstream responds, a replica keeps streaming: it can
+    receive only WAL that the survey finds on the upstream.
     """
     connected = [node for node in nodes if node.name in sessions]
     if any(sql.read_role(sessions[node.name]) == "primary" for node in connected):
         return
+    by_name = {node.name: node for node in nodes}
+    sources = {node: by_name.get((upstreams or {}).get(node.name, ""), old) for node in connected}
+    running = {source for source in set(sources.values()) if source.control.running()}
+    connected = [
+        node
+        for node, source in sources.items()
+        if source not in connected and not (source in running and _is_replay_stalled(sessions[node.name]))
+    ]
 
     def have_all_receivers_stopped() -> bool:
         return not any(sql.has_wal_receiver(sessions[node.name]) for node in connected)
 
-    if not old.control.running():
-        if becomes_true_within(have_all_receivers_stopped, _RECEIVER_EXIT_WAIT_S, interval_s=0.002):
-            return
-    else:
-        connected = [node for node in connected if not _is_replay_stalled(sessions[node.name])]
+    has_hung_source = any(sources[node] in running for node in connected)
+    if not has_hung_source and becomes_true_within(have_all_receivers_stopped, _RECEIVER_EXIT_WAIT_S, interval_s=0.002):
+        return
     for node in connected:
         fault_injection.stop_wal_receiver(node, deadline_s)
 
 
-def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection]) -> None:
+def wait_for_cascaded_replica(
+    name: str, upstreams: Mapping[str, str], sessions: Mapping[str, sql.Connection], timeout_s: float
+) -> None:
+    """Give a cascaded replica up to `timeout_s` to receive the WAL that the replicas above it have."""
+    chain = [sessions[other] for other in cascades.list_upstream_chain(name, upstreams) if other in sessions]
+    if name in sessions and chain:
+        session, target = sessions[name], max(sql.read_wal_position(other).highest_lsn for other in chain)
+        becomes_true_within(
+            lambda: sql.read_wal_position(session).highest_lsn >= target or not sql.has_wal_receiver(session), timeout_s
+        )
+
+
+def reattach_to_old_primary(
+    old: Node, cluster: Cluster, sessions: Mapping[str, sql.Connection], upstreams: Mapping[str, str] | None = None
+) -> None:
     """Point replicas back at the old primary if this or an interrupted failover has cleared their primary_conninfo.
+
+    A cascaded replica is pointed back at its entry in `upstreams` instead.
 
     A replica that never followed `old` after an earlier failover is skipped: it is on an older timeline, and `old` has
     no slot for it.
@@ -112,7 +141,8 @@ def reattach_to_old_primary(old: Node, cluster: Cluster, sessions: Mapping[str, 
                 and not conninfo
                 and sql.read_newest_timeline(session) >= old_timeline
             ):
-                cluster.node(name).repoint_without_waiting(old, session)
+                upstream = cluster.node((upstreams or {}).get(name, old.name))
+                sql.alter_system_and_reload(session, {"primary_conninfo": cluster.node(name).source(upstream)})
 
 
 def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[str, int]) -> SurveyedReplica:

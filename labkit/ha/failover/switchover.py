@@ -9,6 +9,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
+from labkit.ha.failover import standalone_nodes
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.steps import FailoverSteps, Log
 
@@ -20,6 +21,7 @@ def build_successor_priorities(cluster: Cluster, to: str) -> dict[str, int]:
 
 def check_successor(cluster: Cluster, old: Node, to: str) -> None:
     """Raise ClusterError if `to` is given and cannot replace `old`, so that `old` is not stopped in vain."""
+    standalone_nodes.check_is_member(cluster, to, "it cannot be promoted")
     if to and cluster.node(to) is old:
         raise ClusterError("the node is the primary already", node=to, remedy=make_text_remedy("specify another node"))
     if to:

@@ -134,7 +134,9 @@ def test_commits_acknowledged_by_a_standby_outside_the_cluster_are_reported_as_l
     commit(pg1, 5)
     pg1.kill()
     pg3.kill()
-    with contextlib.closing(FailoverSteps(own_cluster.without("pg3"), pg1)) as steps:
+    with contextlib.closing(FailoverSteps(own_cluster.without("pg3"), pg1)) as steps, pytest.raises(Refused):
+        steps.run()
+    with contextlib.closing(FailoverSteps(own_cluster.without("pg3"), pg1, Policy(accept_data_loss=True))) as steps:
         steps.run()
     assert steps.decision.loss.commits == 5
     assert "pg3" in steps.decision.unproven

@@ -8,7 +8,7 @@ from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, explain_why_not_following_primary, query_role_or_none
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import followers, progress_journal, rejoining, surviving_replicas
+from labkit.ha.failover import cascades, followers, progress_journal, rejoining, surviving_replicas
 from labkit.ha.failover.rules import format_commit_count
 
 _READY_TIMEOUT_S = 20.0
@@ -35,7 +35,8 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
         if not progress_journal.read_rejoin_state(cluster, node.name).begun:
             return ""
         with rejoining.restore_sync_replication_on_exit(cluster, node, primary), node.session() as session:
-            node.wait_following(primary, session, _READY_TIMEOUT_S)
+            upstream = cascades.find_healthy_upstream(cluster, node, primary) or primary
+            node.wait_following(upstream, session, _READY_TIMEOUT_S)
         return "the node's interrupted rejoin was completed"
     replication = rejoining.read_sync_setting_before_failover(cluster, node, primary)
     discarded = rejoining.count_discarded_commits(cluster, node, primary)
@@ -70,9 +71,10 @@ def _has_data_directory(node: Node) -> bool:
 
 
 def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bool:
-    return (
-        explain_why_not_following_primary(node, [other for other in cluster.nodes if other is not primary]) is not None
-    )
+    """Return whether the node is set to follow neither the primary nor a replica that can serve it."""
+    if cascades.read_upstream(cluster, node)[0] not in (None, primary):
+        return cascades.find_healthy_upstream(cluster, node, primary) is None
+    return explain_why_not_following_primary(node, ()) is not None
 
 
 def _needs_rejoin(cluster: Cluster, node: Node, primary: Node) -> bool:
