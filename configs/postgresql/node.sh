@@ -73,6 +73,7 @@ make_first() {
 	CREATE DATABASE labkit TEMPLATE template0;
 	REVOKE ALL ON DATABASE labkit FROM PUBLIC;
 	GRANT CONNECT, CREATE, TEMPORARY ON DATABASE labkit TO labkit_app;
+	GRANT CONNECT ON DATABASE labkit TO labkit_replication; -- for pg_sync_replication_slots()
 	GRANT pg_read_all_stats TO labkit_app; -- who streams: Pgpool-II takes a replica back once it does
 	\connect labkit
 	REVOKE ALL ON SCHEMA public FROM PUBLIC;
@@ -100,7 +101,7 @@ make_replica() {
   # -R writes these into primary_conninfo, with the path of the password file instead of a password.
   pg_basebackup --pgdata="$data.new" --write-recovery-conf --create-slot --slot="$node" --wal-method=stream \
     --checkpoint=fast --no-password \
-    --dbname="host=$source user=labkit_replication application_name=$node sslmode=disable gssencmode=disable"
+    --dbname="host=$source user=labkit_replication dbname=labkit application_name=$node sslmode=disable gssencmode=disable"
 }
 
 # Print a file as plain lines, even if it was saved with a byte-order mark, as UTF-16, or with CRLF.

@@ -1,4 +1,4 @@
-"""The privileges that let labkit_app, the role of `Node.url`, create its own tables."""
+"""The privileges that let labkit_app create its own tables, and labkit_replication synchronize failover slots."""
 
 from __future__ import annotations
 
@@ -14,6 +14,14 @@ _IS_PRIMARY_WITHOUT_GRANTS = """
 SELECT WHERE NOT pg_is_in_recovery() AND NOT has_database_privilege('labkit_app', 'labkit', 'CREATE, TEMPORARY')
     AND NOT has_schema_privilege('labkit_app', 'public', 'CREATE')"""
 
+_IS_PRIMARY_WITHOUT_CONNECT = """
+SELECT WHERE NOT pg_is_in_recovery() AND NOT has_database_privilege('labkit_replication', 'labkit', 'CONNECT')"""
+
+
+def grant_replication_connect(connection: sql.Connection) -> None:
+    """Let labkit_replication connect to the database, as a replica does in pg_sync_replication_slots()."""
+    connection.execute("GRANT CONNECT ON DATABASE labkit TO labkit_replication")
+
 
 def grant_create(connection: sql.Connection) -> None:
     """Let labkit_app create tables, schemas and trusted extensions. It still cannot drop the tables of other roles."""
@@ -21,10 +29,14 @@ def grant_create(connection: sql.Connection) -> None:
 
 
 def upgrade_older_cluster(cluster: Cluster) -> None:
-    """Run `grant_create` in a running cluster of an earlier release, where labkit_app has none of these privileges."""
-    for node in cluster.nodes:
+    """Grant these privileges in a running cluster of an earlier release, where a role has none of them."""
+    for node in cluster.members:
         # The cluster must come up even if its user has dropped the schema, or made the database read-only.
         with contextlib.suppress(ClusterError), node.session() as connection:
-            if connection.execute(_IS_PRIMARY_WITHOUT_GRANTS).fetchone() is not None:
-                connection.execute("SET synchronous_commit = local")
-                grant_create(connection)
+            for lacks_grant, grant in (
+                (_IS_PRIMARY_WITHOUT_CONNECT, grant_replication_connect),
+                (_IS_PRIMARY_WITHOUT_GRANTS, grant_create),
+            ):
+                if connection.execute(lacks_grant).fetchone() is not None:
+                    connection.execute("SET synchronous_commit = local")
+                    grant(connection)

@@ -109,6 +109,14 @@ def up(
 
         return external_cluster.ExternalCluster(external_cluster.attach_cluster(name))
     cluster_state = state.read_cluster_state(paths.clusters_folder(), name)
+    if added := [node.name for node in cluster_state.nodes if node.added] if cluster_state else []:
+        raise Declined(
+            f"cluster {name} has added nodes ({', '.join(added)}), which an HA manager cannot take over",
+            remedy=[
+                make_text_remedy("remove them with `cluster.remove_node`"),
+                make_text_remedy("choose another name"),
+            ],
+        )
     spec = _build_current_cluster_spec(name, manager_record, cluster_state)
     if preset is not None:
         spec = replace(spec, preset=preset, timings={})

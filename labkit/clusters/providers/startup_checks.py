@@ -131,7 +131,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
             if start_replica_after_lowered_settings(node, deadline_s):
                 del problems[node.name]
     if not problems:
-        _repoint_to_sockets(cluster)
+        _upgrade_primary_conninfo(cluster)
         topology.drop_abandoned_slots(cluster.members, cluster.members)
         return
     name, problem = next(iter(problems.items()))
@@ -144,19 +144,22 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
     raise problem
 
 
-def _repoint_to_sockets(cluster: Cluster) -> None:
-    """Switch replicas from TCP to their upstream's Unix socket, where `Node.replication_address` names a socket.
+def _upgrade_primary_conninfo(cluster: Cluster) -> None:
+    """Rewrite a primary_conninfo that an older labkit release wrote.
 
-    This upgrades clusters of older labkit releases, which always replicated over TCP.
+    It may use TCP where `Node.replication_address` names a Unix socket. It may also lack the dbname that slot
+    synchronization needs, which exists since PostgreSQL 17.
     """
     for node in cluster.nodes:
-        if node.replication_address != node.peer:
-            with node.session() as connection:
-                conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
-                source = find_upstream(conninfo, cluster.nodes)
-                # Change only a primary_conninfo that names labkit's passfile: any other was set by an HA manager.
-                if source and source.replication_address[0] not in conninfo and str(node.passfile) in conninfo:
-                    sql.alter_system_and_reload(connection, {"primary_conninfo": node.source(source)})
+        with node.session() as connection:
+            conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
+            source = find_upstream(conninfo, cluster.nodes)
+            # Change only a primary_conninfo that names labkit's passfile: any other was set by an HA manager.
+            if source is None or str(node.passfile) not in conninfo:
+                continue
+            avoids_socket = node.replication_address != node.peer and source.replication_address[0] not in conninfo
+            if avoids_socket or (connection.info.server_version >= 170000 and "dbname=" not in conninfo):
+                sql.alter_system_and_reload(connection, {"primary_conninfo": node.source(source)})
 
 
 def check_settings_can_be_changed(cluster: Cluster, differing: Collection[str]) -> None:

@@ -35,12 +35,14 @@ class AttachedNode(Node):
         host, port = str(keywords.get("host") or "localhost"), int(keywords.get("port") or 5432)
         super().__init__(name, host, port, _AttachedControl(name, dsn), passwords={})
 
-    def conninfo(self, user: User = "admin", **options: str | int) -> str:  # noqa: ARG002
+    def conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return the server's connection string, with `options` as extra libpq keywords.
 
-        The login and the database always come from LABKIT_ATTACH, so `user` and the option `dbname` are ignored.
+        The login and the database always come from LABKIT_ATTACH, whatever `user` and the option `dbname` are.
         """
-        keywords: dict[str, str | int] = {"application_name": "labkit", "connect_timeout": 5}
+        keywords: dict[str, str | int] = {"connect_timeout": 5}
+        if user == "app":  # for the other users, it would replace a subscription's or replica's name
+            keywords["application_name"] = "labkit"
         keywords |= {name: value for name, value in options.items() if name != "dbname"}
         if "options" in keywords:
             # Disable target_session_attrs. `options` may make the session read-only, and libpq would then reject even a
@@ -65,8 +67,8 @@ class AttachedNode(Node):
         return f"{conninfo_to_dict(self._dsn).get('options') or os.environ.get('PGOPTIONS', '')} {options}".strip()
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
-        """Return the same as `conninfo`. SCRAM is not required, because the server's owner chooses the method."""
-        return self.conninfo(user, **options)
+        """Return `conninfo` with labkit's application_name. It does not require SCRAM: the server's owner chooses."""
+        return self.conninfo(user, **{"application_name": "labkit"} | options)
 
     def connect(self, user: User = "admin", **kwargs: Any) -> psycopg.Connection[Any]:
         """Open a connection in autocommit mode; `kwargs` are passed to psycopg.connect. Raises ClusterError."""

@@ -52,7 +52,8 @@ class ComposeNode(AttachedNode):
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
         """Return `conninfo()`, plus keywords that override the PG* environment variables."""
-        return make_conninfo("", **sql.build_pg_env_overrides() | conninfo_to_dict(self.conninfo(user, **options)))
+        keywords = conninfo_to_dict(super().own_conninfo(user, **options))
+        return make_conninfo("", **sql.build_pg_env_overrides() | keywords)
 
     def connect(self, user: User = "admin", **kwargs: Any) -> sql.Connection:
         """Open a connection in autocommit mode; `kwargs` are passed to psycopg.connect. Raises ClusterError."""

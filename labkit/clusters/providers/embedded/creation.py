@@ -218,6 +218,7 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
     with primary.session() as connection:
         sql.grant_default_privileges(connection)
         app_privileges.grant_create(connection)
+        app_privileges.grant_replication_connect(connection)
         # Start a new WAL segment. A replica streams the current segment from its beginning, so it would otherwise
         # receive WAL that its copy of the data directory already contains.
         connection.execute("SELECT pg_switch_wal()")

@@ -24,7 +24,10 @@ _AUTO_CONF = "postgresql.auto.conf"
 _TARGETS = ("recovery_target", *(f"recovery_target_{kind}" for kind in ("lsn", "name", "time", "xid")))
 INDEPENDENT_SETTINGS = {"synchronous_standby_names": "", "archive_mode": "off", "archive_command": ""}
 """Keep a server that is no replica from waiting for the cluster's replicas, and from writing to its WAL archive."""
-_FATAL = re.compile(r"(?:FATAL|PANIC): +(?!the database system is|terminating)(.*(?:\n.*(?:DETAIL|HINT): .*)*)")
+_LOCKED_TABLES_QUERY = """
+SELECT relname FROM pg_locks JOIN pg_class ON relation = pg_class.oid
+WHERE pg_is_in_recovery() AND mode = 'AccessExclusiveLock' AND relkind IN ('r', 'p') ORDER BY 1"""
+_FATAL = re.compile(r"(?:FATAL|PANIC): ++(?!the database system is|terminating)(.*(?:\n.*(?:DETAIL|HINT): .*)*)")
 _LOGIN_FAILURE = re.compile(r'FATAL: +(password authentication failed for user "labkit_admin"|database "labkit" .*)')
 _STREAMING_FAILURE = re.compile(
     r"(?:FATAL|ERROR): +(.*(?:could not (?:start WAL streaming|connect to the primary)|identifier differs"
@@ -190,7 +193,11 @@ def _wait_for_role(node: Node, server: EmbeddedServer, deadline_s: float, read_n
             if not is_recovery:
                 return True
             query = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_get_wal_replay_pause_state() = 'paused' ELSE true END"
-            return connection.execute(query).fetchone() == (True,)
+            if connection.execute(query).fetchone() != (True,):
+                return False
+            if tables := ", ".join(name for (name,) in connection.execute(_LOCKED_TABLES_QUERY)):
+                log.warning("%s: queries on %s will wait for a lock until pg_wal_replay_resume()", node.name, tables)
+            return True
         if failure := _LOGIN_FAILURE.search(read_new_log()):
             server.stop()
             remedy = make_text_remedy("remove the node, and add it with `initdb=True` to get labkit's roles")
@@ -252,15 +259,18 @@ def join_if_streaming(node: Node) -> bool:
     with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
         conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
         upstream = find_upstream_by_port(node, conninfo)
-        is_streaming = connection.execute("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'").rowcount
-        if upstream is None or upstream.is_standalone or not is_streaming:
+        if upstream is None or upstream.is_standalone or not sql.has_wal_receiver(connection):
             return False
         changes = {}
         if conninfo_to_dict(adapted := _adapt_conninfo(node, conninfo)) != conninfo_to_dict(conninfo):
             changes["primary_conninfo"] = adapted
-        # A failover reads the synchronous replication settings on the replicas, and those of a backup may be outdated.
-        names = ["synchronous_standby_names", "synchronous_commit"]
         with upstream.session(connect_timeout=2) as source:
+            # Query the upstream too: a WAL receiver reports `streaming` even before the upstream has accepted its slot.
+            query = "SELECT FROM pg_stat_replication WHERE application_name = %s AND state IN ('catchup', 'streaming')"
+            if not source.execute(query, (conninfo_to_dict(conninfo).get("application_name", node.name),)).rowcount:
+                return False
+            # A failover reads these settings on the replicas, and the values in a base backup may be outdated.
+            names = ["synchronous_standby_names", "synchronous_commit"]
             current = sql.read_settings(source, names)
             if current[names[0]] or sql.read_settings(connection, names)[names[0]]:
                 changes |= current

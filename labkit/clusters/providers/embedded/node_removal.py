@@ -131,7 +131,7 @@ def _remove_from_standby_names(nodes: Sequence[Node], removed: Collection[str], 
             _check_commits_complete(node, setting, kept, removed, target)
             enforcing.append(node)
         if kept != listed:
-            quoted = [name if re.fullmatch(r"\*|[a-z]+\d+", name) else _quote(name) for name in kept]
+            quoted = [name if re.fullmatch(r"\*|(?!any$|first$)[a-z]\w*", name) else _quote(name) for name in kept]
             changes[node] = setting.format_standby_names(quoted) if kept else ""
     for node, value in changes.items():
         server = get_embedded_server(node)

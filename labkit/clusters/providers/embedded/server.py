@@ -89,7 +89,7 @@ class EmbeddedServer:
     def check_exists(self) -> None:
         """Raise ClusterError if the node has been removed."""
         if not self.state.folder.exists():
-            raise ClusterError("the node has been removed", node=self.state.name)
+            raise ClusterError("its folder is gone: the node has been removed", node=self.state.name)
 
     def check_has_data(self) -> None:
         """Raise ClusterError if the node has been removed, or is an added node that is still empty."""
@@ -134,10 +134,10 @@ class EmbeddedServer:
             if postmaster.status() == psutil.STATUS_STOPPED:
                 self.resume()
             return
+        self.check_has_data()
         self._remove_crash_leftovers()
-        if self.is_standalone:  # its user decides whether a base backup becomes a replica
-            self.check_has_data()
-        elif (self.state.data_directory / _BACKUP_LABEL).exists():
+        # The user decides whether the base backup in a standalone node becomes a replica.
+        if not self.is_standalone and (self.state.data_directory / _BACKUP_LABEL).exists():
             self.write_file("standby.signal", "")
         try:
             check_port_free(self.state.name, self.state.port, self.cluster)
