@@ -23,6 +23,7 @@ from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider
 from labkit.clusters.providers.attach.provider import AttachedCluster
+from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED, PROVIDER_DECLARATIONS, ProviderMetadata
 from labkit.clusters.reservation import (
@@ -124,7 +125,7 @@ def up_command(
         with contextlib.suppress(ClusterError):  # `up_down.up` below raises the same error again
             existing = up_down.find_cluster(name, provider=provider_name)
             if existing:
-                current_replicas = len(existing.nodes) - 1
+                current_replicas = sum(not _was_added(node) for node in existing.nodes) - 1
                 replicas = current_replicas if isinstance(existing, ManagedCluster) else max(replicas, current_replicas)
     cluster = up_down.up(
         name,
@@ -332,6 +333,10 @@ def _add_topology(cluster: Cluster, nodes: Sequence[dict[str, Any]]) -> None:
             upstream = slots[node.name][0][0] if node.name in slots else upstream
             status["role"] = status["role"] and kind
         status.update(kind=kind, upstream=upstream and upstream.name, apply_delay_s=delay_s)
+
+
+def _was_added(node: Node) -> bool:
+    return isinstance(node.control, EmbeddedServer) and node.control.state.added
 
 
 def _has_running_node(cluster: Cluster) -> bool:

@@ -16,10 +16,9 @@ from pydantic import Field
 from labkit._internal import names
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.names import INSERT, LOAD_TEST, Policy
-from labkit.clusters import connection_reuse
+from labkit.clusters import connection_reuse, subscriptions
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.sql import Role
 from labkit.errors import BadInput, ClusterError
 from labkit.kit import http_arguments
 from labkit.kit.http_api import ApiRequest
@@ -58,6 +57,7 @@ WorkloadArgument = str | os.PathLike[str] | ApiRequest | Sequence[ApiRequest]
 NodeSelection = str | Node | Sequence[str | Node]
 Targets = NodeSelection | Mapping[str, NodeSelection]
 
+_ROLE_DESCRIPTIONS = {"primary": "the primary", "replica": "a replica", "subscriber": "a subscriber"}
 _NODE_GROUPS = {"primary": names.PRIMARY_ONLY, "replicas": names.REPLICAS, "all": names.ALL_NODES}
 _MAX_NAME_LENGTH = 40
 _FOREVER_S = 1e9
@@ -215,13 +215,13 @@ def validate_load_test(
     problems += run_labels.validate_label_and_note(label, note)
     queries = validate_sampled_queries(cluster, sample, problems)
     values = {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
-    roles = cluster.roles()
+    roles = {**cluster.roles(), **subscriptions.query_kinds(cluster.nodes)}
     api = http_arguments.build_api_workload(workload) if http_arguments.is_http_workload(workload) else None
     if api:
         problems += http_arguments.list_http_problems(api, on, given, executor)
         values = {name: value for name, value in values.items() if name not in http_arguments.SQL_ONLY_OPTIONS}
         values |= {"workload": names.API, "url": api.origin.url}
-        targets = {names.API: [node for node in cluster.nodes if roles[node.name]]}
+        targets = {names.API: [node for node in cluster.members if roles[node.name]]}
     else:
         values |= _convert_workload_to_options(workload)
         targets = _resolve_targets(cluster, roles, on, problems)
@@ -230,13 +230,16 @@ def validate_load_test(
     if values["workload"] in READ_WORKLOADS and targets:
         unseeded_replicas = _explain_unseeded_replicas(cluster, targets)
         problems += unseeded_replicas
-        if seeded := dataset.find_seeded_users(next(iter(targets.values()))[0]):
+        first = next(iter(targets.values()))[0]
+        if seeded := _find_seeded_users(cluster, first):
             values["users"] = max(100, seeded.spec.users)
         elif not unseeded_replicas:
             hint = "`labkit.seed(cluster, users=100_000)` fills it"
+            if first.is_standalone:
+                hint += f" on the primary, and {first.name} needs a copy of it, such as from a subscription"
             problems.append(f"workload: {values['workload']} needs an up-to-date users table; {hint}")
     values |= {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
-    values["replicas"] = min(8, len(cluster.nodes) - 1)
+    values["replicas"] = min(8, len(cluster.members) - 1)
     if given.get("rate") and "vus" not in given:
         values["vus"] = 0
     try:
@@ -262,7 +265,7 @@ def validate_load_test(
         arm = Arm(name, primary=replicas < len(nodes), replicas=replicas)
         serving[arm] = ServingNodes(nodes, options.connections, options.policy)
         if in_background and on == "primary":
-            standbys = [node for node in cluster.nodes if node not in nodes]
+            standbys = [node for node in cluster.members if node not in nodes]
             serving[arm] = FailoverAwarePrimaryTarget(nodes, options.connections, standbys=standbys)
     check_connection_counts(options, serving)
     return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, sampled_queries=queries)
@@ -279,6 +282,15 @@ def _convert_workload_to_options(workload: object) -> dict[str, Any]:
     return {"workload": _convert_to_plain_value(workload) or repr(workload)}
 
 
+def _find_seeded_users(cluster: Cluster, node: Node) -> SeedingStats | None:
+    """Return the seeded dataset on `node`. A subscriber's copy of the users table counts as the primary's dataset."""
+    if (seeded := dataset.find_seeded_users(node)) or not node.is_standalone:
+        return seeded
+    with node.session() as connection:
+        has_table = connection.execute("SELECT to_regclass('users')").fetchone() != (None,)
+    return dataset.find_seeded_users(cluster.primary()) if has_table else None
+
+
 def _explain_unseeded_replicas(cluster: Cluster, targets: Mapping[str, Sequence[Node]]) -> list[str]:
     """Return a problem for each target replica that lacks the primary's users table because its replay is held back."""
     nodes = {node.name: node for target_nodes in targets.values() for node in target_nodes}
@@ -291,7 +303,7 @@ def _explain_unseeded_replicas(cluster: Cluster, targets: Mapping[str, Sequence[
 
 
 def _resolve_targets(
-    cluster: Cluster, roles: Mapping[str, Role | None], on: Targets, problems: list[str]
+    cluster: Cluster, roles: Mapping[str, str | None], on: Targets, problems: list[str]
 ) -> dict[str, list[Node]]:
     """Return the nodes of each target by target name, and append any errors in `on` to `problems`."""
     targets = {}
@@ -317,11 +329,10 @@ def _resolve_targets(
     return targets
 
 
-def _resolve_nodes(cluster: Cluster, roles: Mapping[str, Role | None], selection: object) -> list[Node]:
+def _resolve_nodes(cluster: Cluster, roles: Mapping[str, str | None], selection: object) -> list[Node]:
     """Return the running nodes that `selection` names, such as "replicas" or a list of nodes. Raises BadInput."""
     role_summary = ", ".join(
-        f"{name} is {'the primary' if role == 'primary' else 'a replica' if role else 'down'}"
-        for name, role in roles.items()
+        f"{name} is {_ROLE_DESCRIPTIONS.get(role or 'down', role or 'down')}" for name, role in roles.items()
     )
     if isinstance(selection, str) and selection in _NODE_GROUPS:
         wanted_roles = {"primary": ["primary"], "replicas": ["replica"], "all": ["primary", "replica"]}[selection]
@@ -346,7 +357,7 @@ def _resolve_nodes(cluster: Cluster, roles: Mapping[str, Role | None], selection
 def _list_unsupported_combinations(
     values: Mapping[str, Any],
     targets: Mapping[str, Sequence[Node]],
-    roles: Mapping[str, Role | None],
+    roles: Mapping[str, str | None],
     executor: object,
     *,
     in_background: bool,
@@ -360,6 +371,9 @@ def _list_unsupported_combinations(
             problems.append(
                 f"on: insert needs the primary, and replicas take no writes ({', '.join(sorted(replicas))})"
             )
+        written = {node for nodes in targets.values() for node in nodes}
+        if len(written) > 1 and any(node.is_standalone for node in written):
+            problems.append("on: insert writes to one server, so a standalone node must be its only target")
         if executor is not None:
             problems.append("executor: insert records each key on this machine before it is sent; omit executor")
     if in_background and executor is not None:
