@@ -152,5 +152,5 @@ class _NodePoller(threading.Thread):
                 self._has_samples, self.limitation = True, "" if sees_all_roles else hidden
                 # Vary the interval, or a periodic load would always be sampled in the same phase.
                 while self._due <= (now := time.monotonic()):
-                    self._due += INTERVAL_S * self._jitter.uniform(0.5, 1.5)
+                    self._due += INTERVAL_S * self._jitter.uniform(0.7, 1.3)
                 self._stop_event.wait(self._due - now)

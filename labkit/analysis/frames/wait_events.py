@@ -13,6 +13,7 @@ from labkit._internal.number_formatting import format_number, format_percent
 from labkit.analysis.frames import block_timeline, metric_series, node_time_series
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.results.schema import TURN_LEAD_OUT_NS, LoadBlock
 from labkit.results.store import Run
 
 CPU, OTHER = "CPU", "other"
@@ -78,15 +79,15 @@ class WaitProfile:
     def describe_main_wait(self) -> str:
         """Return one sentence with the most frequent wait event and its share of the active sessions' time."""
         averages = self.averages
+        average = f"{'at least ' if self.has_gaps else ''}{format_number(averages.sum())}"
         if self.observations < _MIN_OBSERVATIONS:
-            return "Sessions were almost always idle when sampled, so there is no main wait."
+            return f"Active sessions, {average} on average, were seen too rarely to name a main wait."
         shares = averages / averages.sum()
         parts = [f"{format_percent(shares[CPU])} of their time on CPU"] if shares.idxmax() == CPU else []
         if (waiting := shares.drop(CPU)).any():
             event = str(waiting.idxmax())
             meaning = f" ({_MEANINGS[event]})" if event in _MEANINGS else ""
             parts.append(f"{format_percent(shares[event])}{'' if parts else ' of their time'} in {event}{meaning}")
-        average = f"{'at least ' if self.has_gaps else ''}{format_number(averages.sum())}"
         return f"Active sessions, {average} on average, spent {' and '.join(parts)}."
 
 
@@ -131,9 +132,11 @@ def describe_limitations(run: Run) -> str:
 @cache_per_run
 def _list_time_bins(run: Run) -> pd.DataFrame:
     """Return the time bins of `per_second`, each with its block, its width and its span on the run's clock."""
-    rows = []
+    # A turn may be shorter than the sampling interval, so the samples of its whole load stand for its measured part.
+    turns = [block for block in run.blocks if isinstance(block, LoadBlock) and block.batch is not None]
+    turn_spans_ns, rows = {turn.block: (turn.from_ns, turn.to_ns + TURN_LEAD_OUT_NS) for turn in turns}, []
     for workload, block, middles in _iter_blocks_with_seconds(run):
-        edges_ns = np.linspace(block.from_ns, block.to_ns, len(middles) + 1)
+        edges_ns = np.linspace(*turn_spans_ns.get(block.block, (block.from_ns, block.to_ns)), len(middles) + 1)
         width_s = (block.to_ns - block.from_ns) / 1e9 / len(middles)
         spans = zip(middles, edges_ns, edges_ns[1:], strict=False)
         rows += [(workload, block.arm, block.block, width_s, *span) for span in spans]
