@@ -58,10 +58,11 @@ class _FileFollower:
         self._head_bytes = self._tail_bytes = self.omitted_bytes = 0
 
     def poll(self) -> None:
-        """Read the complete lines that were appended since the last poll."""
+        """Read the complete lines that were appended since the last poll. Raises OSError."""
         from_ns, self._polled_ns, limit = self._polled_ns, self._run.now_ns(), MAX_BYTES_PER_NODE // 2
-        with contextlib.suppress(FileNotFoundError), self._file.open("rb") as opened:
-            size = os.fstat(opened.fileno()).st_size
+        if (size := self._file.stat().st_size) == self._offset:
+            return
+        with self._file.open("rb") as opened:
             opened.seek(self._offset if self._offset <= size else 0)  # The file may have been truncated.
             if content := self._read_lines(opened, limit - self._head_bytes):
                 self._head.append(_Chunk(content, from_ns, self._run.now_ns(), time.time()))

@@ -249,6 +249,7 @@ def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[A
     """Draw the series of a query of `sample=`. Its names are the user's text, and must not be parsed as mathtext."""
     legend: dict[str, Any] = {}
     bottom = top = 0.0
+    note_lines = 0
     for ax, column in zip(row, columns, strict=True):
         samples = query_samples.read_query_samples(column.run).get(name)
         lines, note = (
@@ -267,14 +268,15 @@ def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[A
             )
             bottom, top = min(bottom, values.min()), max(top, values.max())
         note = wrap_text(note, 40 if len(columns) > 1 else 64)
+        note_lines = max(note_lines, len(note.splitlines()))
         ax.text(0.02, 0.97, note, va="top", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes, parse_math=False)
         ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
         _mark_faults(ax, column.faults, with_labels=is_first)
         units = samples.values if samples and samples.labels and len(samples.values) == 1 else []
-        if samples:
+        if samples or not row[0].get_ylabel():
             row[0].set_ylabel("\n".join(wrap_text(text, 18) for text in (name, *units)), parse_math=False)
     for ax in row:
-        ax.set_ylim(1.1 * bottom, 1.1 * top or 1.0)
+        ax.set_ylim(1.1 * bottom, top + (top - bottom) * (0.1 + 0.16 * note_lines) or 1.0)  # with room for the note
         if max(top, -bottom) >= 10_000:
             ax.yaxis.set_major_formatter(EngFormatter(sep=""))
     if legend:

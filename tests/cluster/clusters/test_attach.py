@@ -113,6 +113,8 @@ def test_read_load_on_attached_servers_lists_the_metrics_that_cannot_be_measured
         assert all("query" in reason for reason in missing.values())
         assert not {metric for where, metric in seen if where == node} & set(missing)
     assert {(node, metric) for node in ("pg2", "pg3") for metric in ("lag_bytes", "lag_s")} <= seen
+    with pytest.warns(UserWarning, match="attached"):
+        assert run.log().empty
     kept = [path for path in run.path.rglob("*") if path.is_file()]
     assert not [path for path in kept if PASSWORD.encode() in path.read_bytes()]
 

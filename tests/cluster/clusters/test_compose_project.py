@@ -189,6 +189,8 @@ def test_load_records_usage_and_operations_across_a_restart_of_the_primary(
     assert measured >= {(node, metric) for node in NODES for metric in metrics}
     assert measured >= {(node, "lag_bytes") for node in NODES[1:]}
     files = [file for file in run.path.rglob("*") if file.is_file()]
+    assert "db-master" in set(run.log().query("message.str.contains('ready to accept connections')")["node"])
+    assert "s3cret" not in primary.log("CREATE ROLE replicator")["message"].iloc[0]
     assert any(b"CREATE ROLE replicator" in file.read_bytes() for file in files)
     assert [file for file in files if b"s3cret" in file.read_bytes()] == []
     assert "s3cret" not in f"{stack!r} {stack.nodes} {stack.containers} {primary.url!r}"
