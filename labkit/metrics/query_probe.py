@@ -66,8 +66,9 @@ class QuerySession:
 
     def __init__(self, node: Node, stopped: threading.Event | None = None) -> None:
         self.node, self._stopped = node, stopped or threading.Event()
-        options = {"application_name": APPLICATION_NAME, "target_session_attrs": "any", "client_encoding": "UTF8"}
-        self._connection = node.connect(connect_timeout=2, **options)
+        self._connection = node.connect(
+            connect_timeout=2, application_name=APPLICATION_NAME, target_session_attrs="any", client_encoding="UTF8"
+        )
 
     def describe_columns(self, query: SampledQuery) -> list[tuple[str, str]]:
         """Return the name and the type name of each of the query's columns. Raises ClusterError."""

@@ -48,7 +48,9 @@ def read_query_samples(run: Run) -> dict[str, QuerySamples]:
     for header in (record for record in records if "columns" in record):
         samples = [record for record in records if record["name"] == header["name"] and "t_ns" in record]
         times = run_time_axis.locate_times(run, [sample["t_ns"] for sample in samples])
-        times = times.assign(error=[sample.get("error") for sample in samples])[times["measured"]]
+        times = times.assign(error=pd.Series([sample.get("error") for sample in samples], dtype=object))[
+            times["measured"]
+        ]
         index = np.array([number for number in times.index for _ in samples[number].get("rows", ())], int)
         cells = [row for number in times.index for row in samples[number].get("rows", ())]
         labels, values = ([c for c, kind in header["columns"].items() if kind == k] for k in ("label", "value"))
@@ -82,10 +84,9 @@ def build_lines(samples: QuerySamples, **selection: Any) -> tuple[pd.DataFrame, 
     codes = pd.DataFrame({"sample": rows.index, "label": label_codes})
     codes["repeat"] = codes.groupby(["sample", "label"]).cumcount()  # Rows with equal labels get a line each.
     series = codes.groupby(["label", "repeat"], sort=False).ngroup().to_numpy()
-    peaks = rows[samples.values].astype(float).abs().groupby(series).max().stack().dropna()
+    peaks: Any = rows[samples.values].astype(float).abs().groupby(series).max().stack().dropna()
     lines, name_counts = {}, Counter[str]()
-    shown: Any = peaks.nlargest(MAX_LINES).sort_index().index
-    for number, column in shown:
+    for number, column in peaks.nlargest(MAX_LINES).sort_index().index:
         positions = np.flatnonzero(series == number)
         parts = [*keys.iloc[positions[0]], *([column] if len(samples.values) > 1 or not samples.labels else [])]
         name = escape_control_characters(" ".join(", ".join(parts).split()))[:_MAX_LINE_NAME_CHARS] or "''"
