@@ -49,7 +49,8 @@ def sample_all_metrics(
     if probes:
         run.update(containers=[probe.node for probe in probes])
     sampler = Sampler(cluster.nodes, run, interval_s, pids, probes=[*extra.probes, *probes], published_ports=ports)
-    waits = WaitEventSampler(cluster.nodes, run, flush_interval_s=FLUSH_INTERVAL_S)
+    active_nodes = [node for node in cluster.nodes if not node.is_standalone or node.control.running()]
+    waits = WaitEventSampler(active_nodes, run, flush_interval_s=FLUSH_INTERVAL_S)
     logs = record_server_logs(run, cluster, extra.mask_log)
     with logs, _record_setting_changes(run, cluster, sampler), waits, _sample_and_record_host_cpu(run, sampler):
         yield sampler

@@ -1,0 +1,129 @@
+"""Cascades, delayed replicas, logical subscribers and other standalone nodes are healthy states of a cluster."""
+
+import time
+
+import pytest
+
+import labkit
+from labkit import frames
+from labkit.cli.clusters import read_cluster_status
+from labkit.clusters import sql
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError, Declined
+
+
+def list_slots(node):
+    with node.session() as connection:
+        return sql.list_physical_slots(connection)
+
+
+def get_lag(cluster, name):
+    return next(lag for lag in cluster.lag() if lag.name == name)
+
+
+def read_status(cluster, *keys):
+    status = read_cluster_status(cluster)
+    assert status["problem"] is None
+    return [tuple(node[key] for key in keys) for node in status["nodes"]]
+
+
+def commit(node, statement):
+    """Run a statement, and return the monotonic times between which it committed."""
+    began_s = time.monotonic()
+    node.sql(statement)
+    return began_s, time.monotonic()
+
+
+def assert_lag(cluster, name, applied_lsn, committed_s):
+    """Check a stalled node's lag against the primary's LSN and the time of the first commit that the node lacks."""
+    before_lsn, before_s = cluster.primary().lsn().written, time.monotonic()
+    lag = get_lag(cluster, name)
+    assert before_lsn - applied_lsn <= lag.lag_bytes <= cluster.primary().lsn().written - applied_lsn
+    assert before_s - committed_s[1] <= lag.lag_s <= time.monotonic() - committed_s[0]
+    return lag
+
+
+def assert_sampled_lag(run, name, earlier, later):
+    """Check that the last sample of a stalled node lies between two readings of `lag()`."""
+    last = run.table("samples").query("node == @name").sort_values("t_ns").groupby("metric", observed=True).value.last()
+    assert earlier.lag_bytes <= last.lag_bytes <= later.lag_bytes
+    assert 0 < last.lag_s <= later.lag_s
+
+
+def test_a_cascade_is_healthy_and_lags_behind_the_primary(make_cluster):
+    cluster = make_cluster(replicas=3)
+    primary, middle, inner, leaf = cluster.nodes
+    primary.sql("SELECT pg_create_physical_replication_slot('users_own', true)")
+    inner.repoint(middle)
+    leaf.repoint(inner)
+    assert [list_slots(node) for node in cluster.nodes] == [["pg2", "users_own"], ["pg3"], ["pg4"], []]
+    for upstream in (leaf, middle):
+        with pytest.raises(ClusterError, match=r"cycle|itself"):
+            middle.repoint(upstream)
+    middle.configure({"recovery_min_apply_delay": "1h"})
+    labkit.up(cluster.name, replicas=3)
+    assert read_status(cluster, "upstream", "apply_delay_s") == [(None, None), ("pg1", 3600), ("pg2", 0), ("pg3", 0)]
+    middle.configure({"recovery_min_apply_delay": None})
+
+    for wait in (True, False):
+        with pytest.raises(BadInput, match="pg3, pg4"):
+            cluster.synchronous("ANY", 2, wait=wait)
+    assert cluster.synchronous("FIRST", 1) == {"pg2": "sync", "pg3": "async", "pg4": "async"}
+    cluster.synchronous("off")
+    with pytest.raises(Declined, match="streams from pg2"):
+        labkit.quorum_commit(labkit.QuorumCommit(cluster=cluster.name, replicas=3))
+
+    with labkit.background_load(cluster, "SELECT 1", rate=20, sample_interval_s=0.2) as load:
+        cluster.wait_for_catchup()
+        middle.stop()
+        committed_s = commit(primary, "CREATE TABLE missing AS SELECT 1")
+        cluster.wait_for_catchup(5)  # No replica can get the table, so none is awaited.
+        time.sleep(1)
+        earlier = assert_lag(cluster, "pg4", leaf.lsn().replayed, committed_s)
+    assert_sampled_lag(load.run, "pg4", earlier, get_lag(cluster, "pg4"))
+
+    inner.repoint(primary)
+    middle.start()
+    assert list_slots(middle) == []
+    cluster.wait_for_catchup()
+    assert len(leaf.sql("TABLE missing")) == 1
+
+
+def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(initdb_cluster):
+    cluster = initdb_cluster(replicas=0, settings={"wal_level": "logical", "wal_retrieve_retry_interval": "200ms"})
+    primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
+    cluster.add_node("empty")
+    for table in ("healthy", "notes"):
+        for node in (primary, subscriber):
+            node.sql(f"CREATE TABLE {table} (id int PRIMARY KEY)")
+        primary.sql(f"CREATE PUBLICATION {table} FOR TABLE {table}")
+        options = f"PUBLICATION {table} WITH (copy_data = false)"
+        subscriber.sql(f"CREATE SUBSCRIPTION {table} CONNECTION '{primary.conninfo()}' {options}")
+    primary.sql("INSERT INTO notes VALUES (1)")
+    wait_until(lambda: get_lag(cluster, "subscriber").lag_bytes == 0, 60, "the subscriber to catch up")
+    assert set(read_status(cluster, "name", "role", "kind", "upstream")) == {
+        ("pg1", "primary", "member", None),
+        ("subscriber", "subscriber", "subscriber", "pg1"),
+        ("empty", None, "standalone", None),
+    }
+
+    script = "INSERT INTO healthy VALUES (-1) ON CONFLICT DO NOTHING"
+    with labkit.background_load(cluster, script, on=subscriber, rate=20, sample_interval_s=0.2) as load:
+        subscriber.sql("INSERT INTO notes VALUES (2)")
+        committed_s = commit(primary, "INSERT INTO notes VALUES (2)")
+        time.sleep(1)
+        earlier = get_lag(cluster, "subscriber")
+        assert earlier.lag_bytes > 0
+        assert 1 <= earlier.lag_s <= time.monotonic() - committed_s[0]
+    assert_sampled_lag(load.run, "subscriber", earlier, get_lag(cluster, "subscriber"))
+    assert (len(primary.sql("TABLE healthy")), len(subscriber.sql("TABLE healthy"))) == (0, 1)
+    roles = load.run.resources().groupby("node").role.agg(set).to_dict()
+    assert roles == {"pg1": {"primary"}, "subscriber": {"subscriber"}, "empty": {"down"}}
+    assert not frames.node_outages.find_outages(load.run)
+
+    subscriber.stop()
+    query = "SELECT min(confirmed_flush_lsn - '0/0') AS lsn FROM pg_replication_slots HAVING NOT bool_or(active)"
+    (confirmed_lsn,) = wait_until(lambda: list(primary.sql(query).lsn), 30, "the slots to be released")
+    before_lsn, lag = primary.lsn().written, get_lag(cluster, "subscriber")
+    assert before_lsn <= confirmed_lsn + lag.lag_bytes <= primary.lsn().written
+    assert lag.state == "disconnected"
