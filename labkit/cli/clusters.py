@@ -274,7 +274,7 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
             if isinstance(cluster, AttachedCluster):  # without a primary, the error of `lag` lists these problems
                 problems += map(ClusterError, cluster.problems)
             problems += [] if interrupted_failover else cluster.find_non_replicating_nodes().values()
-            primary = next(node for node in cluster.members if node.name not in lags)
+            primary = next(node for node in cluster.member_nodes if node.name not in lags)
             problems += _find_blocked_commit_errors(cluster, primary)
             with primary.session() as connection:
                 slots = sql.list_inactive_slots(connection)
@@ -351,7 +351,7 @@ def _find_blocked_commit_errors(cluster: Cluster, primary: Node) -> list[Cluster
         if not isinstance(cluster, ManagedCluster):
             timeline = offline_state.read_timeline(primary) or 0
             on_older_timeline = [
-                node for node in cluster.members if 0 < (offline_state.read_timeline(node) or 0) < timeline
+                node for node in cluster.member_nodes if 0 < (offline_state.read_timeline(node) or 0) < timeline
             ]
             old_primaries = [node for node in on_older_timeline if offline_state.has_standby_signal(node) is False]
             remedies = [

@@ -81,7 +81,7 @@ class Cluster(UserFacing):
         *("check_may_be_changed", "check_not_partitioned", "find_non_replicating_nodes", "find_paused_replicas"),
         *("find_paused_or_delayed_replicas", "find_rebuild_source", "make_remedy", "network", "nodes_partitioned_from"),
         *("read_pg_stat_replication", "relays", "stopped_error", "wait_for_undelayed_replicas", "wait_streaming"),
-        *("members", "without", "without_standalone_nodes"),
+        *("member_nodes", "without", "without_standalone_nodes"),
     )
 
     def __init__(
@@ -133,15 +133,17 @@ class Cluster(UserFacing):
         return Cluster(self.name, self.provider, others, binaries=self.binaries, version=self.version)
 
     @property
-    def members(self) -> list[Node]:
+    def member_nodes(self) -> list[Node]:
         """The nodes that take part in physical replication: all but the standalone ones."""
         return [node for node in self.nodes if not node.is_standalone]
+
+    members = member_nodes
 
     def without_standalone_nodes(self) -> Cluster:
         """Return a view of this cluster that has only its members, or the cluster itself if all nodes are members."""
         for node in self.nodes:
             node.update_membership()
-        if len(members := self.members) == len(self.nodes):
+        if len(members := self.member_nodes) == len(self.nodes):
             return self
         view = copy.copy(self)
         view.nodes = members
@@ -169,7 +171,7 @@ class Cluster(UserFacing):
     def primary(self) -> Node:
         """Return the node that is not in recovery. Raises ClusterError if there is none, or more than one."""
         roles = self.roles()
-        primaries = [node for node in self.members if roles[node.name] == "primary"]
+        primaries = [node for node in self.member_nodes if roles[node.name] == "primary"]
         if len(primaries) == 1:
             return primaries[0]
         role_list = ", ".join(f"{name} {role or 'does not respond'}" for name, role in roles.items())
@@ -189,7 +191,7 @@ class Cluster(UserFacing):
     def replicas(self) -> list[Node]:
         """Return the nodes that respond and are in recovery, in order."""
         roles = self.roles()
-        return [node for node in self.members if roles[node.name] == "replica"]
+        return [node for node in self.member_nodes if roles[node.name] == "replica"]
 
     @connection_reuse.reuse_connections()
     def read_pg_stat_replication(self) -> list[dict[str, Any]]:
@@ -200,7 +202,7 @@ class Cluster(UserFacing):
     @connection_reuse.reuse_connections()
     def lag(self) -> list[ReplicaLag]:
         """Return how far each replica and logical subscriber is behind the primary, in order. Raises ClusterError."""
-        primary, members = self.primary(), self.members
+        primary, members = self.primary(), self.member_nodes
         with primary.session() as connection:
             direct = replica_lag.match_replication_rows(members, sql.read_pg_stat_replication(connection))
             written_lsn = sql.read_wal_position(connection).written or 0
@@ -281,7 +283,7 @@ class Cluster(UserFacing):
         with primary.session() as connection:
             flushed_lsn = sql.read_wal_position(connection).flushed or 0
             direct = sql.list_streaming_replicas(connection, flushed_lsn)
-        replicas = [node for node in self.members if node is not primary]
+        replicas = [node for node in self.member_nodes if node is not primary]
         awaited = [node for node in replicas if node.application_name not in direct]
         upstreams = {node.name: found for node in awaited if (found := topology.read_upstream(node, replicas))}
         skipped: list[Node] = []
@@ -335,8 +337,8 @@ class Cluster(UserFacing):
         roles = self.roles()
         if list(roles.values()).count("primary") != 1:
             return {}
-        primary = next(node for node in self.members if roles[node.name] == "primary")
-        others = [node for node in self.members if node is not primary]
+        primary = next(node for node in self.member_nodes if roles[node.name] == "primary")
+        others = [node for node in self.member_nodes if node is not primary]
         reasons = {node.name: explain_why_not_following_primary(node, others) for node in others}
         configured = [node for node in others if roles[node.name] == "replica" and reasons[node.name] is None]
         upstreams = {node: topology.read_upstream(node, others) or primary for node in configured}
@@ -418,7 +420,7 @@ class Cluster(UserFacing):
             for node in self.replicas()
             if node.name not in partitioned and not (node.name in skip and _explain_delayed_streaming(node, 0))
         ]
-        others = [node for node in self.members if node is not primary]
+        others = [node for node in self.member_nodes if node is not primary]
         upstreams = topology.read_upstreams(others) if len(reachable) < len(others) else {}
         for node in [node for node in reachable if node.name not in skip]:
             chain = topology.list_upstream_chain(node, upstreams)

@@ -32,7 +32,7 @@ from labkit.clusters.node_log import tabulate_log
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
-from labkit.clusters.topology import find_upstream
+from labkit.clusters.topology import find_upstream as find_upstream
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError

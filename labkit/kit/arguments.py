@@ -221,7 +221,7 @@ def validate_load_test(
         problems += http_arguments.list_http_problems(api, on, given, executor)
         values = {name: value for name, value in values.items() if name not in http_arguments.SQL_ONLY_OPTIONS}
         values |= {"workload": names.API, "url": api.origin.url}
-        targets = {names.API: [node for node in cluster.members if roles[node.name]]}
+        targets = {names.API: [node for node in cluster.member_nodes if roles[node.name]]}
     else:
         values |= _convert_workload_to_options(workload)
         targets = _resolve_targets(cluster, roles, on, problems)
@@ -239,7 +239,7 @@ def validate_load_test(
                 hint += f" on the primary, and {first.name} needs a copy of it, such as from a subscription"
             problems.append(f"workload: {values['workload']} needs an up-to-date users table; {hint}")
     values |= {"provider": cluster.provider, "cluster": cluster.name, "on": ", ".join(targets)}
-    values["replicas"] = min(8, len(cluster.members) - 1)
+    values["replicas"] = min(8, len(cluster.member_nodes) - 1)
     if given.get("rate") and "vus" not in given:
         values["vus"] = 0
     try:
@@ -265,7 +265,7 @@ def validate_load_test(
         arm = Arm(name, primary=replicas < len(nodes), replicas=replicas)
         serving[arm] = ServingNodes(nodes, options.connections, options.policy)
         if in_background and on == "primary":
-            standbys = [node for node in cluster.members if node not in nodes]
+            standbys = [node for node in cluster.member_nodes if node not in nodes]
             serving[arm] = FailoverAwarePrimaryTarget(nodes, options.connections, standbys=standbys)
     check_connection_counts(options, serving)
     return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, sampled_queries=queries)

@@ -132,7 +132,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
                 del problems[node.name]
     if not problems:
         _upgrade_primary_conninfo(cluster)
-        topology.drop_abandoned_slots(cluster.members, cluster.members)
+        topology.drop_abandoned_slots(cluster.member_nodes, cluster.member_nodes)
         return
     name, problem = next(iter(problems.items()))
     if not config_files.explain_startup_error(problem) and not problem.remedies:

@@ -270,7 +270,7 @@ def _record_cluster(run: Run, p: ServerParameters, cluster: Cluster) -> None:
 def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> None:
     """Add a note to `error` for each node that has stopped: "connection refused" alone suggests a wrong address."""
     with contextlib.suppress(LabkitError):
-        for node in cluster.members if run.record.nodes else ():
+        for node in cluster.member_nodes if run.record.nodes else ():
             if not node.control.running():
                 where = f"{node.name} ({node.host}:{node.port})"
                 error.add_note(f"{where} responded at the start of the run, but is now down or unreachable.")

@@ -257,8 +257,8 @@ def _read_recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | Non
 
 def _have_replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:
     """Return whether the primary reports zero replay lag for all replicas. This is cheaper than polling each node."""
-    rows = replica_lag.match_replication_rows(cluster.members, sql.read_pg_stat_replication(connection))
-    return [row["replay_lag_bytes"] for row in rows.values()] == [0] * (len(cluster.members) - 1)
+    rows = replica_lag.match_replication_rows(cluster.member_nodes, sql.read_pg_stat_replication(connection))
+    return [row["replay_lag_bytes"] for row in rows.values()] == [0] * (len(cluster.member_nodes) - 1)
 
 
 def _read_relation_sizes(connection: psycopg.Connection[Any]) -> dict[str, int]:
@@ -273,7 +273,7 @@ def check_disk_space(cluster: Cluster, spec: DatasetSpec) -> None:
     """
     wal_bytes = min(spec.users * _BYTES_PER_USER, _RETAINED_WAL_BYTES)
     nodes_by_device: dict[int, list[tuple[str, Path]]] = {}
-    for node in cluster.members:
+    for node in cluster.member_nodes:
         if isinstance(node.control, _HasLocalDataDirectory):
             directory = node.control.data_directory
             nodes_by_device.setdefault(directory.stat().st_dev, []).append((node.name, directory))
