@@ -136,7 +136,8 @@ def _list_time_bins(run: Run) -> pd.DataFrame:
     turns = [block for block in run.blocks if isinstance(block, LoadBlock) and block.batch is not None]
     turn_spans_ns, rows = {turn.block: (turn.from_ns, turn.to_ns + TURN_LEAD_OUT_NS) for turn in turns}, []
     for workload, block, middles in _iter_blocks_with_seconds(run):
-        edges_ns = np.linspace(*turn_spans_ns.get(block.block, (block.from_ns, block.to_ns)), len(middles) + 1)
+        from_ns, to_ns = turn_spans_ns.get(block.block, (block.from_ns, block.to_ns))
+        edges_ns = np.linspace(from_ns, to_ns, len(middles) + 1)
         width_s = (block.to_ns - block.from_ns) / 1e9 / len(middles)
         spans = zip(middles, edges_ns, edges_ns[1:], strict=False)
         rows += [(workload, block.arm, block.block, width_s, *span) for span in spans]

@@ -188,6 +188,7 @@ def test_load_records_usage_and_operations_across_a_restart_of_the_primary(
     metrics = ("cpu_seconds_total", "memory_bytes", "sent_bytes_total", "data_directory_bytes")
     assert measured >= {(node, metric) for node in NODES for metric in metrics}
     assert measured >= {(node, "lag_bytes") for node in NODES[1:]}
+    assert set(run.waits().node) >= set(NODES[1:])
     files = [file for file in run.path.rglob("*") if file.is_file()]
     assert "db-master" in set(run.log().query("message.str.contains('ready to accept connections')")["node"])
     assert "s3cret" not in primary.log("CREATE ROLE replicator")["message"].iloc[0]
