@@ -283,16 +283,18 @@ class OldPrimary:
         """Name the standbys outside the cluster that may have acknowledged the commits in `loss`; "" if none can have.
 
         These are subscribers, pg_receivewal and removed nodes. The log names each standby that became synchronous. If
-        the log is incomplete, every standby that synchronous_standby_names admits counts.
+        the log may not cover the commits, every standby that synchronous_standby_names admits counts.
         """
         log, members = log_completeness.read_log_since_start(primary), self._list_member_names(cluster)
         missing_since = (loss and loss.oldest_commit_at) or replayed_until
-        names = offline_state.parse_sync_history(log, members, 0).list_external_standbys_since(missing_since)
+        history = offline_state.parse_sync_history(log, members, 0)
+        names = history.list_external_standbys_since(missing_since)
         if not names and (admitted := offline_state.read_listed_standbys(primary) - members):
             # In a Compose project, `*` is the usual way to list the replicas.
             if not self.shares_sync_setting and not logical_slots.read_logical_slot_names(primary):
                 admitted.discard("*")
-            if admitted and log_completeness.explain_incomplete_log(primary, log):
+            predates_start = (missing_since or 0) <= history.in_force_since
+            if admitted and (predates_start or log_completeness.explain_incomplete_log(primary, log)):
                 names = ["any standby that matches *" if name == "*" else name for name in sorted(admitted)]
         return f"{join_with_and(names)}, outside this cluster's replicas, could acknowledge commits" if names else ""
 

@@ -27,8 +27,8 @@ def warn_about_subscriptions(cluster: Cluster, old: Node, new: Node) -> None:
     for node in cluster.nodes:
         for name in _list_subscriptions_to(old, node) if node.is_standalone else ():
             log.warning(
-                "%s: subscription %s still connects to %s, and receives no more changes. It may have rows that %s "
-                "lacks. ALTER SUBSCRIPTION with CONNECTION points it at %s, which must have its slot",
+                "%s: subscription %s still connects to %s, whose rejoin may drop its slot, and it may have rows that "
+                "%s lacks. To get further changes, point it at %s with ALTER SUBSCRIPTION; its slot must exist there",
                 *(node.name, name, old.name, new.name, new.name),
             )
 
