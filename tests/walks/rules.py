@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
-from walks.world import SOON_S, World
+from labkit.ha.failover.offline_state import has_standby_signal
+from walks.world import SOON_S, SUBSCRIBER, World
 
 LATE_S = 0.5
 """A response that was sent before its server was killed may be read this much later."""
@@ -32,6 +33,7 @@ class Judge:
     def __init__(self, world: World) -> None:
         self.world = world
         self._since, self._reigning = time.monotonic(), world.leader
+        self._checked_primary = world.leader
         self._looked_at = 0
         self._gone: set[int] = set()
         self._stated = 0.0
@@ -44,7 +46,7 @@ class Judge:
             self._stated += _stated(self.world.last.output)
         self._see_who_is_counted()
         rules: list[Callable[[], str]] = [self.labkit_does_not_crash, self.one_primary, self.one_acknowledges]
-        rules += [self.nothing_is_lost, self.commits_end, self.rejoined_streams]
+        rules += [self.nothing_is_lost, self.commits_end, self.rejoined_streams, self.standalone_is_untouched]
         return self._first(rules)
 
     def when_whole(self) -> Broken | None:
@@ -90,7 +92,10 @@ class Judge:
         return f"{late[0].node} acknowledged a commit {after_s:.1f} s after {self._reigning.name} had become primary"
 
     def nothing_is_lost(self) -> str:
-        """Every acknowledged row is on the primary, unless labkit reported data loss."""
+        """Every acknowledged row is on the primary, unless labkit reported data loss.
+
+        A row that a synchronous subscriber acknowledged is lost only with --accept-data-loss.
+        """
         primary, acknowledged = self.world.primary(), list(self.world.writers.acknowledged)
         if primary is None:
             return ""
@@ -101,6 +106,11 @@ class Judge:
         lost = {c.key for c in acknowledged} - there - self._gone
         stated, self._stated = self._stated, 0.0
         self._gone |= lost
+        since = self.world.guaranteed_since or math.inf
+        if primary is not self._checked_primary:  # a failover may lower the setting
+            self._checked_primary, self.world.guaranteed_since = primary, None
+        if guaranteed := [c for c in acknowledged if c.key in lost and c.sent > since]:
+            return f"{len(guaranteed)} synchronous commits are not on {primary.name}, and nobody accepted their loss"
         if len(lost) <= stated:
             return ""
         said = f"labkit spoke of {stated:.0f}" if stated else "nobody said so"
@@ -123,6 +133,11 @@ class Judge:
         if found is None or primary is None or self.world.crowded:
             return ""
         return f"{found[1]} does not stream from {primary.name}" if self.world.left_behind([found[1]]) else ""
+
+    def standalone_is_untouched(self) -> str:
+        """No command makes a replica of a standalone node."""
+        standalone = [node for node in self.world.cluster.nodes if node.name == SUBSCRIBER]
+        return next((f"{node.name} was fenced" for node in standalone if has_standby_signal(node)), "")
 
     def promise_is_kept(self) -> str:
         """Commits wait for as many replicas as were last configured, provided that all of them were eligible.

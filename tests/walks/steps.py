@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from fixtures.clusters import break_promotion
 
@@ -12,7 +14,7 @@ from labkit.clusters import sql
 from labkit.clusters.node import Node
 from walks import commands
 from walks.commands import Surprise
-from walks.world import World, server
+from walks.world import SUBSCRIBER, World, server
 
 PROMISES = (
     SyncReplicationSetting("off", 1, "on"),
@@ -38,8 +40,9 @@ class Step:
 
 def steps(nodes: int) -> dict[str, Step]:
     """Return all steps for a cluster of this size, by name."""
-    names = [f"pg{number}" for number in range(1, nodes + 1)]
-    return {step.name: step for step in (*_of_all(nodes), *_of_each(names), *_of_labkit(names))}
+    names = [f"pg{number}" for number in range(1, nodes + 2)]  # the last node can be added
+    every = (*_of_all(nodes), *_of_each(names), *_of_topology(names), *_of_labkit(names))
+    return {step.name: step for step in every}
 
 
 def _of_all(nodes: int) -> Iterator[Step]:
@@ -68,7 +71,7 @@ def _of_each(names: Sequence[str]) -> Iterator[Step]:
         for name in names:
             yield Step(
                 words.format(name),
-                lambda w, name=name: may(w, w.cluster.node(name)),  # type: ignore[misc]
+                lambda w, name=name: name in w.roles and may(w, w.cluster.node(name)),  # type: ignore[misc]
                 lambda w, name=name: do(w, w.cluster.node(name)),  # type: ignore[misc]
                 words,
                 often,
@@ -104,6 +107,21 @@ def _of_each(names: Sequence[str]) -> Iterator[Step]:
     yield from each("{} hangs, and is told to promote", _can_take_over, _hang_and_promote, 0)
 
 
+def _of_topology(names: Sequence[str]) -> Iterator[Step]:
+    """Yield the steps that make cascades, and that add and remove the last of `names` and a subscriber."""
+    for name, upstream in itertools.permutations(names, 2):
+        may, do = partial(_can_cascade, name=name, upstream=upstream), partial(_cascade, name=name, upstream=upstream)
+        yield Step(f"{name} follows {upstream}", may, do, "cascade", 10)
+    added = names[-1]
+    yield Step(f"{added} is built by hand", partial(_can_add, name=added), lambda w: w.add_replica(added), "build", 4)
+    yield Step("a subscriber is added", partial(_can_add, name=SUBSCRIBER), World.add_subscriber, "subscribe", 4)
+    for words, alone in (("may acknowledge", False), ("alone acknowledges", True)):
+        acknowledge = partial(World.let_subscriber_acknowledge, alone=alone)
+        yield Step(f"the subscriber {words} commits", _has_subscriber, acknowledge, "synchronous subscriber", 12)
+    for name in (added, SUBSCRIBER):
+        yield Step(f"{name} is removed", partial(World.has_node, name=name), partial(_remove, name=name), "remove", 3)
+
+
 def _of_labkit(names: Sequence[str]) -> Iterator[Step]:
     def command(kind: str, often: int, *words: str, may: Callable[[World], bool] = lambda _: True) -> Iterator[Step]:
         yield Step(" ".join(("labkit", *words)), may, lambda w: w.labkit(*words), kind, often)
@@ -116,7 +134,7 @@ def _of_labkit(names: Sequence[str]) -> Iterator[Step]:
                 what = f"{node} is back before" if node else "ended before"
                 yield Step(
                     f"{line}, {what} its side effect {at}",
-                    lambda w, node=node: may(w) and (not node or w.roles[node] is None),  # type: ignore[misc]
+                    lambda w, node=node: may(w) and (not node or _is_down(w, node)),  # type: ignore[misc]
                     lambda w, surprise=surprise: w.labkit(*words, surprise=surprise),  # type: ignore[misc]
                     f"{kind}, {'surprised' if node else 'ended'}",
                     often,
@@ -132,10 +150,10 @@ def _of_labkit(names: Sequence[str]) -> Iterator[Step]:
     for name in names:
 
         def is_down(world: World, name: str = name) -> bool:
-            return _needs_failover(world) and world.roles[name] is None
+            return _needs_failover(world) and _is_down(world, name)
 
         def is_out(world: World, name: str = name) -> bool:
-            return _has_primary(world) and name != world.leader.name and name not in world.following
+            return _has_primary(world) and name in world.roles.keys() - {world.leader.name, *world.following}
 
         yield from command("failover from", 6, "failover", "--old", name, may=is_down)
         yield from command(
@@ -149,6 +167,33 @@ def _of_labkit(names: Sequence[str]) -> Iterator[Step]:
 
 def _has_primary(world: World) -> bool:
     return world.primary() is not None
+
+
+def _is_down(world: World, name: str) -> bool:
+    return name in world.roles and world.roles[name] is None
+
+
+def _can_add(world: World, name: str) -> bool:
+    return _has_primary(world) and not world.crowded and not world.has_node(name)
+
+
+def _has_subscriber(world: World) -> bool:
+    return _has_primary(world) and world.has_node(SUBSCRIBER)
+
+
+def _can_cascade(world: World, name: str, upstream: str) -> bool:
+    """Return whether both replicas stream, and enough direct standbys would remain for commits to complete."""
+    if not _has_primary(world) or not {name, upstream} <= world.following & {node.name for node in world.replicas()}:
+        return False
+    return world.asked.mode == "off" or len(world.streaming_from(world.leader) - {name}) >= world.asked.k
+
+
+def _cascade(world: World, name: str, upstream: str) -> None:
+    world.cluster.node(name).repoint(world.cluster.node(upstream), 5.0)
+
+
+def _remove(world: World, name: str) -> None:
+    world.cluster.remove_node(name)
 
 
 def _has_silent(world: World) -> bool:

@@ -103,4 +103,4 @@ def _take(world: World, chosen: Iterable[Step], *, whole: bool = True) -> Walk:
             broken = make_whole(world, judge)
         except LabkitError as error:
             broken = Broken("the cluster can be repaired", str(error))
-    return Walk(len(world.cluster.nodes), tuple(taken), broken, late, "\n".join(world.said))
+    return Walk(world.initial_nodes, tuple(taken), broken, late, "\n".join(world.said))

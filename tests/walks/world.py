@@ -31,6 +31,7 @@ SETTINGS = {
     "synchronous_commit": "on",
     "shared_buffers": "16MB",
     "max_connections": "30",
+    "wal_level": "logical",
     "wal_keep_size": "32MB",
     "wal_receiver_timeout": "5s",
     "wal_sender_timeout": "5s",
@@ -39,6 +40,7 @@ SETTINGS = {
 }
 MORE = {"max_connections": "50"}
 SOON_S = 8.0
+SUBSCRIBER = "subscriber"
 _LOG = re.compile(r"(?:^ {4}\S.*(?:\n|\Z))+", re.MULTILINE)
 """A server's log as labkit quotes it."""
 
@@ -52,6 +54,9 @@ class World:
         self.asked = SyncReplicationSetting("off", 1, "on")
         self.leader: Node = cluster.nodes[0]
         """The last node that was the only primary."""
+        self.initial_nodes = len(cluster.nodes)
+        self.guaranteed_since: float | None = None
+        """The time since which a synchronous subscriber or a replica has had to acknowledge every commit."""
         self.roles: dict[str, Role | None] = {}
         self.following: set[str] = set()
         self.last: Ended | None = None
@@ -66,7 +71,7 @@ class World:
 
     def look(self) -> None:
         """Query the role of every server, without waiting for suspended ones."""
-        self.roles = {node.name: self._role(node) for node in self.cluster.nodes}
+        self.roles = {node.name: self._role(node) for node in self.cluster.members}
         if len(primaries := self.primaries()) == 1:
             self.leader = primaries[0]
         self.following = self.streaming() if primaries else set()
@@ -79,10 +84,10 @@ class World:
         return None
 
     def primaries(self) -> list[Node]:
-        return [node for node in self.cluster.nodes if self.roles[node.name] == "primary"]
+        return [node for node in self.cluster.members if self.roles[node.name] == "primary"]
 
     def replicas(self) -> list[Node]:
-        return [node for node in self.cluster.nodes if self.roles[node.name] == "replica"]
+        return [node for node in self.cluster.members if self.roles[node.name] == "replica"]
 
     def primary(self) -> Node | None:
         """Return the primary if there is exactly one."""
@@ -102,10 +107,21 @@ class World:
         return bool(self._crowd)
 
     def streaming(self, since: int = 0) -> set[str]:
-        """Return the streaming replicas that were sent WAL up to LSN `since`; none if the primary is unresponsive."""
-        with contextlib.suppress(ClusterError), self.leader.session() as connection:
-            return sql.list_streaming_replicas(connection, since)
+        """Return the replicas that were sent the primary's WAL up to LSN `since`, directly or through a cascade."""
+        found, senders = set[str](), [self.leader]
+        while senders:
+            names = self.streaming_from(senders.pop(), since) - found
+            found |= names
+            senders += [node for node in self.replicas() if node.name in names]
+        return found
+
+    def streaming_from(self, upstream: Node, since: int = 0) -> set[str]:
+        with contextlib.suppress(ClusterError), upstream.session(connect_timeout=2) as connection:
+            return sql.list_streaming_replicas(connection, since) - {SUBSCRIBER}
         return set()
+
+    def has_node(self, name: str) -> bool:
+        return any(node.name == name for node in self.cluster.nodes)
 
     def left_behind(self, nodes: Collection[str], deadline_s: float = SOON_S) -> set[str]:
         """Return the nodes that are not sent the primary's current WAL before the deadline."""
@@ -123,7 +139,7 @@ class World:
 
     def will_come_back(self) -> bool:
         """Return whether a node that cannot acknowledge commits now would stream again without a rejoin."""
-        others = {node.name for node in self.cluster.nodes} - {self.leader.name}
+        others = {node.name for node in self.cluster.members} - {self.leader.name}
         return bool(others - self._counted() - self.cluster.find_non_replicating_nodes().keys())
 
     def _counted(self) -> set[str]:
@@ -151,9 +167,11 @@ class World:
     def labkit(self, *words: str, surprise: Surprise | None = None) -> Ended:
         """Run a command on this cluster; `up` gets the original replica count and settings."""
         more = [
-            f"--replicas={len(self.cluster.nodes) - 1}",
+            f"--replicas={self.initial_nodes - 1}",
             *(f"--set={name}={value}" for name, value in SETTINGS.items()),
         ]
+        if "--accept-data-loss" in words:
+            self.guaranteed_since = None
         known = more if words[0] == "up" else []
         self.last = self._commands.run(*words, *known, "--name", self.name, surprise=surprise)
         heard = (self.last.output + self.last.said).rstrip()
@@ -176,7 +194,41 @@ class World:
             self.cluster.synchronous(wanted.mode, wanted.k, wanted.level, deadline_s=5.0)
             self.asked = wanted
 
+        self.guaranteed_since = None
         self.try_to(apply)
+
+    def add_replica(self, name: str) -> None:
+        """Build a replica with pg_basebackup, as a user would, with a slot that is not named after the node."""
+        node = self.cluster.add_node(name)
+        try:
+            source = self.leader.conninfo("replication")
+            node.run("pg_basebackup", "-d", source, "-D", node.data_directory, "-RCN", "-S", "by_hand", "-c", "fast")
+            node.start()
+        except ClusterError:
+            self.cluster.remove_node(node)
+            raise
+        self.writers.add(node)
+
+    def add_subscriber(self) -> None:
+        subscriber = self.cluster.add_node(SUBSCRIBER, initdb=True)
+        with self.leader.session() as connection:
+            connection.execute("SET synchronous_commit = local")
+            connection.execute("DROP PUBLICATION IF EXISTS commits; CREATE PUBLICATION commits FOR TABLE commits")
+        with subscriber.session() as connection:
+            connection.execute(f"{TABLE}; SET statement_timeout = '{SOON_S:g}s'")
+            connection.execute(
+                f"CREATE SUBSCRIPTION {SUBSCRIBER} CONNECTION '{self.leader.conninfo()}' PUBLICATION commits "
+                "WITH (copy_data = off, synchronous_commit = local)"
+            )
+
+    def let_subscriber_acknowledge(self, *, alone: bool) -> None:
+        """Make commits wait for any one standby, including the subscriber. `alone` stops the WAL receivers."""
+        self.promise(wanted := SyncReplicationSetting("ANY", 1, "on"))
+        if self.asked is wanted:
+            self.leader.configure({"synchronous_standby_names": "ANY 1 (*)"})
+            self.guaranteed_since = time.monotonic()
+            for node in self.replicas() if alone else ():
+                fault_injection.stop_wal_receiver(node)
 
     def deafen(self, node: Node) -> None:
         """Stop a replica's WAL receiver in mid-transaction, so that it lacks only the commit record."""
@@ -193,6 +245,7 @@ class World:
 
     def commit_alone(self) -> None:
         """Clear synchronous_standby_names while the writers commit, then restore it, as an operator might."""
+        self.guaranteed_since = None
         before = self.leader.settings(["synchronous_standby_names"])
         self.leader.configure({"synchronous_standby_names": ""})
         self.settle()
@@ -227,7 +280,7 @@ class World:
         """Raise max_connections on every node to the primary's value, so that replay can continue."""
         if self._enlarged:
             self._enlarged = False
-            for node in self.cluster.nodes:
+            for node in self.cluster.members:
                 lines = [f"{name} = '{value}'\n" for name, value in MORE.items()]
                 server(node).write_file("postgresql.auto.conf", "".join(lines), append=True)
                 if self.roles[node.name] == "replica":

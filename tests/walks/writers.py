@@ -57,6 +57,11 @@ class Writers:
         for thread in (*self._threads, *self._working):
             thread.join(5.0)
 
+    def add(self, node: Node) -> None:
+        """Start a writer for a node that has been added."""
+        self._threads.append(threading.Thread(target=self._serve, args=(node,), daemon=True))
+        self._threads[-1].start()
+
     @property
     def resting(self) -> bool:
         return not self._busy.is_set()

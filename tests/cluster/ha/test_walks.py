@@ -43,6 +43,9 @@ KNOWN = {
         "3 nodes; commits wait for ANY 2, on; stop pg1; labkit failover, ended before its side effect 4; labkit up; "
         "kill pg2"
     ),
+    "only a subscriber has acknowledged the last commits": (
+        "2 nodes; a subscriber is added; the subscriber alone acknowledges commits; kill the primary; labkit failover"
+    ),
 }
 """State that once violated an invariant -> the shortest walk that reaches it, as `make walks` prints it."""
 
