@@ -7,7 +7,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from fixtures.clusters import from_scratch
 from fixtures.command_line import on_own
 
 from labkit.clusters import fault_injection, sql
@@ -31,8 +30,7 @@ def pair(make_cluster) -> Cluster:
 
 
 def subscribe(cluster: Cluster, subscription: str) -> Node:
-    with from_scratch():
-        primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
+    primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
     primary.sql("CREATE PUBLICATION notes FOR TABLE notes")
     subscriber.sql(TABLE)
     subscriber.sql(
