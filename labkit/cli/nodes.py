@@ -47,7 +47,7 @@ def rebuild_replicas_command(node: str | None, name: str, provider_name: str) ->
         )
         reject_exercise_cluster(cluster)
         primary = cluster.find_rebuild_source(node) if node else cluster.primary()
-        for replica_name in [node] if node else [other.name for other in cluster.members if other is not primary]:
+        for replica_name in [node] if node else [other.name for other in cluster.member_nodes if other is not primary]:
             target = cluster.node(replica_name)
             # Check before stopping the node, so that it keeps running if it cannot be rebuilt.
             rejoining.check_can_rebuild(target, primary)

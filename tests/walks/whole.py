@@ -18,7 +18,7 @@ def make_whole(world: World, judge: Judge) -> Broken | None:
     """Repair until all other nodes stream from one primary. Return the first broken rule, or a failure to repair."""
     world.disperse()
     world.writers.write()
-    for node in world.cluster.members:
+    for node in world.cluster.member_nodes:
         if world.hangs(node):
             server(node).resume()
     for _ in range(ROUNDS):
@@ -70,4 +70,4 @@ def _unfinished_rejoins(world: World) -> list[str]:
 
 
 def _others(world: World) -> list[str]:
-    return [node.name for node in world.cluster.members if node is not world.leader]
+    return [node.name for node in world.cluster.member_nodes if node is not world.leader]

@@ -71,7 +71,7 @@ class World:
 
     def look(self) -> None:
         """Query the role of every server, without waiting for suspended ones."""
-        self.roles = {node.name: self._role(node) for node in self.cluster.members}
+        self.roles = {node.name: self._role(node) for node in self.cluster.member_nodes}
         if len(primaries := self.primaries()) == 1:
             self.leader = primaries[0]
         self.following = self.streaming() if primaries else set()
@@ -84,10 +84,10 @@ class World:
         return None
 
     def primaries(self) -> list[Node]:
-        return [node for node in self.cluster.members if self.roles[node.name] == "primary"]
+        return [node for node in self.cluster.member_nodes if self.roles[node.name] == "primary"]
 
     def replicas(self) -> list[Node]:
-        return [node for node in self.cluster.members if self.roles[node.name] == "replica"]
+        return [node for node in self.cluster.member_nodes if self.roles[node.name] == "replica"]
 
     def primary(self) -> Node | None:
         """Return the primary if there is exactly one."""
@@ -139,7 +139,7 @@ class World:
 
     def will_come_back(self) -> bool:
         """Return whether a node that cannot acknowledge commits now would stream again without a rejoin."""
-        others = {node.name for node in self.cluster.members} - {self.leader.name}
+        others = {node.name for node in self.cluster.member_nodes} - {self.leader.name}
         return bool(others - self._counted() - self.cluster.find_non_replicating_nodes().keys())
 
     def _counted(self) -> set[str]:
@@ -280,7 +280,7 @@ class World:
         """Raise max_connections on every node to the primary's value, so that replay can continue."""
         if self._enlarged:
             self._enlarged = False
-            for node in self.cluster.members:
+            for node in self.cluster.member_nodes:
                 lines = [f"{name} = '{value}'\n" for name, value in MORE.items()]
                 server(node).write_file("postgresql.auto.conf", "".join(lines), append=True)
                 if self.roles[node.name] == "replica":

@@ -51,7 +51,7 @@ def read_upstream(cluster: Cluster, node: Node, session: sql.Connection | None =
     """
     settings = sql.read_settings_fast(session, _UPSTREAM_SETTINGS) if session else _read_upstream_settings(node)
     with contextlib.suppress(psycopg.ProgrammingError):  # primary_conninfo is malformed
-        others = [other for other in cluster.members if other.name != node.name]
+        others = [other for other in cluster.member_nodes if other.name != node.name]
         return find_upstream(settings["primary_conninfo"], others), settings["primary_slot_name"]
     return None, ""
 
@@ -69,7 +69,7 @@ def _read_upstream_settings(node: Node) -> dict[str, str]:
 
 def list_downstream_slots(cluster: Cluster, upstream: Node) -> dict[str, str]:
     """Map each member that is configured to stream from `upstream` through a slot to the name of that slot."""
-    configured = {node.name: read_upstream(cluster, node) for node in cluster.members if node is not upstream}
+    configured = {node.name: read_upstream(cluster, node) for node in cluster.member_nodes if node is not upstream}
     return {name: slot for name, (source, slot) in configured.items() if source is upstream and slot}
 
 

@@ -132,7 +132,7 @@ def rejoin(cluster: Cluster, node: Node) -> str:
         outcome = recover_node(cluster, node, primary) or "the node follows the primary again"
         with node.session() as connection:
             node.wait_following(cascades.find_healthy_upstream(cluster, node, primary) or primary, connection)
-        topology.drop_abandoned_slots([node], cluster.members)
+        topology.drop_abandoned_slots([node], cluster.member_nodes)
         rejoining.restore_sync_if_lowered(cluster, node, primary)
     log.info("%s: %s", node.name, outcome)
     return outcome
@@ -170,7 +170,7 @@ def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
     for replica in cluster.replicas():  # the switchover makes a cascaded replica a direct standby if commits need it
         with replica.session() as connection:
             streaming |= sql.list_streaming_replicas(connection, 0)
-    others = [node for node in cluster.members if node is not primary]
+    others = [node for node in cluster.member_nodes if node is not primary]
     not_streaming = [node for node in others if not (node.name in streaming and node.control.running())]
     if (followers := len(others) - len(not_streaming)) < setting.guaranteed_replicas:
         reason = (

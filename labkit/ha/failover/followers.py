@@ -103,8 +103,8 @@ class FollowingReplicas:
             for name in sorted(changed, key=lambda name: len(cascades.list_upstream_chain(name, applied))):
                 if self.left_behind.keys().isdisjoint([name, *cascades.list_upstream_chain(name, plan)]):
                     self._wait_following(name, self._cluster.node(plan[name]), new, deadline)
-                    if plan[name] != new.name and self.left_behind.pop(name, None):
-                        del kept[name]  # its upstream cannot serve it, but the new primary may
+                    if plan[name] != new.name and name in self.left_behind:
+                        del self.left_behind[name], kept[name]  # its upstream cannot serve it, but the new primary may
         for name, upstream in former.items():
             has_moved = applied.get(name) != upstream
             if has_moved and name != new.name:

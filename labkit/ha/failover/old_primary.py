@@ -275,7 +275,7 @@ class OldPrimary:
         return history, cache(lambda: override or log_completeness.explain_incomplete_log(primary, log, reported))
 
     def _list_member_names(self, cluster: Cluster) -> set[str]:
-        return {name.lower() for name in (*(node.name for node in cluster.members), *self.standby_names)}
+        return {name.lower() for name in (*(node.name for node in cluster.member_nodes), *self.standby_names)}
 
     def _explain_external_acknowledgement(
         self, cluster: Cluster, primary: Node, replayed_until: float | None, loss: rules.UnreplicatedWal | None

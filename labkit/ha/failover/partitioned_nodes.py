@@ -55,4 +55,6 @@ def freeze_partitioned_nodes(cluster: Cluster) -> Iterator[None]:
 
 def _list_nodes_behind_blocked_relays(cluster: Cluster) -> list[Node]:
     partitioned = cluster.partitioned()
-    return [node for node in cluster.members if node.name in partitioned and not isinstance(node.control, Isolatable)]
+    return [
+        node for node in cluster.member_nodes if node.name in partitioned and not isinstance(node.control, Isolatable)
+    ]

@@ -145,7 +145,7 @@ def find_source_primary(cluster: Cluster, old: Node) -> Node:
     try:
         return cluster.find_rebuild_source(old.name)
     except ClusterError:
-        others = [n for n in cluster.members if n is not old and offline_state.has_standby_signal(n) is False]
+        others = [n for n in cluster.member_nodes if n is not old and offline_state.has_standby_signal(n) is False]
         if offline_state.has_standby_signal(old) or len(others) != 1 or others[0].control.running():
             raise
         others[0].control.start()
@@ -229,7 +229,7 @@ def restore_sync_replication(
     Raises ClusterError or WaitTimeout. After a timeout, `new` gets back the setting that it had before this call.
     """
     roles = cluster.roles()
-    responsive = [node for node in cluster.members if roles[node.name]]  # a hung node cannot be configured
+    responsive = [node for node in cluster.member_nodes if roles[node.name]]  # a hung node cannot be configured
     with new.session() as source:
         streaming = sql.list_streaming_replicas(source, min_lsn) - cluster.nodes_partitioned_from(new)
         obstacles = {
@@ -246,7 +246,7 @@ def restore_sync_replication(
         ):
             for node in responsive:
                 others = rules.order_sync_standby_names(
-                    [other.name for other in cluster.members if other is not node], sync_candidates
+                    [other.name for other in cluster.member_nodes if other is not node], sync_candidates
                 )
                 node.configure(sync_replication.build_node_settings(capped if node is new else wanted, others))
             sync_replication.wait_until_enforced(new, source, capped, deadline_s)
