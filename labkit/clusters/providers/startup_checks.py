@@ -13,7 +13,7 @@ from labkit._internal import files
 from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters import sql, topology
-from labkit.clusters.node import Node, find_upstream
+from labkit.clusters.node import Node
 from labkit.clusters.providers import config_files, provider_metadata
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.reconfiguration import PER_NODE_SETTINGS, start_replica_after_lowered_settings
@@ -153,7 +153,7 @@ def _upgrade_primary_conninfo(cluster: Cluster) -> None:
     for node in cluster.nodes:
         with node.session() as connection:
             conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
-            source = find_upstream(conninfo, cluster.nodes)
+            source = topology.find_upstream(conninfo, cluster.nodes)
             # Change only a primary_conninfo that names labkit's passfile: any other was set by an HA manager.
             if source is None or str(node.passfile) not in conninfo:
                 continue

@@ -11,8 +11,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import reconfiguration, sql
-from labkit.clusters.node import Node, find_upstream, query_role_or_none
+from labkit.clusters import reconfiguration, sql, topology
+from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers import config_files, startup_checks
 from labkit.clusters.providers.embedded.programs import hide_passwords
 from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server, require_embedded_server
@@ -131,11 +131,11 @@ def _prepare_files(
     changes: dict[str, str | None] = {}
     if any(values.get(name) for name in _TARGETS):  # PostgreSQL accepts only one recovery target
         changes |= dict.fromkeys(_TARGETS)
-    if signal == "recovery":
+    if signal == "recovery" and "recovery_target_action" not in stored:
         # PostgreSQL's default is to pause. A server that pauses before the commit of a DROP TABLE keeps that table
         # locked, so the very query that the recovery was made for would hang.
         changes["recovery_target_action"] = "promote"
-    conninfo = (stored | values).get("primary_conninfo") or ""
+    conninfo = {**stored, **values}.get("primary_conninfo") or ""
     if is_first_start:
         # A base backup includes the postgresql.auto.conf of its source, which may be a replica with a slot.
         others = [other for other in node.cluster_nodes if other.name != node.name]
@@ -158,7 +158,7 @@ def find_upstream_by_port(node: Node, conninfo: str) -> Node | None:
         host = str(keywords.get("host") or keywords.get("hostaddr") or "localhost")
         local_nodes = node.cluster_nodes if host.startswith(("127.", "localhost", "/")) else ()
         by_port = (other for other in local_nodes if str(other.port) == keywords.get("port"))
-        return find_upstream(conninfo, node.cluster_nodes) or next(by_port, None)
+        return topology.find_upstream(conninfo, node.cluster_nodes) or next(by_port, None)
     return None
 
 
