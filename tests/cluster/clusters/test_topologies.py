@@ -89,8 +89,8 @@ def test_a_cascade_is_healthy_and_lags_behind_the_primary(make_cluster):
     assert len(leaf.sql("TABLE missing")) == 1
 
 
-def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(initdb_cluster):
-    cluster = initdb_cluster(replicas=0, settings={"wal_level": "logical", "wal_retrieve_retry_interval": "200ms"})
+def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_cluster):
+    cluster = make_cluster(replicas=0, settings={"wal_level": "logical", "wal_retrieve_retry_interval": "200ms"})
     primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
     cluster.add_node("empty")
     for table in ("healthy", "notes"):
