@@ -123,10 +123,14 @@ class LagTracker:
     def _locate_subscribers(
         self, primary: str, states: Mapping[str, ReplicationState]
     ) -> Iterator[tuple[str, ReplicaFeedback]]:
-        """Yield the position of each subscriber's slowest subscription."""
+        """Yield the position of each subscriber's slowest subscription.
+
+        In a cluster without standalone nodes, the subscribers are elsewhere, and each is named `slot NAME`.
+        """
         # The primary comes last, because a replica may hold a synchronized copy of its slot.
         slots = {slot.slot_name: slot for state in (*states.values(), states[primary]) for slot in state.logical_slots}
-        for node, names in self._subscribed_slots.items():
+        external = {f"slot {name}": {name} for name in slots}
+        for node, names in (self._subscribed_slots or external).items():
             if own := [slot for name, slot in slots.items() if name in names]:
                 lsn = min(slot.lsn for slot in own)
                 yield node, ReplicaFeedback(lsn, lsn, max(slot.replay_lag_s or 0.0 for slot in own))

@@ -146,7 +146,6 @@ class ServerStatisticsProbe(Probe):
         self._replicas = [other for other in others if other.application_name or other.list_client_addresses()]
         self._replica_by_pid: dict[int, str | None] = {}
         self._server, self._others = node, others
-        self._has_standalone_nodes = any(other.is_standalone for other in others)
         if node.is_standalone:  # in case it is down from the start
             self._lags.record_subscriber(node.name, subscriptions.StoredSlotNames(node))
         # Set client-side timeouts, because statement_timeout has no effect if the server is frozen.
@@ -212,7 +211,7 @@ class ServerStatisticsProbe(Probe):
             # Skip other clients, such as pg_basebackup, or a subscription that is named after its node.
             if (replica := self._replica_by_pid[row["pid"]] or "") in members
         }
-        is_publisher = self._has_standalone_nodes and restart_lsns
+        is_publisher = restart_lsns.keys() - members  # labkit names a replica's slot after the replica
         slots = await self._fetch_rows(subscriptions.LOGICAL_SLOTS_QUERY) if is_publisher else []
         return ReplicationState(feedback, restart_lsns, [subscriptions.LogicalSlot(*slot) for slot in slots])
 

@@ -1,5 +1,6 @@
 """Replica lag from samples of WAL positions."""
 
+from labkit.clusters.subscriptions import LogicalSlot
 from labkit.clusters.wal import PAGE_BYTES
 from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback, ReplicationState
 
@@ -47,6 +48,12 @@ def test_a_cascading_replica_lags_from_its_own_position_and_not_from_an_old_slot
     for at_s in range(5):
         tracker.record_replica("pg3", 1000 + 100 * at_s)
         assert sample(tracker, at_s, 1050 + 100 * at_s, slot_lsn=100) == (50, 0)
+
+
+def test_a_subscriber_outside_the_cluster_lags_under_the_name_of_its_slot():
+    tracker, state = LagTracker(), ReplicationState({}, {}, [LogicalSlot("sub", 400, "streaming", "async", 0.5)])
+    tracker.record_primary("pg1", PrimarySample(5, 1000, 1000), state, [])
+    assert tracker.finish_tick() == (5, [("slot sub", "lag_bytes", 600), ("slot sub", "lag_s", 0.5)])
 
 
 def test_the_delays_of_all_links_of_a_cascade_add_up():
