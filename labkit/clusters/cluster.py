@@ -137,8 +137,6 @@ class Cluster(UserFacing):
         """The nodes that take part in physical replication: all but the standalone ones."""
         return [node for node in self.nodes if not node.is_standalone]
 
-    members = member_nodes
-
     def without_standalone_nodes(self) -> Cluster:
         """Return a view of this cluster that has only its members, or the cluster itself if all nodes are members."""
         for node in self.nodes:

@@ -301,7 +301,7 @@ class EmbeddedProvider:
             with cluster.primary().session() as connection:
                 low_level_backup.check_no_tablespaces(connection, missing[0])
             taken = [node.port for node in recorded.nodes]
-            size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster.members)
+            size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster.member_nodes)
             needed = len(missing) * (size + startup_checks.DISK_BYTES_PER_NODE)
             startup_checks.check_disk_space(recorded.servers, needed, format_quantity(len(missing), "more replica"))
             if spec.base_port:
