@@ -112,10 +112,10 @@ SPEED_CHECKS = {
 """Assertions that need a quiet machine; benchmarks/speed adds them."""
 
 
-def read_programs():
-    """Return the Python blocks of the section "The kit", as they are written."""
+def read_programs(heading="The kit"):
+    """Return the Python blocks of a section of the page, as they are written."""
     page = (paths.docs_folder() / "python.md").read_text(encoding="utf-8")
-    section = page.partition("\n## The kit\n")[2].partition("\n## ")[0]
+    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     return re.findall(r"(?ms)^```python\n(.*?)^```", section)
 
 

@@ -51,7 +51,8 @@ def read_examples(page: Path) -> list[str]:
         return []
     if page.name == "teaching.md":  # its one example needs nbgrader's folders
         return []
-    tested_elsewhere = kit_programs.read_programs() if page.name == "python.md" else []
+    kit_sections = ("The kit", "Find out why", "Build nodes by hand") if page.name == "python.md" else ()
+    tested_elsewhere = [program for heading in kit_sections for program in kit_programs.read_programs(heading)]
     blocks = manual_pages.read_code_blocks(page)
     return [code for language, code in blocks if language == "python" and code not in tested_elsewhere]
 
