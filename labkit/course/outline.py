@@ -33,7 +33,13 @@ LESSONS = (
     "16_compare_runs.ipynb",
     # end of generated
 )
-LABS = ("1_read_replicas.ipynb", "2_quorum_and_failover.ipynb", "3_your_own_experiment.ipynb", "4_your_own_stack.ipynb")
+LABS = (
+    "1_read_replicas.ipynb",
+    "2_quorum_and_failover.ipynb",
+    "3_your_own_experiment.ipynb",
+    "4_your_own_stack.ipynb",
+    "5_build_it_by_hand.ipynb",
+)
 
 
 def list_lesson_notebooks() -> list[Path]:

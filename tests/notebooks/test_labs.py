@@ -18,7 +18,7 @@ import labkit
 from labkit.clusters.system import local_ports
 from labkit.course import outline
 
-READ_REPLICAS, FAILOVER, OWN_EXPERIMENT, OWN_STACK = outline.list_lab_notebooks()
+READ_REPLICAS, FAILOVER, OWN_EXPERIMENT, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -63,10 +63,10 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     declared = {statement.targets[0].id for statement in ast.parse(parameters.source).body}
     code = ast.parse("\n".join(cell.source for cell in cells))
     used = {node.id for node in ast.walk(code) if isinstance(node, ast.Name)}
-    assert ("project" if lab == OWN_STACK else "provider") in declared
+    assert {OWN_STACK: "project", BY_HAND: "rate"}.get(lab, "provider") in declared
     assert declared <= used
     for call in (node for node in ast.walk(code) if isinstance(node, ast.Call)):
-        if ast.unparse(call.func) in ("labkit.up", "labkit.down"):
+        if "provider" in declared and ast.unparse(call.func) in ("labkit.up", "labkit.down"):
             assert "provider=provider" in ast.unparse(call)
     assert not used & {"lesson", "globals"}
     assert not any(cell.outputs for cell in cells)
@@ -147,3 +147,19 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
         down = ["docker", "compose", "--project-name", project, "down", "--volumes", "--timeout=0"]
         subprocess.run(down, cwd=labkit.example_stack_folder(), capture_output=True, check=True)
     assert images_in_exports(executed) == 3
+
+
+@pytest.mark.usefixtures("lab_data")
+@pytest.mark.xdist_group("lab-5")
+def test_lab_5_builds_a_replica_repairs_a_conflict_and_recovers_a_table(tmp_path):
+    checks = """
+assert retained.max() > 10_000, retained
+assert notes.to_dict("records") == [{"author": "pg1", "notes": notes.last_id[0], "last_id": notes.last_id[0]}], notes
+assert notes.last_id[0] > conflicting_id
+assert recovered == 7
+"""
+    try:
+        executed = run_with_papermill(nbformat.read(BY_HAND, as_version=4), checks, tmp_path, duration_s=2, orders=7)
+    finally:
+        labkit.down("lab-by-hand", purge=True)
+    assert images_in_exports(executed) == 2
