@@ -87,7 +87,7 @@ def remove_replicas_command(purge: bool, name: str, provider_name: str) -> None:
         _check_has_no_manager(cluster, cluster.make_remedy("down", "removes all nodes", purge=True))
         reject_exercise_cluster(cluster)
         primary = cluster.primary()
-        others = ", ".join(node.name for node in cluster.nodes if node is not primary) or "no node"
+        others = ", ".join(node.name for node in cluster.member_nodes if node is not primary) or "no node"
         if not purge:
             raise BadInput(
                 f"this deletes the data of {others}; confirm with --purge",

@@ -65,6 +65,9 @@ def remove_node(cluster: Cluster, node: Node | str) -> None:
                 cluster.network.heal(name)
             server_account_files.kill_processes_and_delete_folder(entry.folder)
             pending_sync_config.clear_pending_setting(cluster, name)
+            # A later node of this name must not inherit what the failover journal says about this one.
+            folder = state.get_cluster_folder(paths.clusters_folder(), cluster.name)
+            (folder / f"rejoin-{name}.json").unlink(missing_ok=True)
             recorded.nodes.remove(entry)
             state.write_cluster_state(paths.clusters_folder(), recorded)
             added_nodes.refresh_nodes(cluster, recorded)
