@@ -185,7 +185,8 @@ def _can_cascade(world: World, name: str, upstream: str) -> bool:
     """Return whether both replicas stream, and enough direct standbys would remain for commits to complete."""
     if not _has_primary(world) or not {name, upstream} <= world.following & {node.name for node in world.replicas()}:
         return False
-    return world.asked.mode == "off" or len(world.streaming_from(world.leader) - {name}) >= world.asked.k
+    added = f"pg{world.initial_nodes + 1}"  # synchronous_standby_names may not list it
+    return world.asked.mode == "off" or len(world.streaming_from(world.leader) - {name, added}) >= world.asked.k
 
 
 def _cascade(world: World, name: str, upstream: str) -> None:
