@@ -119,6 +119,7 @@ class Cluster(UserFacing):
     def node(self, name: str | Node) -> Node:
         """Return the node of that name. Raises ClusterError if there is none, BadInput for another cluster's node."""
         if isinstance(name, Node):
+            name._check_not_removed()
             if (name.name, name.host, name.port) not in {(node.name, node.host, node.port) for node in self.nodes}:
                 raise BadInput(f"node: {name!r} is not a node of cluster {self.name}")
             name = name.name
@@ -480,7 +481,7 @@ class Cluster(UserFacing):
 
         With `initdb=True`, the node is a new, running server with labkit's roles and database. An added node is
         standalone until it streams from the cluster; from then on it is a replica like the others. Needs embedded
-        servers from `labkit.up`, without an HA manager. Raises BadInput, ClusterError.
+        servers without an HA manager. Raises BadInput, ClusterError.
         """
         from labkit.clusters.providers.embedded import added_nodes
 

@@ -110,6 +110,12 @@ class Node(UserFacing):
         """Whether this is an added node that has never streamed from the cluster, such as a subscriber."""
         return getattr(self.control, "is_standalone", False)
 
+    def _check_not_removed(self) -> None:
+        """Raise ClusterError for a removed node: its port and its folder may belong to another server by now."""
+        if getattr(self.control, "is_removed", False) is True:
+            remedy = make_text_remedy(f"`cluster.add_node({self.name!r})` returns a new node of that name")
+            raise ClusterError("this node has been removed from its cluster", node=self.name, remedy=remedy)
+
     @property
     def data_directory(self) -> Path:
         """The data directory of an embedded server. Raises ClusterError for another provider's node."""
@@ -182,6 +188,7 @@ class Node(UserFacing):
         HINT, CONTEXT and STATEMENT lines; `pattern` searches these and the level. Passwords are masked, and routine
         replication commands are left out. The server may be down. Raises ClusterError for an attached server.
         """
+        self._check_not_removed()
         return tabulate_log(self, pattern)
 
     def inject(self, fault: str) -> None:
@@ -194,12 +201,14 @@ class Node(UserFacing):
         self._inject(fault)
 
     def _inject(self, fault: str) -> None:
+        self._check_not_removed()
         with announce_operation(self, f"{NODE_FAULTS[fault].operation or fault} {self.name}"):
             fault_injection.inject_unchecked(self, fault)
 
     def heal(self, fault: str) -> None:
         """Undo `inject(fault)`. After a failover, use `cluster.rejoin(node)` instead. Raises BadInput, ClusterError."""
         fault_injection.check_fault_supported(self, fault)
+        self._check_not_removed()
         with announce_operation(self, f"{NODE_FAULTS[fault].heal} {self.name}"):
             fault_injection.heal_fault(self, fault)
             topology.drop_abandoned_slots([self], self.cluster_nodes)
@@ -236,6 +245,7 @@ class Node(UserFacing):
         from labkit.clusters.providers.embedded import manual_start
 
         _check_deadline(deadline_s)
+        self._check_not_removed()
         with announce_operation(self, f"start {self.name}"):
             if self.is_standalone or signal is not None or settings is not None:
                 manual_start.start_node(self, deadline_s, signal, settings)
@@ -257,6 +267,7 @@ class Node(UserFacing):
         from labkit.clusters.providers.embedded import programs
 
         _check_deadline(deadline_s)
+        self._check_not_removed()
         return programs.run_program(self, program, arguments, deadline_s)
 
     def freeze(self) -> None:
@@ -268,6 +279,7 @@ class Node(UserFacing):
 
     def resume(self) -> None:
         """Resume a frozen server. Raises ClusterError if the server is not running."""
+        self._check_not_removed()
         with announce_operation(self, f"resume {self.name}"):
             self.control.resume()
             topology.drop_abandoned_slots([self], self.cluster_nodes)
@@ -288,6 +300,7 @@ class Node(UserFacing):
             raise BadInput(f"cpus: {cpus!r} is not a number of CPUs ({MIN_CPUS} or more); None removes the limit")
         if not isinstance(self.control, CpuLimitable):
             raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
+        self._check_not_removed()
         operation = f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"
         with announce_operation(self, operation):
             self.control.set_cpu_limit(cpus)
@@ -311,6 +324,7 @@ class Node(UserFacing):
 
         `user` is app, admin or replication, or the name of its role, such as labkit_app. Raises BadInput for any other.
         """
+        self._check_not_removed()
         role_name = _resolve_role_name(user)
         keywords: dict[str, Any] = {
             "host": self.host,

@@ -104,6 +104,8 @@ def _suggest_fix(error: psycopg.Error, text: str) -> str:
         return "\nThe SQL contains no-break spaces, as text from web pages often does. Replace them with spaces."
     if isinstance(error, errors.ActiveSqlTransaction | errors.InvalidTransactionTermination):
         return "\nRun that statement in a call of its own, without BEGIN."
+    if isinstance(error, errors.DuplicateTable | errors.DuplicateObject):
+        return "\nIf an earlier run created it, DROP it first, or start over: `labkit.down(NAME, purge=True)`."
     return ""
 
 

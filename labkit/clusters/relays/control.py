@@ -109,6 +109,37 @@ class Relays:
     def partitioned(self) -> set[str]:
         return set(read_rules(self.folder).cut)
 
+    @property
+    def routes(self) -> Sequence[RelayRoute]:
+        return self._routes
+
+    def add_server(self, node: str, port: int) -> None:
+        """Relay to one more server, instead of any earlier one of that name. Other addresses and connections stay."""
+        routes = [route for route in self._routes if route.owner != node and route.target[1] != port]
+        if _has_extra_loopback_addresses():
+            listen = _NODE_HOST.format(len(routes) % 254 + 1), port
+        else:
+            taken = [port, *(route.target[1] for route in routes)]
+            listen = local_ports.HOST, local_ports.find_free_ports(1, 0, [], taken)[0]
+        uid = server_account.choose_server_account().uid
+        added = RelayRoute(node, "server", listen, (local_ports.HOST, port), uid)
+        self.set_routes([*routes, added], read_rules(self.folder))
+
+    def set_routes(self, routes: Sequence[RelayRoute], rules: TrafficRules) -> None:
+        """Put `routes` and `rules` into effect, and start the relay process if it is not running."""
+        self._routes = routes
+        files.write_atomically(self.folder / ROUTES_FILE, json.dumps([asdict(route) for route in routes]))
+        if self.agent.running():
+            self._apply_rules(rules)
+            return
+        number = _write_rules(self.folder, rules)
+        (self.folder / APPLIED_RULES_FILE).unlink(missing_ok=True)
+        # Run as the user who runs labkit: the servers' user may have no access to this Python interpreter.
+        self.agent.start(
+            [sys.executable, "-P", "-m", "labkit.clusters.relays.relay"], server_account.get_current_account()
+        )
+        self.wait_until_rules_applied(number, _START_TIMEOUT_S)
+
     def delete_files(self) -> None:
         """Delete the files of stopped relays, so that `find_relays` no longer returns them."""
         for name in (ROUTES_FILE, RULES_FILE, APPLIED_RULES_FILE, self.agent.launch_record_file.name):
@@ -196,15 +227,8 @@ def start_relays(
         RelayRoute(owner, kind, address, target, uid)
         for (owner, kind, target), address in zip(targets, listen, strict=True)
     ]
-    files.write_atomically(folder / ROUTES_FILE, json.dumps([asdict(route) for route in routes]))
-    number = _write_rules(folder, rules or TrafficRules())
-    (folder / APPLIED_RULES_FILE).unlink(missing_ok=True)
     relays = Relays(folder, routes)
-    # Run as the user who runs labkit: the servers' user may have no access to this Python interpreter.
-    relays.agent.start(
-        [sys.executable, "-P", "-m", "labkit.clusters.relays.relay"], server_account.get_current_account()
-    )
-    relays.wait_until_rules_applied(number, _START_TIMEOUT_S)
+    relays.set_routes(routes, rules or TrafficRules())
     return relays
 
 

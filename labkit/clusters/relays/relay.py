@@ -2,8 +2,8 @@
 
     python -m labkit.clusters.relays.relay          in the folder that contains the folders of all servers and agents
 
-control.py writes the routes file and the rules file in that folder, and starts the process. SIGHUP reloads the
-rules. One process serves all addresses of a cluster. It identifies each client through the operating system
+control.py writes the routes file and the rules file in that folder, and starts the process. SIGHUP reloads
+both. One process serves all addresses of a cluster. It identifies each client through the operating system
 (connection_owner.py), so it can partition two nodes without understanding their protocol.
 
 The relay's cost, measured on loopback: forwarding 1 MB in 8 kB messages takes 1 ms of CPU, and any message takes at
@@ -357,19 +357,29 @@ class RelayServer:
         self._connections: set[RelayedConnection] = set()
         self._has_unidentified = asyncio.Event()
         self._drop_timer: asyncio.TimerHandle | None = None
-        routes = read_routes(folder)
+        self._listeners: dict[RelayRoute, socket.socket] = {}
+        self._reload_routes()
+
+    def _reload_routes(self) -> None:
+        """Listen on exactly the routes in the routes file. Open connections are not affected."""
+        routes = read_routes(self._folder)
         self._nodes = {route.owner for route in routes}
         self._servers = {route.owner: route.target for route in routes if route.kind == "server"}
-        for route in routes:
+        for route in self._listeners.keys() - routes:
+            self._loop.remove_reader(self._listeners[route])
+            self._listeners.pop(route).close()
+        for route in routes - self._listeners.keys():
             listener = socket.socket()
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.setblocking(False)
             listener.bind(route.listen)
             listener.listen(256)
+            self._listeners[route] = listener
             self._loop.add_reader(listener, self._accept_connection, listener, route)
 
     def reload_rules(self) -> None:
-        """Reload and apply the rules, then write their sequence number to confirm that they are in effect."""
+        """Reload the routes and the rules, then write the rules' sequence number to confirm that they are in effect."""
+        self._reload_routes()
         self._rules = read_rules(self._folder)
         for connection in list(self._connections):
             connection.apply_rules(self._rules)
@@ -438,7 +448,8 @@ def _find_primary(folder: Path, nodes: Iterable[str]) -> str | None:
     Returns None between the fencing of a primary and the next promotion. Only files are read, so a hung server causes
     no delay.
     """
-    data_dirs = {node: folder / node / "data" for node in nodes}
+    # A subscriber or a restored server is writable too, but is not the cluster's primary.
+    data_dirs = {node: folder / node / "data" for node in nodes if not (folder / node / "standalone").exists()}
     # Consider only nodes with a postmaster.pid. A stopped node has no standby.signal during pg_rewind or a base backup,
     # and would be mistaken for a primary.
     started = [node for node, data in data_dirs.items() if (data / "postmaster.pid").exists()]

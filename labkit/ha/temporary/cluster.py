@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from psycopg.conninfo import conninfo_to_dict
+from psycopg.sql import SQL, Identifier
 
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
-from labkit.clusters.node import Node, User, explain_why_not_following_primary
+from labkit.clusters.node import DATABASE, ROLE_NAMES, Node, User, explain_why_not_following_primary
 from labkit.clusters.providers import startup_checks
-from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S
+from labkit.clusters.providers.embedded import added_nodes, node_removal, state
+from labkit.clusters.providers.embedded.network import check_is_member
+from labkit.clusters.providers.embedded.provider import READY_DEADLINE_S, EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.relays import control
+from labkit.clusters.relays.relay import RelayRoute, TrafficRules
 from labkit.clusters.stall_diagnosis import GRACE_PERIOD_S
-from labkit.clusters.system import processes, server_account
+from labkit.clusters.system import local_ports, processes, server_account
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -30,6 +36,16 @@ from labkit.ha.temporary.data_directory_snapshots import BackgroundDeletionFolde
 
 _PYTHON_CALLS = {"up": "node.start()", "failover": "cluster.failover()", "rejoin": "cluster.rejoin({node})"}
 """labkit command -> the equivalent Python call. Error messages suggest the call, because a test cannot use the CLI."""
+HBA_ANY_ROLE = "host all all samehost scram-sha-256\n"
+
+
+@dataclass(frozen=True)
+class _SavedNodes:
+    """The nodes of a snapshot, those of them that were running, and the routes of their TCP relays."""
+
+    nodes: Sequence[Node]
+    running: Sequence[Node]
+    routes: Sequence[RelayRoute]
 
 
 class TemporaryNode(Node):
@@ -80,8 +96,9 @@ class TemporaryCluster(Cluster):
 
     def __init__(self, made: Cluster, folder: Path, port: int, trash: BackgroundDeletionFolder) -> None:
         self._folder, self._port, self._trash, self._data = folder, port, trash, paths.data_folder()
-        self._ports = {node.name: node.port for node in made.nodes}
-        self._links = control.start_relays(folder, self._ports, primary=port)
+        self._links = control.start_relays(folder, {node.name: node.port for node in made.nodes}, primary=port)
+        self._port_claims = contextlib.ExitStack()
+        self._saved_nodes: WeakKeyDictionary[FolderSnapshot, _SavedNodes] = WeakKeyDictionary()
         self._snapshots = SnapshotStore(folder / "snapshots", trash)
         nodes: list[Node] = [TemporaryNode(node, self._links.peer_address(node.name)) for node in made.nodes]
         super().__init__(
@@ -125,37 +142,76 @@ class TemporaryCluster(Cluster):
             except WaitTimeout:
                 raise ClusterError(reason, node=node.name, remedy=build_rejoin_remedy(self, node)) from None
 
+    # --- nodes built by hand ----------------------------------------------------------------------------------------
+
+    def add_node(self, name: str, *, initdb: bool = False) -> Node:
+        """Add a node as `Cluster.add_node` does. `reset` removes the node, unless the snapshot includes it."""
+        with self._operation_context():
+            node = super().add_node(name)
+            if not isinstance(node, TemporaryNode):
+                local_ports.claim_port(node.port, self._port_claims)  # for as long as parallel tests could take it
+                get_embedded_server(node).add_hba_lines(HBA_ANY_ROLE)
+                self._links.add_server(name, node.port)
+                self.nodes[self.nodes.index(node)] = node = TemporaryNode(node, self._links.peer_address(name))
+                node.cluster_nodes = self.nodes
+            if initdb:
+                give_database_to_app(super().add_node(name, initdb=True))
+            return node
+
+    def delay(self, node: Node | str, delay_ms: float) -> None:
+        check_is_member(self.nodes, self.node(node).name)
+        super().delay(node, delay_ms)
+
+    def partition(self, node: Node | str) -> None:
+        check_is_member(self.nodes, self.node(node).name)
+        super().partition(node)
+
     # --- snapshot and reset ---------------------------------------------------------------------------------------
 
     def snapshot(self) -> None:
-        """Save the cluster's current tables, roles and settings for `reset`. This restarts the servers.
+        """Save the cluster's nodes, tables, roles, settings and directories for `reset`. This restarts the servers.
 
-        Raises ClusterError, and changes nothing, unless every node is running and every replica follows the primary.
+        Raises ClusterError, and changes nothing, unless every replica follows the primary, directly or in a cascade.
         """
         primary = self.primary()
         check_all_reachable(self, "no snapshot can be taken")
-        with primary.session() as connection:
-            following = sql.list_streaming_replicas(connection, 0)
-        for node in self.nodes:
-            if node is not primary and node.name not in following:
+        following = [primary]
+        for upstream in following:  # the list grows by each node's replicas
+            with upstream.session() as connection:
+                names = sql.list_streaming_replicas(connection, 0)
+            following += [node for node in self.replicas() if node.name in names and node not in following]
+        for node in self.member_nodes:
+            if node not in following:
                 reason = f"the node does not follow {primary.name}, so no snapshot can be taken"
                 raise ClusterError(reason, node=node.name, remedy=build_rejoin_remedy(self, node))
         log.info("taking a snapshot of cluster %s", self.name)
+        running = [node for node in self.nodes if node.control.running()]
         try:
-            _snapshot_servers(self, self._snapshots)
+            snapshot = _snapshot_servers(self, self._snapshots, self._folder / added_nodes.SHARED_DIRECTORIES)
+            self._saved_nodes[snapshot] = _SavedNodes(list(self.nodes), running, self._links.routes)
         finally:
-            _start_servers(self)
+            _start_servers(self, running)
 
     def reset(self) -> None:
-        """Restore the cluster to the last `snapshot`, from any state. URLs stay valid, but connections are closed."""
+        """Restore the cluster to the last `snapshot`, from any state. URLs stay valid, but connections are closed.
+
+        Nodes and directories that were added since are removed, and removed nodes come back.
+        """
         if (snapshot := self._snapshots.last) is None:
             raise ClusterError(
                 "there is no snapshot to restore", remedy=make_text_remedy("`cluster.snapshot()` takes one")
             )
+        saved = self._saved_nodes[snapshot]
         with self._operation_context():
             _kill_servers(self, self._folder)
-            self.network = self._links = control.start_relays(self._folder, self._ports, primary=self._port)
-            _restore_servers(self, snapshot, self._trash)
+            progress_journal.remove_failover_progress(self)
+            for node in self.nodes:
+                progress_journal.remove_rejoin_state(self, node.name)
+            _restore_node_list(self, saved.nodes)
+            self._links.set_routes(saved.routes, TrafficRules())
+            with _translate_disk_errors("restored"), self._trash.create_trash_subfolder() as discarded:
+                snapshot.restore(discarded)
+                _start_servers(self, saved.running)
         self.lost_commits = 0
 
     # --- helpers ----------------------------------------------------------------------------------------------------
@@ -183,15 +239,30 @@ class TemporaryCluster(Cluster):
             yield
 
 
-def _snapshot_servers(cluster: Cluster, snapshots: SnapshotStore) -> None:
-    """Stop the servers, and take a snapshot of their folders. Raises ClusterError, WaitTimeout."""
+def give_database_to_app(node: Node) -> None:
+    """Make the `app` role own its database on a writable node, and let every role use that database."""
+    app = Identifier(ROLE_NAMES["app"])
+    with node.session() as connection:
+        connection.execute("SET synchronous_commit = local")
+        connection.execute(SQL("ALTER ROLE {} CREATEDB").format(app))
+        connection.execute(SQL("ALTER DATABASE {} OWNER TO {}").format(Identifier(DATABASE), app))
+        connection.execute(SQL("GRANT CONNECT, TEMPORARY ON DATABASE {} TO PUBLIC").format(Identifier(DATABASE)))
+        connection.execute(SQL("ALTER SCHEMA public OWNER TO {}").format(app))
+        connection.execute("GRANT USAGE ON SCHEMA public TO PUBLIC")
+
+
+def _snapshot_servers(cluster: Cluster, snapshots: SnapshotStore, shared: Path) -> FolderSnapshot:
+    """Stop the servers, and take a snapshot of their folders and of `shared`. Raises ClusterError, WaitTimeout."""
     servers = sorted(map(get_embedded_server, cluster.nodes), key=lambda server: not server.starts_as_primary)
     # Stop the primary first, so that it sends its last WAL to the replicas.
     for server in servers:
         server.stop("fast")
-        server.state.log_file.unlink()
+        server.state.log_file.unlink(missing_ok=True)
     with _translate_disk_errors("copied"):
-        snapshots.take([server.state.folder for server in servers], server_account.choose_server_account())
+        shared.mkdir(exist_ok=True)
+        shared.chmod(0o711)
+        folders = [shared, *(server.state.folder for server in servers)]
+        return snapshots.take(folders, server_account.choose_server_account())
 
 
 def _kill_servers(cluster: Cluster, folder: Path) -> None:
@@ -202,23 +273,29 @@ def _kill_servers(cluster: Cluster, folder: Path) -> None:
     processes.kill_processes_in_folder(folder)
 
 
-def _restore_servers(cluster: Cluster, snapshot: FolderSnapshot, trash: BackgroundDeletionFolder) -> None:
-    """Clear the failover journal, restore the stopped servers from the snapshot, and start them.
-
-    Raises ClusterError, WaitTimeout.
-    """
-    progress_journal.remove_failover_progress(cluster)
+def _restore_node_list(cluster: Cluster, nodes: Sequence[Node]) -> None:
+    """Make `nodes` the nodes of a stopped cluster, and delete all others."""
+    if cluster.nodes == nodes:
+        return
     for node in cluster.nodes:
-        progress_journal.remove_rejoin_state(cluster, node.name)
-    with _translate_disk_errors("restored"), trash.create_trash_subfolder() as discarded:
-        snapshot.restore(discarded)
-        _start_servers(cluster)
+        if node not in nodes:
+            node_removal.delete_node_files(cluster, get_embedded_server(node).state)
+    servers = [get_embedded_server(node) for node in nodes]
+    for server in servers:
+        server.earlier_removals = server.state.count_removals()  # a removed node's object is valid again
+    recorded = EmbeddedProvider().read_state(cluster.name)
+    recorded.nodes = [server.state for server in servers]
+    state.write_cluster_state(paths.clusters_folder(), recorded)
+    cluster.nodes[:] = nodes
 
 
-def _start_servers(cluster: Cluster) -> None:
-    """Start all servers, and wait until the replicas stream. Raises ClusterError, WaitTimeout."""
-    startup_checks.start_all_nodes(cluster, READY_DEADLINE_S)
+def _start_servers(cluster: Cluster, running: Sequence[Node]) -> None:
+    """Start all members, wait until the replicas stream, and start the standalone nodes that are in `running`."""
+    startup_checks.start_all_nodes(cluster.without_standalone_nodes(), READY_DEADLINE_S)
     cluster.wait_streaming(READY_DEADLINE_S)
+    for node in running:
+        if node.is_standalone:
+            node.start(READY_DEADLINE_S)
 
 
 @contextlib.contextmanager

@@ -115,7 +115,7 @@ class SnapshotStore:
     def last(self) -> FolderSnapshot | None:
         return next(reversed(self._by_scope.values()), None)
 
-    def take(self, folders: Sequence[Path], owner: ServerAccount) -> None:
+    def take(self, folders: Sequence[Path], owner: ServerAccount) -> FolderSnapshot:
         """Take a snapshot of `folders`, which replaces the previous snapshot of the current pytest scope.
 
         Raises OSError, in which case all earlier snapshots are kept.
@@ -129,6 +129,7 @@ class SnapshotStore:
             raise
         self.delete_except_scopes(self._by_scope.keys() - {self.scope})
         self._by_scope[self.scope] = snapshot
+        return snapshot
 
     def delete_except_scopes(self, scopes: Collection[object]) -> bool:
         """Delete the snapshots of all pytest scopes except `scopes`, and return whether any was deleted."""

@@ -8,13 +8,10 @@ import socket
 import sys
 from collections.abc import Iterator, Mapping
 
-from psycopg.sql import SQL, Identifier
-
 from labkit._internal import frozen_time, paths
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_env_variable_remedy
 from labkit.clusters import reservation
-from labkit.clusters.node import DATABASE, ROLE_NAMES
 from labkit.clusters.providers import startup_checks
 from labkit.clusters.providers.embedded import state
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
@@ -23,7 +20,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.clusters.system import local_ports
 from labkit.errors import ClusterError
-from labkit.ha.temporary.cluster import TemporaryCluster
+from labkit.ha.temporary.cluster import HBA_ANY_ROLE, TemporaryCluster, give_database_to_app
 from labkit.ha.temporary.data_directory_snapshots import BackgroundDeletionFolder
 
 DEFAULT_SETTINGS = {
@@ -35,7 +32,6 @@ DEFAULT_SETTINGS = {
     "wal_retrieve_retry_interval": "50ms",
 }
 """PostgreSQL settings for test clusters. They override configs/postgresql/, which is tuned for benchmarks."""
-_HBA_ANY_ROLE = "host all all samehost scram-sha-256\n"
 passwords: set[str] = set()
 """The passwords of all temporary clusters of this process: the pytest plugin keeps them out of its reports."""
 
@@ -72,24 +68,18 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
                 yield temporary
             finally:
                 frozen_time.use_real_time()
+                temporary._port_claims.close()
 
 
 def _prepare_for_application(created: TemporaryCluster) -> None:
     """Make the `app` role own its database, let every role log in, and route replication through the TCP relays."""
     primary, *replicas = created.nodes
-    app = Identifier(ROLE_NAMES["app"])
     for node in created.nodes:
-        get_embedded_server(node).add_hba_lines(_HBA_ANY_ROLE)
+        get_embedded_server(node).add_hba_lines(HBA_ANY_ROLE)
         node.reload()
     for node in replicas:
         node.repoint(primary)
-    with primary.session() as connection:
-        connection.execute("SET synchronous_commit = local")
-        connection.execute(SQL("ALTER ROLE {} CREATEDB").format(app))
-        connection.execute(SQL("ALTER DATABASE {} OWNER TO {}").format(Identifier(DATABASE), app))
-        connection.execute(SQL("GRANT CONNECT, TEMPORARY ON DATABASE {} TO PUBLIC").format(Identifier(DATABASE)))
-        connection.execute(SQL("ALTER SCHEMA public OWNER TO {}").format(app))
-        connection.execute("GRANT USAGE ON SCHEMA public TO PUBLIC")
+    give_database_to_app(primary)
     created.wait_for_catchup()
 
 

@@ -82,6 +82,11 @@ def test_copy_of_a_replica_becomes_a_member_under_its_own_name(make_cluster: Mak
     assert not node.data_directory.parent.exists()
     assert record.read_text() == record_before
 
+    labkit.up("own", replicas=1).add_node("extra")  # through another Cluster object
+    for use in (node.role, node.start, node.kill, node.log, lambda: node.url, lambda: cluster.remove_node(node)):
+        with pytest.raises(ClusterError, match="has been removed"):
+            use()
+
 
 def test_subscriber_survives_down_and_takes_its_slot_along_when_removed(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1, settings={"wal_level": "logical"})

@@ -21,6 +21,8 @@ from labkit.clusters.providers.embedded.state import ClusterState, NodeState
 from labkit.clusters.system import binaries, local_ports, server_account, server_account_files
 from labkit.errors import BadInput, ClusterError
 
+SHARED_DIRECTORIES = "_directories"
+"""The parent of the folders from `Cluster.directory`, beside the node folders. No node's name begins like this."""
 _RESERVED_NAMES = ("primary", "replica", "replicas", "all", "any", "first", "host", "client", "labkit")
 """Names that mean something else as a load test's target, in a run's samples, or in synchronous_standby_names."""
 
@@ -40,8 +42,8 @@ def add_node(cluster: Cluster, name: str, *, initdb: bool) -> Node:
         if existing is None:
             _create_empty_node(recorded, name)
             refresh_nodes(cluster, recorded)
-            assert isinstance(cluster.network, OnDemandRelays)
-            cluster.network.add_missing_relays()
+            if isinstance(cluster.network, OnDemandRelays):
+                cluster.network.add_missing_relays()
         node = cluster.node(name)
         if initdb:
             _ensure_initialized(recorded, node)
@@ -54,9 +56,9 @@ def lock_nodes(cluster: Cluster, operation: str) -> Iterator[ClusterState]:
     require_embedded_server(cluster.nodes[0], operation)
     clusters, provider = paths.clusters_folder(), EmbeddedProvider()
     is_managed = (state.get_cluster_folder(clusters, cluster.name) / "manager.json").exists()
-    if is_managed or not isinstance(cluster.network, OnDemandRelays):
+    if is_managed or cluster.network is None:
         raise ClusterError(
-            f"{operation} is not available: a cluster with an HA manager, or a temporary one, has a fixed set of nodes",
+            f"{operation} is not available: a cluster with an HA manager has a fixed set of nodes",
             remedy=make_text_remedy("use a cluster from `labkit.up(NAME)` without a manager"),
         )
     with startup_checks.lock_cluster(clusters, cluster.name, provider.lock_deadline_s):
@@ -67,7 +69,7 @@ def lock_nodes(cluster: Cluster, operation: str) -> Iterator[ClusterState]:
 
 def refresh_nodes(cluster: Cluster, recorded: ClusterState) -> None:
     """Make `cluster.nodes` match `recorded`. Change the list in place: the nodes and the relays share it."""
-    known = {(node.name, node.port): node for node in cluster.nodes}
+    known = {(node.name, node.port): node for node in cluster.nodes if not get_embedded_server(node).is_removed}
     current = EmbeddedProvider().build_cluster(recorded, [node for node in recorded.nodes if node.ready]).nodes
     cluster.nodes[:] = [known.get((node.name, node.port), node) for node in current]
     for node in cluster.nodes:
@@ -82,6 +84,7 @@ def _create_empty_node(recorded: ClusterState, name: str) -> None:
     server_account_files.kill_processes_and_delete_folder(node.folder)  # the remains of an interrupted removal
     for folder in (node.folder, node.data_directory):
         server_account_files.create_private_node_folder(folder, account)
+    node.standalone_file.touch()
     recorded.nodes = [*(other for other in recorded.nodes if other.name != name), node]
     state.write_cluster_state(paths.clusters_folder(), recorded)
 
@@ -121,6 +124,6 @@ def ensure_directory(cluster: Cluster, name: str) -> Path:
         rule = "use up to 63 letters, digits, underscores, dots and hyphens, and begin with a letter or a digit"
         raise BadInput(f"name: {name!r} cannot name a directory; {rule}")
     server.check_exists()
-    folder = server.state.folder.parent / "_directories" / name  # no node's name begins with an underscore
+    folder = server.state.folder.parent / SHARED_DIRECTORIES / name
     server_account_files.create_private_node_folder(folder, server.account)
     return folder

@@ -42,11 +42,11 @@ class OnDemandRelays:
         return None
 
     def partition(self, node: str) -> None:
-        self._check_is_member(node)
+        check_is_member(self._nodes, node)
         self._ensure_relays().partition(node)
 
     def delay(self, node: str, delay_ms: float) -> None:
-        self._check_is_member(node)
+        check_is_member(self._nodes, node)
         self._ensure_relays().delay(node, delay_ms)
 
     def heal(self, node: str = "") -> None:
@@ -61,11 +61,6 @@ class OnDemandRelays:
         if self._find_running_relays():
             old_addresses = {node.name: node.addresses for node in self._nodes}
             self._start_relays(old_addresses, read_rules(self._folder))
-
-    def _check_is_member(self, name: str) -> None:
-        if any(node.name == name and node.is_standalone for node in self._nodes):
-            reason = "delays and partitions apply only to physical replication, and the node is no replica"
-            raise ClusterError(reason, node=name, remedy=make_text_remedy("`node.freeze()` stalls it instead"))
 
     def remove(self) -> None:
         """Stop the relays, if there are any, and let the replicas connect directly again."""
@@ -128,6 +123,13 @@ class OnDemandRelays:
                 server.reload()
                 upstreams[node] = upstream
         return upstreams
+
+
+def check_is_member(nodes: Sequence[Node], name: str) -> None:
+    """Raise ClusterError if the node `name` is standalone, because its traffic passes no relay."""
+    if any(node.name == name and node.is_standalone for node in nodes):
+        reason = "delays and partitions apply only to physical replication, and the node is no replica"
+        raise ClusterError(reason, node=name, remedy=make_text_remedy("`node.freeze()` stalls it instead"))
 
 
 def read_delays_ms(network: SupportsNetworkFaults | None) -> Mapping[str, float]:

@@ -18,6 +18,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.embedded import added_nodes, cpu_quota, state
 from labkit.clusters.providers.embedded.manual_start import find_upstream_by_port
+from labkit.clusters.providers.embedded.network import OnDemandRelays
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.system import server_account_files
 from labkit.errors import BadInput, ClusterError, Declined
@@ -55,7 +56,6 @@ def remove_node(cluster: Cluster, node: Node | str) -> None:
         _remove_from_standby_names(with_data, sender_names, name)
         entry = next(entry for entry in recorded.nodes if entry.name == name)
         with interrupts.defer_sigterm():
-            cpu_quota.remove_quota(entry.data_directory)
             get_embedded_server(target).stop("immediate")
             for other in with_data:
                 _drop_slots(other, [pattern for owner, pattern in slots if owner == other.name])
@@ -63,21 +63,30 @@ def remove_node(cluster: Cluster, node: Node | str) -> None:
             state.write_cluster_state(paths.clusters_folder(), recorded)
             if cluster.network:
                 cluster.network.heal(name)
-            server_account_files.kill_processes_and_delete_folder(entry.folder)
-            pending_sync_config.clear_pending_setting(cluster, name)
-            # A later node of this name must not inherit what the failover journal says about this one.
-            folder = state.get_cluster_folder(paths.clusters_folder(), cluster.name)
-            (folder / f"rejoin-{name}.json").unlink(missing_ok=True)
+            delete_node_files(cluster, entry)
             recorded.nodes.remove(entry)
             state.write_cluster_state(paths.clusters_folder(), recorded)
             added_nodes.refresh_nodes(cluster, recorded)
+
+
+def delete_node_files(cluster: Cluster, entry: state.NodeState) -> None:
+    """Delete a node's folder and pending settings, and make every Node object for it report the removal."""
+    with entry.removals_file.open("ab") as file:
+        file.write(b".")
+    cpu_quota.remove_quota(entry.data_directory)
+    server_account_files.kill_processes_and_delete_folder(entry.folder)
+    pending_sync_config.clear_pending_setting(cluster, entry.name)
+    # A later node of this name must not inherit what the failover journal says about this one.
+    folder = state.get_cluster_folder(paths.clusters_folder(), cluster.name)
+    (folder / f"rejoin-{entry.name}.json").unlink(missing_ok=True)
 
 
 def _check_removable(cluster: Cluster, target: Node, others: Sequence[Node]) -> None:
     # Without a primary, a replica may hold the only copy of a commit, so `primary` may raise.
     if not target.is_standalone and cluster.primary() is target:
         remedies = [make_text_remedy("`cluster.switchover()` promotes a replica first")] if cluster.replicas() else []
-        remedies.append(cluster.make_remedy("down", "removes the whole cluster", purge=True))
+        if isinstance(cluster.network, OnDemandRelays):  # `down` does not apply to a temporary cluster
+            remedies.append(cluster.make_remedy("down", "removes the whole cluster", purge=True))
         raise Declined("the primary cannot be removed", node=target.name, remedy=remedies)
     for other in others:
         server = get_embedded_server(other)

@@ -61,6 +61,7 @@ class EmbeddedServer:
     ) -> None:
         self.state, self.binaries, self.account, self.settings = state, binaries, account, settings
         self.cluster = cluster
+        self.earlier_removals = state.count_removals()
         self._meter: resource_usage.UsageMeter | None = None
 
     @property
@@ -78,8 +79,12 @@ class EmbeddedServer:
 
     def record_membership(self) -> None:
         """Record that an added node has streamed from the cluster, which makes it a member for good."""
-        if self.is_standalone:
-            files.write_atomically(self.state.membership_file, "")
+        self.state.standalone_file.unlink(missing_ok=True)
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether the node was removed after this object was made, even if another node has its name by now."""
+        return self.state.count_removals() != self.earlier_removals
 
     @property
     def has_run(self) -> bool:

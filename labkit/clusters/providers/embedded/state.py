@@ -31,13 +31,24 @@ class NodeState:
     added: bool = False
 
     @property
-    def membership_file(self) -> Path:
-        """A file that exists once an added node has streamed from the cluster. Every process sees it at once."""
-        return self.folder / "member"
+    def standalone_file(self) -> Path:
+        """A file that exists until an added node streams from the cluster. Every process sees the change at once."""
+        return self.folder / "standalone"
 
     @property
     def is_standalone(self) -> bool:
-        return self.added and not self.membership_file.exists()
+        return self.added and self.standalone_file.exists()
+
+    @property
+    def removals_file(self) -> Path:
+        """A file that grows by one byte whenever a node of this name is removed."""
+        return self.folder.with_name(f"{self.name}.removals")
+
+    def count_removals(self) -> int:
+        try:
+            return self.removals_file.stat().st_size
+        except OSError:
+            return 0
 
     @property
     def data_directory(self) -> Path:
