@@ -22,7 +22,7 @@ from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
 from labkit.kit import http_arguments
 from labkit.kit.http_api import ApiRequest
-from labkit.kit.measuring.capacity_checks import check_connection_counts
+from labkit.kit.measuring.capacity_checks import check_connection_counts, check_sampled_query_connections
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
@@ -268,6 +268,8 @@ def validate_load_test(
             standbys = [node for node in cluster.member_nodes if node not in nodes]
             serving[arm] = FailoverAwarePrimaryTarget(nodes, options.connections, standbys=standbys)
     check_connection_counts(options, serving)
+    query_nodes = [query.node or cluster.primary() for query in queries]
+    check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
     return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, sampled_queries=queries)
 
 

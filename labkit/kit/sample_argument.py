@@ -15,15 +15,20 @@ from labkit.metrics.query_probe import QuerySession, SampledQuery
 
 SampleArgument = Mapping[str, str | tuple[Node | str, str]]
 _MAX_NAME_LENGTH = 60
+_MAX_QUERIES = 20  # Each has a thread and a connection.
 _RESERVED_COLUMNS = ("second", "workload", "arm")
 
 
 def validate_sampled_queries(cluster: Cluster, sample: object, problems: list[str]) -> list[SampledQuery]:
     """Return the queries of `sample` with their columns, and append a problem to `problems` for each unusable one."""
-    if sample is not None and not isinstance(sample, Mapping):
-        problems.append('sample: expected a dict, such as {"locks": "SELECT count(*) FROM pg_locks"}')
+    if sample is None:
+        return []
+    if not isinstance(sample, Mapping) or len(sample) > _MAX_QUERIES:
+        example = '{"locks": "SELECT count(*) FROM pg_locks"}'
+        problems.append(f"sample: expected a dict of at most {_MAX_QUERIES} queries, such as {example}")
+        return []
     queries = []
-    for name, value in sample.items() if isinstance(sample, Mapping) else ():
+    for name, value in sample.items():
         is_name = isinstance(name, str) and name.strip() and escape_control_characters(name, "") == name
         if not is_name or len(name) > _MAX_NAME_LENGTH:
             problems.append(f"sample: {name!r:.70} is not a name; use a string of 1 to {_MAX_NAME_LENGTH} characters")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 
 from labkit._internal.number_formatting import MIB
 from labkit.clusters import resource_limits
@@ -29,6 +30,8 @@ _MAIN_PROCESS_BYTES = 200 * MIB
 _PROCESS_BYTES = 60 * MIB
 _PROCESS_TASKS = 2
 _SERVER_TASKS = 5
+# SPARE_CONNECTIONS also covers superuser_reserved_connections (3), the built-in samplers (2) and an ad hoc query.
+_SPARE_FOR_SAMPLED_QUERIES = SPARE_CONNECTIONS - 6
 
 
 def check_resource_limits(p: ServerParameters) -> None:
@@ -101,6 +104,23 @@ def check_connection_counts(p: ReadLoadParameters, arms: Mapping[Arm, ServingNod
             )
     if problems:
         raise BadInput(problems)
+
+
+def check_sampled_query_connections(
+    p: ReadLoadParameters, arms: Mapping[Arm, ServingNodes], query_nodes: Sequence[Node], *, interleaved: bool
+) -> None:
+    """Raise BadInput if the queries of `sample=`, one per item of `query_nodes`, would take the load's connections."""
+    spare = _SPARE_FOR_SAMPLED_QUERIES if PROVIDER_DECLARATIONS[p.provider].owns_servers else 0
+    for node, queries in Counter(query_nodes).items():
+        limit = query_connection_limit(node, p.provider)
+        counts = [dict(arm_nodes.connections_by_node).get(node, 0) for arm_nodes in arms.values()]
+        # Arms are interleaved only if the connections of all of them fit at once.
+        load = sum(counts) if interleaved and sum(counts) <= limit else max(counts)
+        if queries > (room := limit + spare - load):
+            raise BadInput(
+                f"sample: each query needs its own connection, {queries} on {node.name}, but the load's {load} "
+                f"connections leave room for {room}; use fewer queries or fewer connections"
+            )
 
 
 def query_connection_limit(node: Node, provider: ProviderName) -> int:

@@ -100,3 +100,18 @@ def test_blocked_query_leaves_a_gap_and_sampling_follows_a_failover(make_cluster
     pyplot.close(figure)
     first, *_, last = np.flatnonzero(counts == 0)
     assert np.isnan(counts[first:last]).any()
+
+
+def test_queries_never_take_the_connections_of_the_load(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(replicas=0, settings={"max_connections": "14"})
+
+    def run_with_queries(count: int) -> Run:
+        sample = {f"query {number}": "SELECT 1 AS one" for number in range(count)}
+        return labkit.load_test(cluster, "SELECT 1", rate=20, connections=4, duration_s=0.5, sample=sample)
+
+    for count in (5, 21):
+        with pytest.raises(BadInput, match="sample: "):
+            run_with_queries(count)
+    run = run_with_queries(4)
+    assert not any(block.sqlstates for block in run.blocks)
+    assert "FATAL" not in set(run.log()["level"])
