@@ -26,6 +26,8 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 # An argument is a connection string alone, or follows `--option=` or `-d`.
 _CONNINFO_ARGUMENT = re.compile(r"(--[\w-]+=|-[A-Za-z](?=\w))?(.*)", re.DOTALL)
 _PASSWORD = re.compile(r"\bpassword\s*=|://[^\s/@:]*:[^\s/@]+@")
+# The password in the `conninfo()` of any cluster, inside SQL such as CREATE SUBSCRIPTION.
+_PASSWORD_IN_CONNINFO = re.compile(r"(?<=[\s'])password=([\w-]+)(?=[\s']|$)")
 _QUOTED_LINES = 20
 
 
@@ -97,7 +99,8 @@ def _move_password_to_passfile(server: EmbeddedServer, argument: str, passwords:
         if password := keywords.pop("password", None):
             keywords["passfile"] = str(_write_passfile(server, [f"*:*:*:*:{_escape(str(password))}"]))
             return option + make_conninfo("", **keywords)
-    for password in passwords:  # in SQL, such as the connection string of CREATE SUBSCRIPTION
+    found = _PASSWORD_IN_CONNINFO.findall(argument) if re.search(r"\bhost(addr)?=", argument) else []
+    for password in sorted({*passwords, *found}, key=len, reverse=True):
         if f"password={password}" in argument:
             passfile = str(_write_passfile(server, [f"*:*:*:*:{password}"])).replace(" ", r"\ ")
             argument = argument.replace(f"password={password}", f"passfile={passfile}")
