@@ -10,10 +10,9 @@ import numpy as np
 import pandas as pd
 
 from labkit._internal.number_formatting import format_number, format_percent
-from labkit.analysis.frames import block_timeline, metric_series, node_time_series
+from labkit.analysis.frames import block_timeline, metric_series, node_time_series, run_time_axis
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
-from labkit.results.schema import TURN_LEAD_OUT_NS, LoadBlock
 from labkit.results.store import Run
 
 CPU, OTHER = "CPU", "other"
@@ -132,9 +131,7 @@ def describe_limitations(run: Run) -> str:
 @cache_per_run
 def _list_time_bins(run: Run) -> pd.DataFrame:
     """Return the time bins of `per_second`, each with its block, its width and its span on the run's clock."""
-    # A turn may be shorter than the sampling interval, so the samples of its whole load stand for its measured part.
-    turns = [block for block in run.blocks if isinstance(block, LoadBlock) and block.batch is not None]
-    turn_spans_ns, rows = {turn.block: (turn.from_ns, turn.to_ns + TURN_LEAD_OUT_NS) for turn in turns}, []
+    turn_spans_ns, rows = run_time_axis.map_turn_spans(run), []
     for workload, block, middles in _iter_blocks_with_seconds(run):
         from_ns, to_ns = turn_spans_ns.get(block.block, (block.from_ns, block.to_ns))
         edges_ns = np.linspace(from_ns, to_ns, len(middles) + 1)

@@ -86,10 +86,15 @@ def side_by_side(
     grid = _create_axes_grid(len(names), len(columns)) if given_axes is None else given_axes.reshape(len(names), -1)
     with style_context():
         for number, (name, row) in enumerate(zip(names, grid, strict=True)):
-            if name in PLOT_METRICS:
-                _draw_row(PLOT_METRICS[name], columns, row, is_first=number == 0)
+            if name not in PLOT_METRICS:
+                _draw_sampled_query(name, columns, row)
+            elif PLOT_METRICS[name].frame == "waits":
+                _stack_wait_events(PLOT_METRICS[name], columns, row)
             else:
-                _draw_sampled_query(name, columns, row, is_first=number == 0)
+                _draw_row(PLOT_METRICS[name], columns, row)
+            for cell, column in zip(row, columns, strict=True):
+                cell.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
+                _mark_faults(cell, column.faults, with_labels=number == 0)
         for cell, column in zip(grid[0], columns, strict=True):
             cell.set_title(wrap_text(column.title, 32), fontweight="bold", parse_math=False)
         for cell in grid[-1]:
@@ -184,10 +189,7 @@ def _create_axes_grid(rows: int, columns: int) -> Any:
         return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
 
 
-def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
-    if metric.frame == "waits":
-        _stack_wait_events(metric, columns, row, is_first=is_first)
-        return
+def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> None:
     legend: dict[str, Any] = {}
     top, line_chars = 0.0, 40 if len(columns) > 1 else 64
     line_numbers = containers.number_lines_of_runs([column.run for column in columns], len(LINE_STYLES))
@@ -198,12 +200,9 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
             (legend[name],) = ax.plot(x, y, label=name, **style | sparse_style)
             top = max(top, np.nanmax(y))
         if not lines:
-            reason = wrap_text(_explain_missing_metric(metric, column), line_chars)
-            ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
+            _show_reason(ax, wrap_text(_explain_missing_metric(metric, column), line_chars))
         elif warning := wrap_text(metric_series.warn_about_metric([column.run], metric), line_chars):
             ax.text(0.02, 0.97, warning, va="top", color=_FAULT_COLOUR, size=SMALL_FONT_PT, transform=ax.transAxes)
-        ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
-        _mark_faults(ax, column.faults, with_labels=is_first)
     for ax in row:
         ax.set_ylim(0, 1.1 * top or 1.0)
     row[0].set_ylabel(f"{metric.label or metric.name}\n{metric.unit}".strip())
@@ -213,9 +212,7 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
         row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
-def _stack_wait_events(
-    metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes], *, is_first: bool
-) -> None:
+def _stack_wait_events(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> None:
     """Draw the active sessions of all nodes, stacked by wait event. An event has one colour in all columns."""
     profiles = [
         wait_events.build_wait_profiles(c.run).get((c.selection["workload"], c.selection["arm"])) for c in columns
@@ -224,8 +221,7 @@ def _stack_wait_events(
     top, line_chars = 0.0, 40 if len(columns) > 1 else 64
     for ax, column, profile in zip(row, columns, profiles, strict=True):
         if profile is None:
-            reason = wrap_text(f"not measured: {wait_events.explain_missing_waits(column.run)}", line_chars)
-            ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
+            _show_reason(ax, wrap_text(f"not measured: {wait_events.explain_missing_waits(column.run)}", line_chars))
         else:
             edges, base = [0.0, *(profile.widths_s.index + profile.widths_s / 2)], np.zeros(len(profile.sessions))
             for name, sessions in profile.select_layers(list(tones)).items():
@@ -235,17 +231,16 @@ def _stack_wait_events(
             top = max(top, np.nanmax(base) * (1.25 if profile.note else 1))  # Leave room for the note.
             if note := wrap_text(profile.note, line_chars):
                 backdrop = {"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.5}
-                ax.text(0.02, 0.97, note, va="top", size=SMALL_FONT_PT, bbox=backdrop, transform=ax.transAxes)
-        ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
-        _mark_faults(ax, column.faults, with_labels=is_first)
+                text = ax.text(0.02, 0.97, note, va="top", size=SMALL_FONT_PT, bbox=backdrop, transform=ax.transAxes)
+                text.set_parse_math(False)
     for ax in row:
         ax.set_ylim(0, 1.1 * top or 1.0)
     row[0].set_ylabel(metric.label)
     if names := [name for name in reversed(tones) if name in legend]:
-        row[-1].legend([legend[name] for name in names], names, loc="center left", bbox_to_anchor=(1, 0.5))
+        _add_literal_legend(row[-1], {name: legend[name] for name in names})
 
 
-def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[Axes], *, is_first: bool) -> None:
+def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[Axes]) -> None:
     """Draw the series of a query of `sample=`. Its names are the user's text, and must not be parsed as mathtext."""
     legend: dict[str, Any] = {}
     bottom = top = 0.0
@@ -270,8 +265,6 @@ def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[A
         note = wrap_text(note, 40 if len(columns) > 1 else 64)
         note_lines = max(note_lines, len(note.splitlines()))
         ax.text(0.02, 0.97, note, va="top", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes, parse_math=False)
-        ax.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
-        _mark_faults(ax, column.faults, with_labels=is_first)
         units = samples.values if samples and samples.labels and len(samples.values) == 1 else []
         if samples or not row[0].get_ylabel():
             row[0].set_ylabel("\n".join(wrap_text(text, 18) for text in (name, *units)), parse_math=False)
@@ -280,12 +273,23 @@ def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[A
         if max(top, -bottom) >= 10_000:
             ax.yaxis.set_major_formatter(EngFormatter(sep=""))
     if legend:
-        # Set the labels afterwards, because matplotlib hides an entry whose label begins with an underscore.
-        box = row[-1].legend(
-            legend.values(), ["-"] * len(legend), loc="center left", bbox_to_anchor=(1, 0.5), labelspacing=0.2
-        )
-        for text, label in zip(box.get_texts(), legend, strict=True):
-            text.set(text=wrap_text(label, 30), parse_math=False)
+        _add_literal_legend(row[-1], legend)
+
+
+def _add_literal_legend(ax: Axes, handles: Mapping[str, Any]) -> None:
+    """Add a legend whose labels come from a server or a user, and so are not parsed as mathtext."""
+    # Set the labels afterwards, because matplotlib hides an entry whose label begins with an underscore.
+    box = ax.legend(
+        handles.values(), ["-"] * len(handles), loc="center left", bbox_to_anchor=(1, 0.5), labelspacing=0.2
+    )
+    for text, label in zip(box.get_texts(), handles, strict=True):
+        text.set(text=wrap_text(label, 30), parse_math=False)
+
+
+def _show_reason(ax: Axes, reason: str) -> None:
+    """Show in an empty plot why it is empty. The reason may quote a server's error."""
+    text = ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
+    text.set_parse_math(False)
 
 
 def _style_lines(

@@ -9,6 +9,7 @@ from fixtures.synthetic_runs import SECOND
 
 from labkit.analysis.charts.wait_events import render_wait_events
 from labkit.analysis.frames.wait_events import build_wait_profiles
+from labkit.results import json_files, layout
 from labkit.results.parquet import SCHEMAS
 
 CPU, SYNC, LOCK = ("CPU", "CPU"), ("IPC", "SyncRep"), ("Lock", "tuple")
@@ -82,3 +83,21 @@ def test_a_run_without_samples_gives_an_empty_frame_and_a_reason(recorded_run):
     plt.close(figure)
     assert "pg_stat_activity" in figure.axes[0].texts[0].get_text()
     assert not render_wait_events(recorded_run)
+
+
+def test_a_server_s_text_is_not_parsed_as_mathtext(make_run):
+    run, text = make_run(rounds=1, workloads=("get-user",), block_s=1.0), r"$\oops$"
+    store(run, [(run.blocks[0], 0.5, "pg1", ("Extension", text), 3)])  # The second arm has no samples.
+    run.update(not_measured={"pg2": {"waits": text}})
+    figure = run.plot("waits")
+    figure.canvas.draw()
+    plt.close(figure)
+    assert f"Extension:{text}" in [label.get_text() for label in figure.axes[-1].get_legend().get_texts()]
+
+
+def test_a_log_entry_in_a_warm_up_belongs_to_the_arm_that_is_warming_up(run):
+    first, second = run.blocks
+    times_ns = [first.warm_until_ns - SECOND // 10, first.warm_until_ns + SECOND, second.warm_until_ns - SECOND // 10]
+    entries = [{"t_ns": t_ns, "node": "pg1", "level": "ERROR", "message": "failed"} for t_ns in times_ns]
+    json_files.append_json_lines(run.path / layout.SERVER_LOG, entries)
+    assert run.log()[["arm", "second"]].to_numpy().tolist() == [[first.arm, -0.1], [first.arm, 1], [second.arm, 0]]
