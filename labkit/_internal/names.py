@@ -14,6 +14,8 @@ PRIMARY_ONLY_MORE_CONNECTIONS: Final = "primary-only-more-connections"
 REPLICAS_MORE_CONNECTIONS: Final = "replicas-round-robin-more-connections"
 API: Final = "api"
 """The only arm of a load on the user's HTTP API, and the node that its requests record."""
+EXTERNAL_SUBSCRIBER_PREFIX: Final = "slot "
+"""A logical subscriber that is not a node of the cluster is named after its slot, as `slot NAME`."""
 
 GET_USER: Final = "get-user"
 GET_USER_BY_NUMBER: Final = "get-user-by-number"

@@ -298,6 +298,7 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
         for node in cluster.nodes
     ]
     _add_topology(cluster, nodes)
+    node_names = {node.name for node in cluster.nodes}
     manager = None
     if isinstance(cluster, ManagedCluster):
         roles = {node["name"]: node["role"] for node in nodes}
@@ -311,6 +312,7 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
         "manager": manager,
         "problem": _format_problems(problems),
         "nodes": nodes,
+        "external_subscribers": [dataclasses.asdict(lag) for lag in lags.values() if lag.name not in node_names],
         "inactive_slots": [dataclasses.asdict(slot) for slot in slots],
         "conflicting_primaries": [dataclasses.asdict(competitor) for competitor in primaries],
     }
@@ -403,7 +405,8 @@ def _describe_incomplete_cluster(name: str, provider_name: str) -> dict[str, Any
     ]
     problem = _format_problems([ClusterError("creation is in progress or was interrupted", remedy=remedies)])
     unknown = dict.fromkeys(("version", "binaries", "manager"))
-    empty: dict[str, list[Any]] = {"nodes": [], "inactive_slots": [], "conflicting_primaries": []}
+    lists = "nodes", "external_subscribers", "inactive_slots", "conflicting_primaries"
+    empty: dict[str, list[Any]] = {key: [] for key in lists}
     return {"name": name, "provider": provider_name, **unknown, "problem": problem, **empty}
 
 
@@ -422,6 +425,9 @@ def _format_cluster_status(clusters: Sequence[dict[str, Any]]) -> Iterator[str]:
             yield textwrap.indent(f"! {cluster['problem']}", "  ")
         if cluster["nodes"]:
             yield from _format_node_table(cluster["nodes"], manager_status.format_member_states(cluster["manager"]))
+        for lag in cluster["external_subscribers"]:
+            seconds = "" if lag["lag_s"] is None else f", {lag['lag_s']:.3f} s"
+            yield f"  external subscriber on {lag['name']}: {lag['state']}, lag {lag['lag_bytes']:,} bytes{seconds}"
         for slot in cluster["inactive_slots"]:
             retains = f"retains {format_quantity(slot['retained_wal_bytes'] or 0, 'byte')} of WAL on the primary"
             state = "has lost the WAL that it needs" if slot["wal_status"] == "lost" else retains

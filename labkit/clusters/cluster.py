@@ -200,7 +200,10 @@ class Cluster(UserFacing):
 
     @connection_reuse.reuse_connections()
     def lag(self) -> list[ReplicaLag]:
-        """Return how far each replica and logical subscriber is behind the primary, in order. Raises ClusterError."""
+        """Return how far each replica and logical subscriber is behind the primary, in order. Raises ClusterError.
+
+        The nodes are followed by the primary's logical slots that no node uses, each named `slot NAME`.
+        """
         primary, members = self.primary(), self.member_nodes
         with primary.session() as connection:
             direct = replica_lag.match_replication_rows(members, sql.read_pg_stat_replication(connection))
@@ -224,11 +227,11 @@ class Cluster(UserFacing):
                 lag = replica_lag.measure_disconnected_lag(primary, written_lsn, node, responsive)
             state, sync_state = (row["state"], row["sync_state"]) if row else ("disconnected", None)
             lags[node.name] = ReplicaLag(node.name, *lag, state, sync_state)
-        for name, slots in subscriptions.read_subscribed_slots(self.nodes).items():
-            slot = min((slot for _, slot in slots), key=lambda slot: (slot.lsn, slot.state == "streaming"))
+        for name, slot in subscriptions.read_slowest_slots(primary, self.nodes).items():
             lag = replica_lag.measure_lag_at(primary, written_lsn, slot.lsn, slot.replay_lag_s)
             lags[name] = ReplicaLag(name, *lag, slot.state, slot.sync_state)
-        return [lags[node.name] for node in self.nodes if node.name in lags]
+        of_nodes = [lags.pop(node.name) for node in self.nodes if node.name in lags]
+        return [*of_nodes, *lags.values()]
 
     @connection_reuse.reuse_connections()
     def synchronous(

@@ -1,4 +1,4 @@
-"""Logical subscribers among a cluster's standalone nodes, and the slots through which they replicate.
+"""Logical subscribers, among a cluster's standalone nodes or external to it, and their replication slots.
 
 A subscriber's position comes from its slots, because pg_stat_replication has no row for it while its apply worker keeps
 exiting after a conflict.
@@ -7,9 +7,11 @@ exiting after a conflict.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Collection, Container, Iterable, Sequence
 from typing import Literal, NamedTuple
 
+from labkit._internal.names import EXTERNAL_SUBSCRIBER_PREFIX
 from labkit.clusters import topology
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
@@ -21,8 +23,10 @@ SUBSCRIPTIONS_QUERY = "SELECT subslotname::text, subconninfo FROM pg_subscriptio
 # confirmed_flush_lsn trails the apply position until the subscriber has flushed its WAL, so prefer replay_lsn.
 LOGICAL_SLOTS_QUERY = """
 SELECT slot_name::text, (greatest(confirmed_flush_lsn, replay_lsn) - '0/0')::bigint AS lsn,
-       coalesce(state, 'disconnected') AS state, sync_state, extract(epoch FROM replay_lag)::float8 AS replay_lag_s
+       coalesce(state, CASE WHEN active THEN 'unknown' ELSE 'disconnected' END) AS state, sync_state,
+       extract(epoch FROM replay_lag)::float8 AS replay_lag_s
 FROM pg_replication_slots LEFT JOIN pg_stat_replication ON pid = active_pid WHERE confirmed_flush_lsn IS NOT NULL"""
+_TABLE_SYNC_SLOT = re.compile(r"pg_\d+_sync_\d+_\d+")  # exists only while a subscription copies a table
 _PG_SUBSCRIPTION_FILE, _MAX_CATALOG_BYTES, _NAME_BYTES = "global/6100", 2**20, 64
 
 
@@ -71,6 +75,26 @@ def read_subscribed_slots(nodes: Collection[Node]) -> dict[str, list[tuple[Node,
         if own := [slots[name] for name in sorted(slots) if name in names]:
             subscribed[node.name] = own
     return subscribed
+
+
+def select_external_slots(
+    slots: Iterable[LogicalSlot], slots_of_nodes: Collection[Container[str]]
+) -> dict[str, LogicalSlot]:
+    """Return the slots that no node's subscription uses, each under the name `slot NAME`."""
+    return {
+        EXTERNAL_SUBSCRIBER_PREFIX + slot.slot_name: slot
+        for slot in sorted(slots, key=lambda slot: slot.slot_name)
+        if not _TABLE_SYNC_SLOT.fullmatch(slot.slot_name) and not any(slot.slot_name in own for own in slots_of_nodes)
+    }
+
+
+def read_slowest_slots(primary: Node, nodes: Collection[Node]) -> dict[str, LogicalSlot]:
+    """Map each subscriber to its slowest slot: first the nodes, then the primary's external subscribers."""
+    subscribed = {name: [slot for _, slot in slots] for name, slots in read_subscribed_slots(nodes).items()}
+    with primary.session() as connection:
+        on_primary = list(map(LogicalSlot._make, connection.execute(LOGICAL_SLOTS_QUERY)))
+    slowest = {name: min(own, key=lambda s: (s.lsn, s.state == "streaming")) for name, own in subscribed.items()}
+    return slowest | select_external_slots(on_primary, [{s.slot_name for s in own} for own in subscribed.values()])
 
 
 def query_kinds(nodes: Collection[Node]) -> dict[str, Kind | None]:

@@ -12,7 +12,7 @@ import bisect
 from collections.abc import Collection, Container, Iterator, Mapping
 from typing import NamedTuple
 
-from labkit.clusters.subscriptions import LogicalSlot
+from labkit.clusters.subscriptions import LogicalSlot, select_external_slots
 from labkit.clusters.wal import PAGE_BYTES
 from labkit.metrics.probe import Reading
 
@@ -123,14 +123,12 @@ class LagTracker:
     def _locate_subscribers(
         self, primary: str, states: Mapping[str, ReplicationState]
     ) -> Iterator[tuple[str, ReplicaFeedback]]:
-        """Yield the position of each subscriber's slowest subscription.
-
-        In a cluster without standalone nodes, the subscribers are elsewhere, and each is named `slot NAME`.
-        """
+        """Yield the position of each subscriber's slowest subscription. An external subscriber is `slot NAME`."""
         # The primary comes last, because a replica may hold a synchronized copy of its slot.
         slots = {slot.slot_name: slot for state in (*states.values(), states[primary]) for slot in state.logical_slots}
-        external = {f"slot {name}": {name} for name in slots}
-        for node, names in (self._subscribed_slots or external).items():
+        external = select_external_slots(slots.values(), self._subscribed_slots.values())
+        subscribers = self._subscribed_slots | {name: {slot.slot_name} for name, slot in external.items()}
+        for node, names in subscribers.items():
             if own := [slot for name, slot in slots.items() if name in names]:
                 lsn = min(slot.lsn for slot in own)
                 yield node, ReplicaFeedback(lsn, lsn, max(slot.replay_lag_s or 0.0 for slot in own))

@@ -8,6 +8,8 @@ from collections.abc import Collection, Iterable, Sequence
 
 import pandas as pd
 
+from labkit._internal.names import EXTERNAL_SUBSCRIBER_PREFIX
+from labkit.analysis.frames.node_time_series import read_samples
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.resource_samples import resources
 from labkit.results.schema.events import UserOperation
@@ -38,10 +40,12 @@ def list_idle_containers(runs: Iterable[Run]) -> list[str]:
 
 
 def number_lines_of_runs(runs: Sequence[Run], colours: int) -> dict[str, int]:
-    """Return `number_lines` for the nodes and the busy containers of some runs."""
+    """Return `number_lines` for the nodes, the busy containers and the external subscribers of some runs."""
     nodes = sorted({node.name for run in runs for node in run.record.nodes}, key=str.lower)
     containers = sorted({name for run in runs for name in run.record.containers} - set(nodes), key=str.lower)
-    return number_lines([*nodes, *containers], colours, hidden=set(list_idle_containers(runs)) - set(nodes))
+    sampled = {str(name) for run in runs for name in read_samples(run)["node"].unique()}
+    slots = sorted(name for name in sampled if name.startswith(EXTERNAL_SUBSCRIBER_PREFIX))
+    return number_lines([*nodes, *containers, *slots], colours, hidden=set(list_idle_containers(runs)) - set(nodes))
 
 
 def number_lines(names: Sequence[str], colours: int, hidden: Collection[str] = ()) -> dict[str, int]:

@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from labkit._internal.names import EXTERNAL_SUBSCRIBER_PREFIX
 from labkit.analysis.frames import block_timeline, http_service, request_stats, request_table
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
@@ -150,6 +151,9 @@ def _build_frame_per_node(
         down = _is_down(run, container, times_ns, probe="container")
         values = {name: average(container, name, reach_s * ~down) for name in _SAMPLED_METRICS}
         columns = {"node": container, "role": np.where(down, "down", "container"), **values}
+        frames.append(bins.join(pd.DataFrame(columns, bins.index)))
+    for slot in sorted(name for name in map(str, sampled) if name.startswith(EXTERNAL_SUBSCRIBER_PREFIX)):
+        columns = {"node": slot, "role": "subscriber", **{name: average(slot, name) for name in _SAMPLED_METRICS}}
         frames.append(bins.join(pd.DataFrame(columns, bins.index)))
     return frames
 

@@ -3,10 +3,12 @@
 import time
 
 import pytest
+from matplotlib import pyplot
 
 import labkit
 from labkit import frames
-from labkit.cli.clusters import read_cluster_status
+from labkit.analysis.charts.over_time import over_time
+from labkit.cli.clusters import _format_cluster_status, read_cluster_status
 from labkit.clusters import sql
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
@@ -45,7 +47,8 @@ def assert_lag(cluster, name, applied_lsn, committed_s):
 
 def assert_sampled_lag(run, name, earlier, later):
     """Check that the last sample of a stalled node lies between two readings of `lag()`."""
-    last = run.table("samples").query("node == @name").sort_values("t_ns").groupby("metric", observed=True).value.last()
+    samples = run.table("samples")
+    last = samples[samples.node == name].sort_values("t_ns").groupby("metric", observed=True).value.last()
     assert earlier.lag_bytes <= last.lag_bytes <= later.lag_bytes
     assert 0 < last.lag_s <= later.lag_s
 
@@ -127,3 +130,21 @@ def test_a_subscriber_lags_from_a_conflict_on_and_is_never_a_primary(make_cluste
     before_lsn, lag = primary.lsn().written, get_lag(cluster, "subscriber")
     assert before_lsn <= confirmed_lsn + lag.lag_bytes <= primary.lsn().written
     assert lag.state == "disconnected"
+
+
+def test_an_external_subscriber_is_in_lag_status_and_plots_under_the_name_of_its_slot(make_cluster):
+    cluster = make_cluster(replicas=0, settings={"wal_level": "logical", "synchronous_commit": "on"})
+    primary = cluster.primary()
+    assert cluster.lag() == []
+    lsn = int(primary.sql("SELECT lsn - '0/0' AS n FROM pg_create_logical_replication_slot('far', 'pgoutput')").n[0])
+    earlier = assert_lag(cluster, "slot far", lsn, commit(primary, "CREATE TABLE missing AS SELECT 1"))
+    run = labkit.load_test(cluster, "SELECT 1", rate=20, duration_s=1, warmup_s=0, sample_interval_s=0.2)
+    status = read_cluster_status(cluster)
+    (later,) = status["external_subscribers"]
+    assert (later["name"], later["state"], status["problem"]) == ("slot far", "disconnected", None)
+    assert any("slot far" in line and f"{later['lag_bytes']:,}" in line for line in _format_cluster_status([status]))
+    figure = run.plot("lag")
+    pyplot.close(figure)
+    assert [line.get_label() for line in figure.axes[0].lines] == ["slot far"]
+    assert run.resources().query("node == 'slot far'").lag_bytes.between(earlier.lag_bytes, later["lag_bytes"]).all()
+    assert "slot far" in over_time(run).html()

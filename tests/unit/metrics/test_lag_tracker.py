@@ -67,3 +67,11 @@ def test_the_delays_of_all_links_of_a_cascade_add_up():
         5,
         [("pg3", "lag_bytes", 200), ("pg3", "lag_s", 1.75), ("pg4", "lag_bytes", 300), ("pg4", "lag_s", 1.75)],
     )
+
+
+def test_an_external_subscriber_is_sampled_beside_a_subscribed_node_but_a_table_copy_is_not():
+    slots = [LogicalSlot(name, 400, "streaming", "async", 0.5) for name in ("own", "far", "pg_16394_sync_16385_7")]
+    tracker = LagTracker()
+    tracker.record_subscriber("added", {"own"})
+    tracker.record_primary("pg1", PrimarySample(5, 1000, 1000), ReplicationState({}, {}, slots), [])
+    assert {node for node, _, _ in tracker.finish_tick()[1]} == {"added", "slot far"}

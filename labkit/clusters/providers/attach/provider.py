@@ -294,8 +294,11 @@ class AttachedCluster(Cluster):
 
         If no row of pg_stat_replication can be matched to a replica, its state comes from its own pg_stat_wal_receiver.
         """
+        nodes = {node.name: node for node in self.nodes}
         return [
-            replace(lag, state=_read_wal_receiver_status(self.node(lag.name))) if lag.state == "disconnected" else lag
+            replace(lag, state=_read_wal_receiver_status(nodes[lag.name]))
+            if lag.state == "disconnected" and lag.name in nodes
+            else lag
             for lag in super().lag()
         ]
 
