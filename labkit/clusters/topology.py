@@ -18,6 +18,8 @@ from labkit.errors import ClusterError
 if TYPE_CHECKING:
     from labkit.clusters.node import Node
 
+OWN_WAL_FILE = "labkit_has_own_wal"
+"""Marks the data directory of a standalone standby that has run as a primary. A pg_rewind that rewinds deletes it."""
 # Skip a slot that a client other than the replica of that name is using.
 _REPLICA_SLOTS_QUERY = """
 SELECT slot_name::text FROM pg_replication_slots LEFT JOIN pg_stat_replication ON pid = active_pid
@@ -76,6 +78,7 @@ def check_can_follow(replica: Node, to: Node) -> None:
     """Raise ClusterError if `replica` would get no WAL from the primary by streaming from `to`."""
     if to.is_standalone and not replica.is_standalone:
         raise ClusterError(f"it cannot stream from {to.name}, which is no replica of the cluster", node=replica.name)
+    check_has_no_own_wal(replica, to)
     chain = [to]
     while chain[-1].identity != replica.identity:
         upstream = read_upstream(chain[-1], replica.cluster_nodes)
@@ -87,6 +90,20 @@ def check_can_follow(replica: Node, to: Node) -> None:
     cycle = " → ".join(node.name for node in (replica, *chain))
     remedy = make_text_remedy(f"repoint {chain[-2].name} to the primary first")
     raise ClusterError(f"streaming from {to.name} would make a cycle ({cycle})", node=replica.name, remedy=remedy)
+
+
+def check_has_no_own_wal(replica: Node, to: Node) -> None:
+    """Raise ClusterError if a standalone node that has run as a primary is to stream from the member `to`.
+
+    If their timeline IDs match, the WAL receiver overwrites the node's last checkpoint, so it cannot start again.
+    """
+    if replica.is_standalone and not to.is_standalone and (replica.data_directory / OWN_WAL_FILE).exists():
+        remedies = ["remove the node, and take a new base backup", "run pg_rewind first, if the node was promoted"]
+        raise ClusterError(
+            f"it has run as a primary and written WAL of its own, so it cannot stream from {to.name}",
+            node=replica.name,
+            remedy=[make_text_remedy(text) for text in remedies],
+        )
 
 
 def warn_if_commits_hang(replica: Node) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from dataclasses import replace
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
@@ -36,6 +37,9 @@ def fail_over(
 
     `failed` names the failed primary; if it is empty, that node is identified automatically.
     """
+    standalone_nodes.reload_nodes(cluster)
+    if successor:
+        policy = replace(policy, priorities=switchover.build_successor_priorities(cluster, successor))
     standalone_nodes.check_is_member(cluster, successor, "it cannot be promoted")
     standalone_nodes.check_is_member(cluster, failed, "it was not the primary")
     steps_class = FailoverSteps
@@ -99,6 +103,7 @@ def fail_over(
 
 def switch_over(cluster: Cluster, successor: str) -> Node:
     """Stop the primary cleanly, promote `successor` or any replica, and rejoin the old primary."""
+    standalone_nodes.reload_nodes(cluster)
     old = cluster.primary()
     check_all_reachable(cluster, "a switchover is not possible")
     switchover.check_successor(cluster, old, successor)
@@ -119,6 +124,7 @@ def rejoin(cluster: Cluster, node: Node) -> str:
 
     Depending on the node's state, this ends its network partition, unfreezes it, starts it or rewinds it.
     """
+    standalone_nodes.reload_nodes(cluster)
     with progress_journal.hold_failover_lock(cluster):
         primary = rejoining.find_source_primary(cluster, node)
         cluster.check_not_partitioned(primary, f"{node.name} cannot follow it")

@@ -136,12 +136,12 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
             has_start = True
             standbys_by_setting, logical_senders = {}, set()
         elif message.startswith(_LOGICAL_DECODING_MESSAGE):
-            logical_senders.update(_PROCESS_ID.findall(prefix))
+            logical_senders.add(_find_process_id(prefix))
         elif announced := SYNC_STANDBY_LOG_LINE.match(message):
             history.has_sync_standby = True
             standby = announced[1].lower()  # standby names are case-insensitive
             # A subscriber is outside the cluster even if it uses the name of a member.
-            if standby not in nodes or logical_senders.intersection(_PROCESS_ID.findall(prefix)):
+            if standby not in nodes or _find_process_id(prefix) in logical_senders:
                 history.external_standbys.add(standby)
                 history.external_until[standby] = math.inf
         elif changed := _CHANGED.match(message):
@@ -170,6 +170,11 @@ def parse_sync_history(log: str, nodes: Collection[str], replicas_needed: int) -
     if not has_start:
         history.in_force_since = math.inf
     return history
+
+
+def _find_process_id(prefix: str) -> str:
+    """Return the process ID in a log line's prefix. Without one, return "": any WAL sender may then be logical."""
+    return match[1] if (match := _PROCESS_ID.search(prefix)) else ""
 
 
 def _count_required_standbys(name: str, value: str, replicas_needed: int) -> int:

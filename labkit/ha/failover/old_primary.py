@@ -289,13 +289,16 @@ class OldPrimary:
         missing_since = (loss and loss.oldest_commit_at) or replayed_until
         history = offline_state.parse_sync_history(log, members, 0)
         names = history.list_external_standbys_since(missing_since)
-        if not names and (admitted := offline_state.read_listed_standbys(primary) - members):
+        if not names and (listed := offline_state.read_listed_standbys(primary)):
+            admitted, has_logical_slots = listed - members, bool(logical_slots.read_logical_slot_names(primary))
             # In a Compose project, `*` is the usual way to list the replicas.
-            if not self.shares_sync_setting and not logical_slots.read_logical_slot_names(primary):
+            if not self.shares_sync_setting and not has_logical_slots:
                 admitted.discard("*")
             predates_start = (missing_since or 0) <= history.in_force_since
             if admitted and (predates_start or log_completeness.explain_incomplete_log(primary, log)):
                 names = ["any standby that matches *" if name == "*" else name for name in sorted(admitted)]
+            elif has_logical_slots and log_completeness.explain_incomplete_log(primary, log):
+                names = ["any subscriber that uses a replica's name"]
         return f"{join_with_and(names)}, outside this cluster's replicas, could acknowledge commits" if names else ""
 
     def has_restarted(self) -> bool:

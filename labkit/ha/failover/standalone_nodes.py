@@ -1,4 +1,4 @@
-"""Standalone nodes, such as subscribers and restored servers, which take no part in a failover or rejoin."""
+"""The nodes that take part in a failover or rejoin: every member, but no subscriber or other standalone node."""
 
 from __future__ import annotations
 
@@ -6,12 +6,32 @@ import contextlib
 
 import psycopg
 
+from labkit._internal import paths
 from labkit._internal.progress import log
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded import added_nodes, state
+from labkit.clusters.providers.embedded.network import OnDemandRelays
+from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.topology import find_upstream
 from labkit.errors import ClusterError
 from labkit.ha.failover.liveness import STATEMENT_TIMEOUT_S, enforce_timeout
+
+
+def reload_nodes(cluster: Cluster) -> None:
+    """Update `cluster.nodes` if another process or Cluster object has added or removed a node.
+
+    A replica that a failover does not know of would be neither compared nor fenced, and may be a primary already.
+    """
+    first = cluster.nodes[0]
+    is_view = first.cluster_nodes is not cluster.nodes
+    if is_view or not isinstance(cluster.network, OnDemandRelays):
+        return
+    recorded = state.read_cluster_state(paths.clusters_folder(), cluster.name)
+    if recorded and recorded.servers == get_embedded_server(first).state.folder.parent:
+        stored = [(node.name, node.port) for node in recorded.nodes if node.ready]
+        if stored and stored != [(node.name, node.port) for node in cluster.nodes]:
+            added_nodes.refresh_nodes(cluster, recorded)
 
 
 def check_is_member(cluster: Cluster, name: str | None, consequence: str) -> None:

@@ -103,6 +103,7 @@ class FailoverSteps(UserFacing):
         log: Log | None = None,
         logging: ReportedLogging | None = None,
     ) -> None:
+        standalone_nodes.reload_nodes(cluster)
         old = cluster.node(old) if isinstance(old, str) else old
         cluster.check_may_be_changed("failed over")
         self.policy = policy or Policy()

@@ -12,10 +12,11 @@ from fixtures.command_line import on_own
 from labkit.clusters import fault_injection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import get_embedded_server
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.ha.failover import Refused, offline_state
+from labkit.ha.failover import FailoverSteps, Refused, offline_state
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 TABLE = "CREATE TABLE notes (id serial PRIMARY KEY)"
@@ -80,6 +81,15 @@ def test_commits_that_a_subscriber_acknowledged_count_as_acknowledged(pair, subs
     assert len(subscriber.sql("TABLE notes")) == 3
 
 
+@pytest.mark.parametrize("logging", [{"log_line_prefix": "%m "}, {"log_min_messages": "fatal"}])
+def test_subscriber_with_the_name_of_a_replica_counts_although_the_log_does_not_identify_it(make_cluster, logging):
+    pair = make_cluster(replicas=1, settings={"wal_level": "logical", **logging})
+    pair.primary().sql(TABLE)
+    subscribe(pair, "pg2")
+    commit_without_pg2(pair, "ANY 1 (pg2)")
+    check_loss_needs_consent(pair)
+
+
 def test_commits_that_pg_receivewal_acknowledged_count_although_the_log_is_gone(pair, tmp_path):
     primary = pair.primary()
     command = [Path(pair.binaries) / "pg_receivewal", "--synchronous", "--no-loop", "-D", tmp_path]
@@ -127,3 +137,44 @@ def test_standalone_nodes_take_no_part_and_an_added_replica_does(pair, caplog):
     assert subscriber.role() == "primary"
     assert not offline_state.has_standby_signal(subscriber)
     assert not any(Path(empty.data_directory).iterdir())
+
+
+def test_failover_sees_nodes_that_were_added_or_removed_elsewhere(pair):
+    earlier = EmbeddedProvider().find(pair.name)
+    pg1, pg2 = pair.nodes
+    added = build_replica(pair, "added")
+    pg1.kill()
+    added.promote()
+    with pytest.raises(ClusterError):
+        earlier.failover()
+    assert pg2.role() == "replica"
+    interrupted = FailoverSteps(pair, pg1)
+    interrupted.survey()
+    interrupted.close()
+    pg2.repoint(added)
+    pair.remove_node(pg1)
+    added.kill()
+    assert earlier.failover().name == "pg2"
+
+
+def test_restored_server_is_kept_from_streaming_over_its_own_wal_until_it_is_rewound(make_cluster):
+    cluster = make_cluster(replicas=0, settings={"wal_keep_size": "128MB"})
+    primary, restored = cluster.primary(), cluster.add_node("restored")
+    source = primary.conninfo("replication")
+    restored.run("pg_basebackup", "-d", source, "-D", restored.data_directory, "-N", "-c", "fast")
+    restored.start(signal="recovery", settings={"restore_command": "false"})
+    restored.sql("CREATE TABLE own AS SELECT 1")
+    restored.stop()
+    primary.sql(TABLE)
+    with pytest.raises(ClusterError, match="WAL of its own"):
+        restored.start(signal="standby", settings={"primary_conninfo": source})
+    restored.start(signal="standby")
+    with pytest.raises(ClusterError, match="WAL of its own"):
+        restored.repoint(primary)
+    assert len(restored.sql("TABLE own")) == 1
+    restored.stop()
+    restored.run("pg_rewind", "-N", "-D", restored.data_directory, "--source-server", primary.conninfo())
+    restored.start(signal="standby", settings={"primary_conninfo": source})
+    commit(primary, 1)
+    cluster.wait_for_catchup()
+    assert len(restored.sql("TABLE notes")) == 1

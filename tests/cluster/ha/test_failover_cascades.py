@@ -7,6 +7,7 @@ import pytest
 from labkit.clusters import fault_injection, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import Refused, cascades, rejoining
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
@@ -67,6 +68,20 @@ def test_rejoin_keeps_a_cascade_and_the_slots_of_downstream_replicas(chain):
     check_topology(chain, pg2="pg1", pg3="pg2", pg4="pg3")
     rejoining.rejoin(chain, pg3, pg1)
     check_topology(chain, pg2="pg1", pg3="pg1", pg4="pg3")
+
+
+def test_rejoin_rewinds_a_cascaded_replica_that_was_ahead_of_the_new_primary(chain):
+    pg1, pg2, pg3, pg4 = chain.nodes
+    pg4.repoint(pg1)
+    fault_injection.stop_wal_receiver(pg4)
+    commit(pg1)
+    wait_until(lambda: len(pg3.sql("TABLE notes")), 30, "the commit to reach pg3")
+    for node in (pg1, pg2, pg3):
+        node.kill()
+    chain.failover(accept_data_loss=True)
+    chain.rejoin(pg2)
+    chain.rejoin(pg3)
+    check_topology(chain, pg2="pg4", pg3="pg4")
 
 
 def test_failover_moves_only_the_replica_whose_upstream_is_down(chain):

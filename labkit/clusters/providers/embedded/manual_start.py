@@ -27,6 +27,9 @@ INDEPENDENT_SETTINGS = {"synchronous_standby_names": "", "archive_mode": "off", 
 _LOCKED_TABLES_QUERY = """
 SELECT relname FROM pg_locks JOIN pg_class ON relation = pg_class.oid
 WHERE pg_is_in_recovery() AND mode = 'AccessExclusiveLock' AND relkind IN ('r', 'p') ORDER BY 1"""
+_PRIMARY_STATE = re.compile(
+    r"cluster state: +(?:shut down|shutting down|in production|in crash recovery)$", re.MULTILINE
+)
 _FATAL = re.compile(r"(?:FATAL|PANIC): ++(?!the database system is|terminating)(.*(?:\n.*(?:DETAIL|HINT): .*)*)")
 _LOGIN_FAILURE = re.compile(r'FATAL: +(password authentication failed for user "labkit_admin"|database "labkit" .*)')
 _STREAMING_FAILURE = re.compile(
@@ -61,6 +64,7 @@ def start_node(
             _check_runs_as_requested(node, server, signal, values)
         else:
             _prepare_files(node, server, signal, values, is_first_start=is_first_start)
+            _check_may_start_as_standby(node, server)
         server.start()
         _wait_for_role(node, server, deadline_s, read_new_log)
     except ClusterError as error:
@@ -149,6 +153,19 @@ def _prepare_files(
     if conninfo and (is_first_start or "primary_conninfo" in values):
         changes["primary_conninfo"] = _adapt_conninfo(node, conninfo)
     server.update_auto_conf(changes)
+
+
+def _check_may_start_as_standby(node: Node, server: EmbeddedServer) -> None:
+    """Raise ClusterError if a standalone node that has run as a primary would stream from the cluster."""
+    if not node.is_standalone or not (server.data_directory / "standby.signal").exists():
+        return
+    is_own_state = server.has_run and not (server.data_directory / "backup_label").exists()
+    if is_own_state and _PRIMARY_STATE.search(
+        server.run_program("pg_controldata", f"--pgdata={server.data_directory}")
+    ):
+        server.write_file(topology.OWN_WAL_FILE, "")  # pg_control forgets this once the server runs as a standby
+    if upstream := find_upstream_by_port(node, server.read_auto_conf().get("primary_conninfo", "")):
+        topology.check_has_no_own_wal(node, upstream)
 
 
 def find_upstream_by_port(node: Node, conninfo: str) -> Node | None:

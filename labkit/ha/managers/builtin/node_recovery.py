@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import socket
 
+from labkit.clusters import timeline_history
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, explain_why_not_following_primary, query_role_or_none
 from labkit.errors import ClusterError, WaitTimeout
-from labkit.ha.failover import cascades, followers, progress_journal, rejoining, surviving_replicas
+from labkit.ha.failover import cascades, followers, offline_state, progress_journal, rejoining, surviving_replicas
 from labkit.ha.failover.rules import format_commit_count
 
 _READY_TIMEOUT_S = 20.0
@@ -52,6 +53,8 @@ def _try_start_replica(cluster: Cluster, node: Node, primary: Node) -> bool:
     """
     if not _has_data_directory(node) or _is_detached_from_primary(cluster, node, primary):
         return False
+    if cascades.read_upstream(cluster, node)[0] not in (None, primary) and _has_wal_beyond_fork(node, primary):
+        return False  # a cascaded replica that missed a failover, and whose upstream has been rewound since
     node.control.start()
     try:
         node.wait_ready(_READY_TIMEOUT_S)
@@ -60,6 +63,15 @@ def _try_start_replica(cluster: Cluster, node: Node, primary: Node) -> bool:
     except ClusterError:  # the server exited, because pg_rewind or a base backup was interrupted
         return False
     return True
+
+
+def _has_wal_beyond_fork(node: Node, primary: Node) -> bool:
+    """Return whether a stopped node has WAL past the point at which `primary` left the node's timeline."""
+    if (history := offline_state.read_timeline_history(node)) is None:
+        return False
+    with primary.session() as connection:
+        fork_lsn = timeline_history.read_server_history(connection).common_wal_end(history)
+    return fork_lsn is not None and (offline_state.read_last_lsn(node) or 0) > fork_lsn
 
 
 def _has_data_directory(node: Node) -> bool:
