@@ -404,6 +404,10 @@ class Node(UserFacing):
 
         Warns if a setting needs a restart and `restart` is not given, or if the change pauses a replica's WAL replay.
         """
+        if self.is_standalone and isinstance(settings, Mapping):
+            with contextlib.suppress(psycopg.ProgrammingError):  # the server reports a malformed value
+                if upstream := find_upstream(str(settings.get("primary_conninfo") or ""), self.cluster_nodes):
+                    topology.check_has_no_own_wal(self, upstream)
         for message in reconfiguration.configure_node(self, settings, restart=restart):
             warnings.warn(message, stacklevel=2)
         if self.is_standalone and "primary_conninfo" in settings:
@@ -463,8 +467,9 @@ class Node(UserFacing):
                 remedy = make_text_remedy("rewind it or rebuild it as a replica first")
                 raise ClusterError("a primary cannot be repointed", remedy=remedy)
             topology.check_can_follow(self, to)
-            self.repoint_without_waiting(to, connection, source)
-            self.wait_following(to, connection, deadline_s, source)
+            with topology.drop_custom_slot_on_exit(self, connection):
+                self.repoint_without_waiting(to, connection, source)
+                self.wait_following(to, connection, deadline_s, source)
             topology.drop_abandoned_slots([node for node in self.cluster_nodes if node not in (self, to)], [self])
             if sql.read_role(source) == "replica":
                 topology.warn_if_commits_hang(self)

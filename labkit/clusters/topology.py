@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from psycopg.conninfo import conninfo_to_dict
@@ -135,6 +135,22 @@ def drop_abandoned_slots(holders: Iterable[Node], replicas: Collection[Node]) ->
                 for replica in replicas:
                     if replica.name in slots and _streams_from_another_node(replica, holder):
                         sql.drop_slot(connection, replica.name)
+
+
+@contextlib.contextmanager
+def drop_custom_slot_on_exit(replica: Node, connection: sql.Connection) -> Iterator[None]:
+    """Wrap the repointing of an added node, and drop its former slot if the user has given that another name."""
+    is_added = getattr(getattr(replica.control, "state", None), "added", False)
+    former = read_upstream(replica, replica.cluster_nodes) if is_added else None
+    slot = sql.read_settings(connection, ["primary_slot_name"])["primary_slot_name"] if former else ""
+    yield
+    if former is None or slot in ("", *(node.name for node in replica.cluster_nodes)):
+        return
+    try:
+        with former.session(connect_timeout=2) as source:
+            sql.drop_slot(source, slot)
+    except ClusterError as error:
+        log.warning("%s: the unused slot %s retains WAL until you drop it: %s", former.name, slot, error.reason)
 
 
 def _streams_from_another_node(replica: Node, holder: Node) -> bool:

@@ -98,15 +98,9 @@ def _get_rejoin_state_path(cluster: Cluster, node: str) -> Path:
 
 
 def read_failover_progress(cluster: Cluster) -> FailoverProgress | None:
-    """Return the progress of an unfinished failover, or None if there is none.
-
-    The record is outdated if it names a removed node: `remove_node` requires that the cluster has a primary again.
-    """
+    """Return the progress of an unfinished failover, or None if there is none."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        progress = FailoverProgress(**json.loads(_get_failover_progress_path(cluster).read_text(encoding="utf-8")))
-        names = {node.name for member in cluster.nodes for node in (member, *member.cluster_nodes)}
-        if all(name in names for name in (progress.old, progress.promoting) if name):
-            return progress
+        return FailoverProgress(**json.loads(_get_failover_progress_path(cluster).read_text(encoding="utf-8")))
     return None
 
 

@@ -171,6 +171,8 @@ def test_restored_server_is_kept_from_streaming_over_its_own_wal_until_it_is_rew
     restored.start(signal="standby")
     with pytest.raises(ClusterError, match="WAL of its own"):
         restored.repoint(primary)
+    with pytest.raises(ClusterError, match="WAL of its own"):
+        restored.configure({"primary_conninfo": source})
     assert len(restored.sql("TABLE own")) == 1
     restored.stop()
     restored.run("pg_rewind", "-N", "-D", restored.data_directory, "--source-server", primary.conninfo())
@@ -178,3 +180,15 @@ def test_restored_server_is_kept_from_streaming_over_its_own_wal_until_it_is_rew
     commit(primary, 1)
     cluster.wait_for_catchup()
     assert len(restored.sql("TABLE notes")) == 1
+
+
+@pytest.mark.parametrize("is_repointed", [False, True])
+def test_added_replica_that_was_promoted_by_hand_is_removed_with_its_slots(pair, is_repointed):
+    pg1, pg2 = pair.nodes
+    added = build_replica(pair, "added")
+    if is_repointed:
+        added.repoint(pg2)
+    added.promote()
+    pair.remove_node(added)
+    commit(pair.primary(), 1)
+    assert [offline_state.read_slot_names(node) for node in (pg1, pg2)] == [["pg2"], []]

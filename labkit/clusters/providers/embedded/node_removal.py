@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
 import shutil
 from collections.abc import Collection, Sequence
@@ -79,11 +81,16 @@ def delete_node_files(cluster: Cluster, entry: state.NodeState) -> None:
     # A later node of this name must not inherit what the failover journal says about this one.
     folder = state.get_cluster_folder(paths.clusters_folder(), cluster.name)
     (folder / f"rejoin-{entry.name}.json").unlink(missing_ok=True)
+    # An interrupted failover from or to this node cannot be resumed, and its record would block the next one.
+    with contextlib.suppress(OSError, ValueError):
+        progress = json.loads((folder / "failover.json").read_text(encoding="utf-8"))
+        if entry.name in (progress.get("old"), progress.get("promoting")):
+            (folder / "failover.json").unlink()
 
 
 def _check_removable(cluster: Cluster, target: Node, others: Sequence[Node]) -> None:
     # Without a primary, a replica may hold the only copy of a commit, so `primary` may raise.
-    if not target.is_standalone and cluster.primary() is target:
+    if not target.is_standalone and not _is_promoted_added_node(cluster, target) and cluster.primary() is target:
         remedies = [make_text_remedy("`cluster.switchover()` promotes a replica first")] if cluster.replicas() else []
         if isinstance(cluster.network, OnDemandRelays):  # `down` does not apply to a temporary cluster
             remedies.append(cluster.make_remedy("down", "removes the whole cluster", purge=True))
@@ -100,13 +107,21 @@ def _check_removable(cluster: Cluster, target: Node, others: Sequence[Node]) -> 
             raise Declined(f"the node cannot be removed: {other.name} streams from it", node=target.name, remedy=remedy)
 
 
+def _is_promoted_added_node(cluster: Cluster, node: Node) -> bool:
+    """Return whether an added node runs as a second primary, as after a manual promotion."""
+    primaries = [name for name, role in cluster.roles().items() if role == "primary"]
+    return get_embedded_server(node).state.added and node.name in primaries and len(primaries) == 2
+
+
 def _list_slots_and_names(node: Node, *, start_if_stopped: bool = False) -> tuple[_Slots, set[str]]:
     """Return the slots that a node uses on the other nodes, and its values of application_name there."""
     server, slots, names = get_embedded_server(node), set[tuple[str, str]](), {node.name}
     settings = server.read_auto_conf()
-    if (server.data_directory / "standby.signal").exists():
-        if upstream := find_upstream_by_port(node, settings.get("primary_conninfo", "")):
-            slots.add((upstream.name, re.escape(settings.get("primary_slot_name", ""))))
+    is_standby = (server.data_directory / "standby.signal").exists()
+    upstream = find_upstream_by_port(node, settings.get("primary_conninfo", ""))
+    if upstream and (is_standby or (start_if_stopped and not node.is_standalone)):  # a promotion leaves the slot behind
+        slots.add((upstream.name, re.escape(settings.get("primary_slot_name", ""))))
+    if is_standby:
         return slots, names
     if not server.has_run or (server.data_directory / "recovery.signal").exists():
         return slots, names
