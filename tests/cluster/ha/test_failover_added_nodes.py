@@ -85,6 +85,7 @@ def test_commits_that_a_subscriber_acknowledged_count_as_acknowledged(pair, subs
 def test_subscriber_with_the_name_of_a_replica_counts_although_the_log_does_not_identify_it(make_cluster, logging):
     pair = make_cluster(replicas=1, settings={"wal_level": "logical", **logging})
     pair.primary().sql(TABLE)
+    pair.synchronous("ANY", 1)
     subscribe(pair, "pg2")
     commit_without_pg2(pair, "ANY 1 (pg2)")
     check_loss_needs_consent(pair)
