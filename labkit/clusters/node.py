@@ -17,7 +17,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.faults import NODE_FAULTS
 from labkit._internal.listed_members import UserFacing
-from labkit._internal.remedies import make_text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import (
     connection_reuse,
     fault_injection,
@@ -464,6 +464,9 @@ class Node(UserFacing):
         """
         with announce_operation(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
             if sql.read_role(connection) == "primary":
+                if self.is_standalone:
+                    reason = "the node is a writable server with its own WAL, so it cannot become a replica"
+                    raise ClusterError(reason, node=self.name, remedy=make_new_base_backup_remedy(self))
                 remedy = make_text_remedy("rewind it or rebuild it as a replica first")
                 raise ClusterError("a primary cannot be repointed", remedy=remedy)
             topology.check_can_follow(self, to)
@@ -537,6 +540,11 @@ class Node(UserFacing):
 def _check_deadline(deadline_s: object) -> None:
     if not isinstance(deadline_s, numbers.Real) or not float(deadline_s) >= 0:
         raise BadInput(f"deadline_s: {deadline_s!r} is not a number of seconds")
+
+
+def make_new_base_backup_remedy(node: Node) -> Remedy:
+    """Return the remedy for a standalone node whose WAL has diverged, as after a base backup without -R."""
+    return make_text_remedy(f"run `cluster.remove_node({node.name!r})`, add it again, and pass -R to pg_basebackup")
 
 
 def _resolve_role_name(user: str) -> str:

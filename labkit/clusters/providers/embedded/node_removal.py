@@ -53,7 +53,10 @@ def remove_node(cluster: Cluster, node: Node | str) -> None:
         slots, sender_names = _list_slots_and_names(target, start_if_stopped=True)
         slots |= {(other.name, name) for other in others}
         for other in others:
-            slots -= _list_slots_and_names(other)[0]
+            slots_in_use = _list_slots_and_names(other)[0]
+            slots -= slots_in_use
+            if any(owner == name for owner, _ in slots_in_use):
+                log.warning("%s subscribes to %s, and gets no more changes once that node is removed", other.name, name)
         with_data = [other for other in others if get_embedded_server(other).state.has_data]
         _remove_from_standby_names(with_data, sender_names, name)
         entry = next(entry for entry in recorded.nodes if entry.name == name)

@@ -100,10 +100,12 @@ class EmbeddedServer:
         """Raise ClusterError if the node has been removed, or is an added node that is still empty."""
         self.check_exists()
         if self.is_standalone and not self.state.has_data:
-            backup = (
-                'node.run("pg_basebackup", "-d", cluster.primary().conninfo("replication"), "-D", node.data_directory)'
-            )
-            remedies = [f"fill it with `{backup}`", f"run `cluster.add_node({self.state.name!r}, initdb=True)`"]
+            source = 'cluster.primary().conninfo("replication")'
+            backup = f'node.run("pg_basebackup", "-d", {source}, "-D", node.data_directory, "-R")'
+            remedies = [
+                f"fill it with `{backup}`, where -R makes it a replica",
+                f"run `cluster.add_node({self.state.name!r}, initdb=True)`",
+            ]
             reason = "its data directory holds no database"
             raise ClusterError(reason, node=self.state.name, remedy=[make_text_remedy(text) for text in remedies])
 
