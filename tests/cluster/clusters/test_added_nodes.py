@@ -88,7 +88,7 @@ def test_copy_of_a_replica_becomes_a_member_under_its_own_name(make_cluster: Mak
             use()
 
 
-def test_subscriber_survives_down_and_takes_its_slot_along_when_removed(make_cluster: MakeCluster) -> None:
+def test_subscriber_survives_down_and_takes_its_slot_along_when_removed(make_cluster, caplog):
     cluster = make_cluster(replicas=1, settings={"wal_level": "logical"})
     primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
     assert cluster.add_node("subscriber", initdb=True) is subscriber
@@ -109,9 +109,12 @@ def test_subscriber_survives_down_and_takes_its_slot_along_when_removed(make_clu
         replica.sql("SELECT pg_sync_replication_slots()")
     with pytest.raises(Declined, match="subscriber"):
         labkit.up("own", replicas=1, manager="labkit")
+    subscriber.sql(f"CREATE SUBSCRIPTION more CONNECTION '{replica.conninfo()}' PUBLICATION notes WITH (connect=off)")
+    cluster.remove_node(replica)
+    assert "subscriber subscribes to pg2" in caplog.text
     subscriber.stop()
     cluster.remove_node(subscriber)
-    assert list_slots(primary) == ["pg2"]
+    assert list_slots(primary) == []
 
 
 def test_restored_server_reports_a_missed_target_and_leaves_its_source_alone(make_cluster: MakeCluster) -> None:
@@ -150,6 +153,8 @@ def test_restored_server_reports_a_missed_target_and_leaves_its_source_alone(mak
         "synchronous_standby_names": "",
     }
     assert cluster.primary() is primary
+    with pytest.raises(ClusterError, match=r"(?s)remove_node.*-R"):
+        restored.repoint(primary)
     labkit.down("own", purge=True)
     assert (restored.control.running(), archive.exists()) == (False, False)
 
