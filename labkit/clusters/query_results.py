@@ -105,7 +105,7 @@ def _suggest_fix(error: psycopg.Error, text: str) -> str:
     if isinstance(error, errors.ActiveSqlTransaction | errors.InvalidTransactionTermination):
         return "\nRun that statement in a call of its own, without BEGIN."
     if isinstance(error, errors.DuplicateTable | errors.DuplicateObject):
-        return "\nIf an earlier run created it, DROP it first, or start over: `labkit.down(NAME, purge=True)`."
+        return "\nIf an earlier run created it, DROP it first, or skip this statement."
     return ""
 
 
