@@ -23,6 +23,7 @@ pytest_plugins = [
     "fixtures.clusters",
     "fixtures.loads",  # before the modules that import it, so that pytest can rewrite its assertions
     "fixtures.consistency_runs",
+    "fixtures.direct_path",
     "fixtures.each_provider",
     "fixtures.http_servers",
     "fixtures.http_service",

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 import pandas as pd
 
+from labkit._internal.lsn import format_lsn
 from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.analysis import frames
 from labkit.analysis.frames.interleaved_time_slices import _is_invalid
@@ -20,6 +21,7 @@ FAULTS = get_args(Injection)
 KILL, POSTMASTER, PAUSE, ISOLATE, SWITCHOVER = FAULTS
 MODES = (ASYNC, "FIRST 1", "ANY 1", "ANY 2")
 WORKLOADS = tuple(READ_WORKLOADS)
+ONE_ROW_SUFFIX = b"C\0\0\0\x0dSELECT 1\0Z\0\0\0\x05I"
 
 parse_names = SyncReplicationSetting.from_standby_names
 
@@ -27,6 +29,7 @@ INSTEAD = {
     "conditions": "labkit.tables.conditions_of([a], [b])",
     "more_nodes": "labkit.experiments.concurrency_sweep.findings.extrapolate_to_more_nodes",
     "parse_names": "labkit._internal.sync_replication_setting.SyncReplicationSetting.from_standby_names",
+    "read_cascading_replica_lag": "cluster.lag()",
     "scalability": "labkit.experiments.concurrency_sweep.findings.compute_usl_parameters",
     "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
 }
@@ -83,3 +86,15 @@ def get_paired_throughputs(run: Run, workload: str, arm: str, against: str) -> t
             baseline, candidate = result.arms[against], result.arms[arm]
             return None if _is_invalid(baseline) or _is_invalid(candidate) else (baseline.rates, candidate.rates)
     return None
+
+
+def read_cascading_replica_lag(connection: Any, primary_lsn: int) -> list[dict[str, Any]]:
+    """Return a replica's pg_stat_replication, with each downstream replica's lag in bytes behind the primary."""
+    query = """
+        SELECT to_json(lag) FROM (
+            SELECT application_name, host(client_addr) AS client_addr, state, sync_state, NULL AS replay_lag_s,
+                   pg_wal_lsn_diff(greatest(%s::pg_lsn, replay_lsn), replay_lsn)::bigint AS replay_lag_bytes
+            FROM pg_stat_replication
+        ) AS lag
+    """
+    return [row for (row,) in connection.execute(query, (format_lsn(primary_lsn),))]

@@ -11,7 +11,7 @@ from typing import Any
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import RequestFailure, RequestNotSent
-from labkit.loadgen.generator.http import FAILED, IDLE_CHECK_NS, RECV_BYTES, SUCCEEDED, BaseHttpConnection
+from labkit.loadgen.generator.http import FAILED, IDLE_CHECK_NS, SUCCEEDED, BaseHttpConnection, KnownHeads
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.socket_polling import IN, OUT, Poller, create_poller
 from labkit.loadgen.generator.spec import LoadSpec, Target
@@ -20,7 +20,6 @@ from labkit.loadgen.http_api.workload import ApiWorkload, NamedRequest
 from labkit.loadgen.workloads.base import HttpResponse
 from labkit.results.key_log import KeyLogFile
 
-_MAX_HEAD_BYTES = 1 << 16
 _FINAL_HEAD = re.compile(rb"^HTTP/\d\.\d [2-9]\d\d.*?\r?\n\r?\n", re.DOTALL | re.MULTILINE)
 _BODY_LENGTH_HEADER = re.compile(rb"^(?:content-length:|transfer-encoding:.*chunked)", re.IGNORECASE | re.MULTILINE)
 
@@ -32,6 +31,7 @@ class ApiTransport:
         self.generate_requests, self.make_result_checker = workload.generate_requests, workload.make_result_checker
         self.workload, self.tls = workload, workload.origin.create_tls_context()
         self.key_log = KeyLogFile(spec.part.parents[1], spec.epoch_ns) if workload.logs_keys else None
+        self.known_heads: KnownHeads = {}
         self.quoted_statuses: set[int] = set()
         """The failure statuses for which a response body has been quoted."""
 
@@ -55,15 +55,14 @@ class ApiTransport:
 class ApiConnection(BaseHttpConnection):
     """A connection to the user's API. A request of which any byte was sent is never sent again."""
 
-    __slots__ = ("_head", "_request", "_requests", "_transport", "_write_number")
+    __slots__ = ("_request", "_requests", "_transport", "_write_number")
 
     def __init__(self, transport: ApiTransport, family: int, address: Any) -> None:
-        super().__init__(family, address)
+        super().__init__(family, address, transport.known_heads)
         self._transport, self._requests = transport, transport.workload.requests
         self._request: NamedRequest = self._requests[0]
-        self._head = b""  # the start of a response that did not arrive in one piece
         self._write_number = 0  # the request's number in the key log, or 0
-        self.consume, self.send = self._read_response, self._send_request
+        self.consume, self.send = self._read_and_classify_response, self._send_request
 
     @property
     def is_reading_only(self) -> bool:
@@ -99,29 +98,26 @@ class ApiConnection(BaseHttpConnection):
     def _send_request(self, parameters: tuple[bytes, int, int, bytes]) -> int:
         if self._server_closes or (self.sent_ns - self._last_used_ns > IDLE_CHECK_NS and not self.is_alive()):
             raise RequestNotSent
+        return self._send_bytes(self._begin_request(parameters))
+
+    def prepare_write(self, request: tuple[bytes, int, int, bytes]) -> bytes:
+        if self._server_closes or self.sent_ns - self._last_used_ns > IDLE_CHECK_NS or self._transport.tls:
+            return b""
+        self._last_used_ns = self.sent_ns
+        return self._begin_request(request)
+
+    def _begin_request(self, parameters: tuple[bytes, int, int, bytes]) -> bytes:
         data, self.script, row, number = parameters
         self._request = request = self._requests[self.script - 1]
-        self._head = b""
         if (key_log := self._transport.key_log) is not None:
             sent_key = request.sent_key and json.loads(request.sent_key.render([row], [number])[0])
             self._write_number = key_log.record_sent(request.name, sent_key) if request.logs_keys else 0
-        return self._send_bytes(data)
+        return data
 
-    def _read_response(self) -> HttpResponse | None:
-        try:
-            data = self._receive(RECV_BYTES)
-        except BlockingIOError:
+    def _read_and_classify_response(self) -> HttpResponse | None:
+        if (response := self._read_response()) is None:
             return None
-        if data:
-            self._parse(data)
-        else:
-            self._end_response_at_close()
-        response: HttpResponse | None = self.result
-        if response is None:
-            if len(self._head) < _MAX_HEAD_BYTES:
-                self._head += data
-            return None
-        self.result, request = None, self._request
+        request = self._request
         is_expected = response.code in request.expected_statuses
         response.status = SUCCEEDED if is_expected else FAILED
         if self._write_number and (key_log := self._transport.key_log) is not None:
@@ -132,8 +128,7 @@ class ApiConnection(BaseHttpConnection):
         """Complete a response whose body ends with the connection. Raise ConnectionResetError for any other."""
         head = _FINAL_HEAD.search(self._head)
         if head is None or _BODY_LENGTH_HEADER.search(head[0]):
-            detail = " in the middle of its response" if self._head else ""
-            raise ConnectionResetError(f"the server closed the connection{detail}")
+            super()._end_response_at_close()
         self._on_message_complete()
         self._server_closes = True
 

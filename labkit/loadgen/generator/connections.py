@@ -60,6 +60,7 @@ class ConnectionSlot(ABC):
         "busy",
         "connect_started_ns",
         "consume",
+        "earlier_rows",
         "expires_ns",
         "fd",
         "flush",
@@ -108,19 +109,27 @@ class ConnectionSlot(ABC):
         """Whether the request in flight bypassed libpq (see wire_protocol.py)."""
         self.unread = b""
         """Response bytes that were read from the socket without libpq and have not been processed yet."""
+        self.earlier_rows = 0
+        """The rows that the finished statements of the running script have returned."""
         self.result: Any = None
         self.warning = ""
         """The WARNING that the server sent, if any. Loads that log their writes reset this before each request."""
 
     @property
-    def bypasses_libpq(self) -> bool:
-        """Whether requests on this connection may bypass libpq."""
-        return False
-
-    @property
     def is_reading_only(self) -> bool:
         """Whether the request in flight is known not to write, although other requests of the load may."""
         return False
+
+    def prepare_write(self, request: Any) -> bytes:  # noqa: ARG002
+        """Begin a request right after a response, and return the bytes that the caller must write to the socket.
+
+        Return b"", and change nothing, if the request must go through `send`.
+        """
+        return b""
+
+    @abstractmethod
+    def finish_write(self, attempt: tuple[bytes, int]) -> int:
+        """Handle a failed or partial write, given as (message, bytes written). Return and raise as `send` does."""
 
     @abstractmethod
     def start_connect(self) -> None:

@@ -33,7 +33,6 @@ from labkit.loadgen.generator.connections import (
     RequestNotSent,
     open_all_connections,
 )
-from labkit.loadgen.generator.fast_path import InlinedReadLoop
 from labkit.loadgen.generator.live_stats import LiveStatsWriter
 from labkit.loadgen.generator.query_cancellation import CANCEL_TIMEOUT_S
 from labkit.loadgen.generator.records import RequestRecorder, open_recorder
@@ -45,6 +44,7 @@ from labkit.loadgen.generator.target_selection import (
     build_node_picker_factory,
 )
 from labkit.loadgen.generator.transports import create_transport
+from labkit.loadgen.generator.wire_protocol import NO_KNOWN_RESPONSE
 from labkit.loadgen.generator.write_log_writer import open_write_log
 from labkit.results.schema import TIMEOUT_SQLSTATES, LoadStats
 
@@ -261,70 +261,66 @@ class LoadEngine:
 
         With `drain`, issue no new requests, and return as soon as all requests have completed. Pass `stopped` to keep
         running although the load has already been asked to stop.
+
+        The usual event is a known response to a statement that bypassed libpq (see wire_protocol.py). It is handled
+        without any Python function call. Sending wakes the server, which evicts the interpreter from the CPU caches, so
+        the loop first reads all responses, and then writes the statements and HTTP requests that follow them.
         """
-        clock, wait, by_fd, pools = time.monotonic_ns, self._poller.wait, self._by_fd, self._pools
-        recorder, check, pick, send, write_log = (
-            self._recorder,
-            self._check,
-            self._pick,
-            self._send_request,
-            self._write_log,
-        )
+        clock, wait, find_slot, pools = time.monotonic_ns, self._poller.wait, self._by_fd.get, self._pools
+        recorder, pick, requests, write_log = self._recorder, self._pick, self._parameters, self._write_log
         pack, buffer, size, limit = recorder.pack_into, recorder.buffer, recorder.record_size, recorder.limit
-        epoch = self._spec.epoch_ns
+        read, write, epoch = os.read, os.write, self._spec.epoch_ns
         # A load is `plain` if it has a constant number of users and no think time. The loop then sends each user's next
         # request immediately, without calling _schedule_next_user_request.
         plain = not drain and isinstance(self._spec.arrivals, ClosedLoop) and not self._spec.arrivals.think_s
         plain = plain and not self._spec.arrivals.stages
-        if plain and any(slot.bypasses_libpq for slot in by_fd.values()):
-            wait = InlinedReadLoop(
-                by_fd, pools, pick, self._parameters, check, recorder, epoch, send, self._send_queued_requests
-            ).wrap_poller_wait(wait)
         now = clock()
         tick = now + _TICK_NS
         while now < until and not (drain and not self._outstanding) and (stopped or not self._stopped):
-            next_event_ns = min(until, self._next_arrival_ns or until, self._timers[0] if self._timers else until)
+            # These conditions avoid min() and max(), each of which costs as much as checking a response.
+            due_ns = self._next_arrival_ns if 0 < self._next_arrival_ns < until else until
+            if self._timers and self._timers[0] < due_ns:
+                due_ns = self._timers[0]
             # An ordinary wait may overshoot by 1 ms, so wait precisely if a timer or an arrival is due soon.
-            exact = next_event_ns < tick + WAIT_GRANULARITY_NS
-            for fd, mask in wait(max((next_event_ns if exact else tick) - now, 0) / 1e9, exact):
-                slot = by_fd.get(fd)
+            exact = due_ns < tick + WAIT_GRANULARITY_NS
+            wait_ns = (due_ns if exact else tick) - now
+            unsent: list[tuple[int, bytes]] = []
+            for fd, mask in wait(wait_ns / 1e9 if wait_ns > 0 else 0, exact):
+                slot = find_slot(fd)
                 if slot is None:
                     continue
-                pool = slot.pool
-                if slot.state != BUSY:
-                    self._handle_connection_event(slot, clock())
-                    continue
-                try:
-                    if mask & OUT and not slot.flush():
-                        pool.set_write_polling(slot, False)
-                    result = slot.consume()
-                    if result is None:
-                        busy, get = slot.busy, slot.get
-                        while not busy():
-                            got = get()
-                            if got is None:
-                                break
-                            # A query may return several results. Keep the first error, such as a failed commit.
-                            if slot.result is None or slot.result.status <= _TUPLES_OK:
-                                slot.result = got
-                        else:
+                rows: int | None = None
+                if slot.is_bypassing_libpq:
+                    request = slot.parameters
+                    statement, following = request[3], request[6]
+                    try:
+                        data = read(fd, statement.read_bytes)
+                    except OSError:
+                        data = b""
+                    head, prefix, tail, suffix, known_rows = statement.known_responses.get(len(data), NO_KNOWN_RESPONSE)
+                    if data[head] == prefix + request[5] and data[tail] == suffix:
+                        if following is None:
+                            rows, slot.earlier_rows = known_rows + slot.earlier_rows, 0
+                        elif following[4] and not following[3].libpq_countdown:
+                            slot.parameters = following
+                            slot.earlier_rows += known_rows
+                            unsent.append((fd, following[4]))
                             continue
-                        result, slot.result = slot.result, None
-                except CONNECTION_ERRORS as error:
-                    self._drop_connection(slot, records.CONNECTION_LOST, str(error), clock())
+                    if rows is None:
+                        slot.unread = data
+                if rows is not None:
+                    now = clock()
+                elif completed := self._handle_event(slot, mask):
+                    rows, now = completed
+                else:
                     continue
-                now = clock()
-                is_suspect = result is None or result.status > _TUPLES_OK or not check(result, slot.parameters)
-                if is_suspect and self._handle_suspect_response(slot, result, now):
-                    continue
+                pool = slot.pool
                 if write_log is not None:
-                    if slot.warning and self._handle_suspect_response(slot, result, now):
-                        continue
                     write_log.record_acknowledged(slot, now)
-                start, sent, at = slot.start_ns, slot.sent_ns, recorder.offset
-                pack(buffer, at, start - epoch, sent - start, now - start, result.ntuples, 0, slot.node, slot.script)
-                recorder.offset += size
-                if recorder.offset == limit:
+                start, at = slot.start_ns, recorder.offset
+                pack(buffer, at, start - epoch, slot.sent_ns - start, now - start, rows, 0, slot.node, slot.script)
+                recorder.offset = at = at + size
+                if at == limit:
                     recorder.flush()
                 if plain:
                     target = pools[pick()]
@@ -333,13 +329,36 @@ class LoadEngine:
                     target = pool
                     self._outstanding -= 1
                     self._schedule_next_user_request(now)
-                if pool.waiting:
-                    send(slot, pool.waiting.popleft(), now)
-                else:
-                    slot.state = IDLE
+                if not pool.waiting:
+                    slot.state, slot.is_bypassing_libpq = IDLE, False
                     pool.idle.append(slot)
+                elif now > slot.expires_ns:
+                    slot.is_bypassing_libpq = False
+                    self._requeue_and_reconnect(slot, pool.waiting.popleft(), now)
+                else:
+                    slot.parameters = request = next(requests)
+                    slot.start_ns, slot.sent_ns = pool.waiting.popleft(), now
+                    if slot.is_bypassing_libpq:
+                        slot.script, message = request[2], b"" if request[3].libpq_countdown else request[4]
+                    else:
+                        message = slot.prepare_write(request)
+                    if message:
+                        if write_log is not None:
+                            write_log.record_intent(slot, now)
+                        unsent.append((fd, message))
+                    else:
+                        slot.is_bypassing_libpq = False
+                        self._send_request(slot, slot.start_ns, now, request)
                 if target.idle and target.waiting:
                     self._send_queued_requests(target, now)
+            for fd, message in unsent:
+                try:
+                    written = write(fd, message)
+                except OSError:
+                    written = 0
+                if written < len(message):
+                    slot = self._by_fd[fd]
+                    self._send_or_fail(slot, slot.finish_write, (message, written), now)
             now = clock()
             if self._next_arrival_ns and now >= self._next_arrival_ns:
                 self._issue_due_arrivals(now)
@@ -351,6 +370,36 @@ class LoadEngine:
                 self._run_periodic_tasks(now, drain)
                 tick = now + _TICK_NS
 
+    def _handle_event(self, slot: ConnectionSlot, mask: int) -> tuple[int, int] | None:
+        """Handle any event but a known response. If a request has succeeded, return its row count and end time."""
+        if slot.state != BUSY:
+            self._handle_connection_event(slot, time.monotonic_ns())
+            return None
+        try:
+            if mask & OUT and not slot.flush():
+                slot.pool.set_write_polling(slot, False)
+            result = slot.consume()
+            if result is None:
+                busy, get = slot.busy, slot.get
+                while not busy():
+                    got = get()
+                    if got is None:
+                        break
+                    # A query may return several results. Keep the first error, such as a failed commit.
+                    if slot.result is None or slot.result.status <= _TUPLES_OK:
+                        slot.result = got
+                else:
+                    return None
+                result, slot.result = slot.result, None
+        except CONNECTION_ERRORS as error:
+            self._drop_connection(slot, records.CONNECTION_LOST, str(error), time.monotonic_ns())
+            return None
+        now = time.monotonic_ns()
+        is_correct = result is not None and result.status <= _TUPLES_OK and self._check(result, slot.parameters)
+        if (not is_correct or (slot.warning and self._write_log)) and self._handle_suspect_response(slot, result, now):
+            return None
+        return result.ntuples, now
+
     def _send_request(self, slot: ConnectionSlot, start: int, now: int, request: Any = None) -> None:
         slot.start_ns, slot.sent_ns, slot.state = start, now, BUSY
         if now > slot.expires_ns:
@@ -359,11 +408,14 @@ class LoadEngine:
         slot.parameters = parameters = request or next(self._parameters)
         if self._write_log is not None:
             self._write_log.record_intent(slot, now)
+        self._send_or_fail(slot, slot.send, parameters, now)
+
+    def _send_or_fail(self, slot: ConnectionSlot, send: Callable[[Any], int], data: Any, now: int) -> None:
         try:
-            if slot.send(parameters):
+            if send(data):
                 slot.pool.set_write_polling(slot, True)
         except RequestNotSent:
-            self._requeue_and_reconnect(slot, start, now)
+            self._requeue_and_reconnect(slot, slot.start_ns, now)
         except CONNECTION_ERRORS as error:
             self._drop_connection(slot, records.CONNECTION_LOST, str(error), now)
 

@@ -2,7 +2,8 @@
 
 A connection mimics libpq's nonblocking calls, so one event loop serves both protocols. A request costs one `send`
 and, if the response arrives in one piece, one `recv`. Responses are parsed by llhttp, through httptools. Headers are
-collected only for the sample of responses that is verified in full.
+collected only for the sample of responses that is verified in full. A response whose length and headers equal those of
+an earlier one is not parsed again.
 """
 
 from __future__ import annotations
@@ -38,7 +39,12 @@ RECV_BYTES = 1 << 16
 IDLE_CHECK_NS = 1_000_000_000
 SUCCEEDED, FAILED = int(pq.ExecStatus.TUPLES_OK), int(pq.ExecStatus.FATAL_ERROR)
 _SAMPLE_CYCLE_LENGTH = 1 << 16
+_MAX_HEAD_BYTES = 1 << 16
+_MAX_KNOWN_HEADS = 4096
 _MAX_BODY_CHARS = 200  # At most this many characters of an error response's body are reported.
+
+KnownHeads = dict[int, tuple[slice, bytes, slice, int]]
+"""The length of a successful response -> the slice of its headers, these bytes, the slice of its body, its status."""
 
 _TIMING_COLUMNS = ("start_ns", "latency_ns", "wait_ns", "way_in_ns", "handler_ns", "pool_ns", "query_ns", "way_out_ns")
 _SERVER_TIMING = re.compile(rb"([\w-]+)\s*;\s*dur=([\d.]+)")
@@ -55,6 +61,7 @@ class HttpTransport:
         sampled = np.random.default_rng([spec.seed, 1]).random(_SAMPLE_CYCLE_LENGTH) < spec.checked_share
         self.is_next_sampled: Callable[[], bool] = itertools.cycle(sampled.tolist()).__next__
         """Return whether to verify the next response's JSON body. Only a random sample of responses is verified."""
+        self.known_heads: KnownHeads = {}
         self.check = workload.make_http_checker()
         self.check_json = workload.make_json_checker() if spec.checked_share else None
         self.timings = (
@@ -143,7 +150,9 @@ class BaseHttpConnection(ConnectionSlot):
         "_body_parser",
         "_family",
         "_feed",
+        "_head",
         "_headers",
+        "_known_heads",
         "_last_used_ns",
         "_parser",
         "_receive",
@@ -156,9 +165,9 @@ class BaseHttpConnection(ConnectionSlot):
 
     max_parallel_connects: ClassVar[int] = 64
 
-    def __init__(self, family: int, address: Any) -> None:
+    def __init__(self, family: int, address: Any, known_heads: KnownHeads) -> None:
         super().__init__()
-        self._family, self._address = family, address
+        self._family, self._address, self._known_heads = family, address, known_heads
         self._socket: socket.socket | None = None
         self._response = HttpResponse()
         self._body_chunks: list[bytes] = []
@@ -176,6 +185,7 @@ class BaseHttpConnection(ConnectionSlot):
         self._feed = self._parser.feed_data
         self._headers: dict[bytes, bytes] | None = None
         self._unsent = b""
+        self._head = b""  # the start of a response that has not arrived in one piece
         self._server_closes = False  # This is set if the server will close the connection after the current response.
         self._last_used_ns = self.connect_started_ns
         _check_errno(sock.connect_ex(self._address))
@@ -226,6 +236,13 @@ class BaseHttpConnection(ConnectionSlot):
             return 1
         return 0
 
+    def finish_write(self, attempt: tuple[bytes, int]) -> int:
+        data, written = attempt
+        if not written:
+            return self._send_bytes(data)
+        self._unsent = data[written:]
+        return 1
+
     def _send_unsent_bytes(self) -> int:
         """Send the rest of a partly sent request. Return 1 if some of it still remains."""
         if not self._unsent:
@@ -244,11 +261,49 @@ class BaseHttpConnection(ConnectionSlot):
 
     # -- response parsing -------------------------------------------------------------------------------------
 
-    def _parse(self, data: bytes) -> None:
+    def _read_response(self) -> HttpResponse | None:
+        """Read from the socket, and return the response if it is complete. Raises CONNECTION_ERRORS."""
         try:
-            self._feed(data)
-        except (HttpParserError, HttpParserUpgrade) as error:
-            raise ConnectionError(f"the response is not HTTP: {error.__context__ or error}") from error
+            data = self._receive(RECV_BYTES)
+        except BlockingIOError:
+            return None
+        known = self._known_heads.get(len(data))
+        if known and data[known[0]] == known[1] and not (self._head or self._unsent or self._headers is not None):
+            response = self._response
+            response.body, response.code, response.status = data[known[2]], known[3], SUCCEEDED
+            return response
+        return self._parse(data)
+
+    def _parse(self, data: bytes) -> HttpResponse | None:
+        if not data:
+            self._end_response_at_close()
+        else:
+            try:
+                self._feed(data)
+            except (HttpParserError, HttpParserUpgrade) as error:
+                raise ConnectionError(f"the response is not HTTP: {error.__context__ or error}") from error
+        response: HttpResponse | None = self.result
+        if response is None:
+            if len(self._head) < _MAX_HEAD_BYTES:
+                self._head += data
+            return None
+        if response.status == SUCCEEDED and not (self._head or self._server_closes):
+            self._remember_head(data, response)
+        self.result, self._head = None, b""
+        return response
+
+    def _remember_head(self, data: bytes, response: HttpResponse) -> None:
+        """Remember the headers of a successful response that arrived in one piece, if they alone give its length."""
+        size = data.find(b"\r\n\r\n") + 4
+        if size + len(response.body) == len(data) and data.endswith(response.body):
+            if len(self._known_heads) >= _MAX_KNOWN_HEADS:
+                self._known_heads.clear()
+            self._known_heads[len(data)] = slice(size), data[:size], slice(size, None), response.code
+
+    def _end_response_at_close(self) -> None:
+        """Handle the end of the connection while a response is awaited. Raises ConnectionResetError."""
+        detail = " in the middle of its response" if self._head else ""
+        raise ConnectionResetError(f"the server closed the connection{detail}")
 
     def _create_parser(self, on_header: Callable[[bytes, bytes], None] | None = None) -> HttpResponseParser:
         callbacks = _ParserCallbacks()
@@ -279,9 +334,9 @@ class HttpConnection(BaseHttpConnection):
     __slots__ = ("_prefix", "_suffix", "_transport")
 
     def __init__(self, http: HttpTransport, family: int, address: Any, prefix: bytes, suffix: bytes) -> None:
-        super().__init__(family, address)
+        super().__init__(family, address, http.known_heads)
         self._transport, self._prefix, self._suffix = http, prefix, suffix
-        self.consume, self.send = self._read_response_bytes, self._send_request
+        self.consume, self.send = self._read_response, self._send_request
 
     def _send_request(self, request: HttpRequest) -> int:
         if self._server_closes or (self.sent_ns - self._last_used_ns > IDLE_CHECK_NS and not self.is_alive()):
@@ -290,15 +345,14 @@ class HttpConnection(BaseHttpConnection):
             self._collect_headers()
         return self._send_bytes(self._prefix + request[0] + self._suffix)
 
-    def _read_response_bytes(self) -> None:
-        try:
-            data = self._receive(RECV_BYTES)
-        except BlockingIOError:
-            return
-        if not data:
-            detail = " in the middle of its response" if self._body_chunks else ""
-            raise ConnectionResetError(f"the server closed the connection{detail}")
-        self._parse(data)
+    def prepare_write(self, request: HttpRequest) -> bytes:
+        if self._server_closes or self.sent_ns - self._last_used_ns > IDLE_CHECK_NS:
+            return b""
+        if self._transport.is_next_sampled():
+            self._collect_headers()
+        self._last_used_ns = self.sent_ns
+        data: bytes = self._prefix + request[0] + self._suffix
+        return data
 
     def _collect_headers(self) -> None:
         """Switch to a parser that also collects the headers of the next response."""

@@ -1,7 +1,7 @@
 """The PostgreSQL transport of the load generator: one prepared statement on nonblocking connections.
 
 It uses `psycopg.pq`, the thin wrapper around libpq, so a request costs only libpq's own work, the system calls and a
-few function calls. Short reads bypass libpq and cost even less: see wire_protocol.py.
+few function calls. Short reads and inserts bypass libpq and cost even less: see wire_protocol.py.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from labkit.loadgen.generator.wire_protocol import (
     DirectSocket,
     EncodedRequest,
     PreparedStatement,
+    abort_connection,
     encode_in_batches,
     is_unencrypted,
 )
@@ -48,14 +49,20 @@ class PostgresTransport:
         return requests if keys is None else encode_in_batches(requests, lambda batch: self._encode_batch(batch, keys))
 
     def _encode_batch(self, batch: list[Parameters], keys: ExpectedKeysFunction) -> Iterable[EncodedRequest]:
-        prepared = self._prepared
-        return zip(
-            batch, batch, itertools.repeat(0), itertools.repeat(prepared), prepared.encode_messages(batch), keys(batch)
-        )
+        prepared, repeat = self._prepared, itertools.repeat
+        messages = prepared.encode_messages(batch)
+        return zip(batch, batch, repeat(0), repeat(prepared), messages, keys(batch), repeat(None), strict=False)
 
     def make_result_checker(self) -> Callable[[Any, Any], bool]:
         check = self._workload.make_result_checker()
-        return check if self._expected_keys is None else lambda result, request: check(result, request[0])
+
+        def check_and_remember(result: Any, request: EncodedRequest) -> bool:
+            if not check(result, request[0]):
+                return False
+            self._prepared.remember_response(result, request[5])
+            return True
+
+        return check if self._expected_keys is None else check_and_remember
 
     def create_connections(self, target: Target, hosts: HostSelector | None = None) -> list[ConnectionSlot]:
         selector = hosts or HostSelector(target.conninfo)
@@ -215,31 +222,39 @@ class PostgresConnection(ConnectionSlot):
     def _on_ready(self) -> int:
         assert self._pgconn is not None
         self.warning = ""  # a warning at login, such as password expiry, belongs to no request
+        self._direct_socket = DirectSocket(self, self._pgconn) if self._unencrypted else None
+        if self._direct_socket is not None:
+            self.consume = self._direct_socket.read_response
         self._bind_request_calls(self._pgconn)
-        if self._unencrypted:
-            self._direct_socket = DirectSocket(self, self._pgconn)
-            self.send, self.consume = self._direct_socket.send, self._direct_socket.read_response
         return 0
 
     def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
-        send_prepared, flush = pgconn.send_query_prepared, pgconn.flush
+        send_prepared, flush, direct_socket = pgconn.send_query_prepared, pgconn.flush, self._direct_socket
 
         def send(parameters: Parameters) -> int:
             send_prepared(STATEMENT_NAME, parameters, [BINARY_FORMAT] * len(parameters), BINARY_FORMAT)
             return flush()
 
         def send_encoded(request: EncodedRequest) -> int:
-            _, values, self.script, statement, _, _ = request
+            _, values, self.script, statement, _, _, _ = request
+            if direct_socket is not None and direct_socket.try_send(request):
+                return 0
             send_prepared(statement.name, values, statement.formats, statement.result_format)
             return flush()
 
         self.send = send_encoded if self._pre_encoded else send
 
+    @property
+    def workload_parameters(self) -> Sequence[bytes]:
+        """The parameters of the current request, as the workload generated them."""
+        parameters: Sequence[bytes] = self.parameters[0] if self._pre_encoded else self.parameters
+        return parameters
+
     # -- using and closing the open connection ----------------------------------------------------------------
 
-    @property
-    def bypasses_libpq(self) -> bool:
-        return self._direct_socket is not None
+    def finish_write(self, attempt: tuple[bytes, int]) -> int:  # noqa: ARG002
+        abort_connection(self.fd)
+        return 0
 
     def fileno(self) -> int:
         assert self._pgconn is not None
@@ -259,8 +274,7 @@ class PostgresConnection(ConnectionSlot):
         if result.status <= pq.ExecStatus.TUPLES_OK:
             if self.warning:
                 return RequestFailure(records.COMMIT_WARNING, self.warning, result.ntuples, records.UNKNOWN)
-            parameters = self.parameters[0] if self._pre_encoded else self.parameters
-            return RequestFailure(records.SQLSTATE_WRONG_RESPONSE, repr(parameters), result.ntuples)
+            return RequestFailure(records.SQLSTATE_WRONG_RESPONSE, repr(self.workload_parameters), result.ntuples)
         sqlstate = (result.error_field(pq.DiagnosticField.SQLSTATE) or b"").decode() or records.CONNECTION_LOST
         severity = result.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
         # Omit the DETAIL field, which may quote a row.

@@ -118,8 +118,9 @@ class ProxiedConnection(PostgresConnection):
         self.send, self.get = self._send_unprepared, self._get_result_and_identify_server
         return 0
 
-    def _send_unprepared(self, values: Sequence[Any]) -> int:
+    def _send_unprepared(self, _request: Sequence[Any]) -> int:
         assert self._pgconn is not None
+        values = self.workload_parameters
         self._pgconn.send_query_params(
             self._statement, values, self._types, [BINARY_FORMAT] * len(values), BINARY_FORMAT
         )

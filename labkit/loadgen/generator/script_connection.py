@@ -19,8 +19,9 @@ from psycopg import OperationalError, pq
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import RequestFailure
 from labkit.loadgen.generator.postgres import HostSelector, PostgresConnection
-from labkit.loadgen.generator.script_steps import CompiledScript, StatementStep
+from labkit.loadgen.generator.script_steps import CompiledScript, Result, StatementStep, Values
 from labkit.loadgen.generator.socket_polling import IN, OUT, Poller
+from labkit.loadgen.generator.wire_protocol import EncodedRequest, SimpleResponseParser
 from labkit.loadgen.workloads.script.evaluation import Variables
 from labkit.loadgen.workloads.script.steps import Statement
 from labkit.loadgen.workloads.script.values import ScriptError
@@ -29,10 +30,7 @@ from labkit.loadgen.workloads.script.workload import ScriptWorkload
 _SYNC: Final = int(pq.ExecStatus.PIPELINE_SYNC)
 TUPLES_OK: Final = int(pq.ExecStatus.TUPLES_OK)
 _FATAL_ERROR: Final = int(pq.ExecStatus.FATAL_ERROR)
-# Stand-ins for libpq's `busy` and `get` that return a constant. LoadEngine calls them for every response, and these
-# C-level callables are cheaper than Python functions.
-_BUSY: Final = itertools.repeat(1).__next__
-_DONE: Final = itertools.repeat(0).__next__
+# A stand-in for libpq's `get`. LoadEngine calls it for every script, and it is cheaper than a Python function.
 _NO_MORE_RESULTS: Final = itertools.repeat(None).__next__
 _ROLLBACK: Final = StatementStep(Statement("ROLLBACK", (), 0), b"", 0, in_pipeline=False)
 _NO_TRANSACTION: Final = int(pq.TransactionStatus.IDLE)
@@ -71,12 +69,13 @@ class SleepAwarePoller:
 
 
 class _ScriptResult:
-    """The result that a finished script returns to `LoadEngine`: the total row count and a status."""
+    """The result that a finished script returns to `LoadEngine`: the total row count, a status and any failure."""
 
-    __slots__ = ("ntuples", "status")
+    __slots__ = ("failure", "ntuples", "status")
 
     def __init__(self) -> None:
         self.ntuples = self.status = 0
+        self.failure: RequestFailure | None = None
 
 
 class ScriptConnection(PostgresConnection):
@@ -85,8 +84,10 @@ class ScriptConnection(PostgresConnection):
     __slots__ = (
         "_compiled",
         "_failure",
+        "_in_transaction",
         "_last_result",
         "_pending_syncs",
+        "_read_input",
         "_ready_pgconn",
         "_remaining_setup",
         "_script_result",
@@ -95,8 +96,7 @@ class ScriptConnection(PostgresConnection):
         "next_script",
         "pending",
         "queued",
-        "send_prepared",
-        "send_unprepared",
+        "scripts",
         "sleep_poller",
         "variables",
         "wakes_ns",
@@ -110,16 +110,19 @@ class ScriptConnection(PostgresConnection):
         variables: Variables,
     ) -> None:
         super().__init__(hosts, workload)
+        self._pre_encoded = True
         self.sleep_poller: SleepAwarePoller
         self._setup_statements, self.variables = statements, variables
         self._remaining_setup: list[SetupStatement] = []
         self._script_result = _ScriptResult()
         self._compiled: CompiledScript
         self.next_script: Callable[[], CompiledScript]
+        self.scripts: Sequence[CompiledScript]
         self._ready_pgconn: pq.abc.PGconn
 
     def _connect(self, conninfo: str) -> None:
-        self._step_index = self._pending_syncs = self.wakes_ns = 0
+        self._step_index = self._pending_syncs = self.wakes_ns = self.earlier_rows = 0
+        self._in_transaction = False  # libpq's own transaction status misses the statements that bypass it
         self.pending: StatementStep | None = None
         self.queued: deque[StatementStep] = deque()
         self._last_result: pq.abc.PGresult | None = None
@@ -138,15 +141,11 @@ class ScriptConnection(PostgresConnection):
             self._pgconn.send_prepare(name, sql, types)
         return IN | OUT if self.flush() else IN
 
-    def _on_ready(self) -> int:
-        assert self._pgconn is not None
-        self._ready_pgconn, self.send_prepared = self._pgconn, self._pgconn.send_query_prepared
-        self.send_unprepared = self._pgconn.send_query_params
-        return super()._on_ready()
-
     def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
-        del pgconn
-        self.send, self.consume, self.get = self._start_script, self._consume_results, _NO_MORE_RESULTS
+        self._ready_pgconn = pgconn
+        self._read_input: Callable[[], SimpleResponseParser | None] = self.consume
+        self.send, self.consume = self._start_script, self._consume_results
+        self.busy, self.get = self._is_running_script, _NO_MORE_RESULTS
 
     def is_alive(self) -> bool:
         with contextlib.suppress(OperationalError):
@@ -156,41 +155,52 @@ class ScriptConnection(PostgresConnection):
 
     # -- methods that LoadEngine calls ------------------------------------------------------------------------
 
-    def _start_script(self, _request: tuple[()]) -> int:
+    def _start_script(self, _request: Any) -> int:
         self._compiled = compiled = self.next_script()
-        self.script = compiled.number + 1
-        self._step_index = self._script_result.ntuples = self._script_result.status = 0
-        self._failure = None
-        self.busy = _BUSY
+        self.script, self._step_index = compiled.number + 1, 0
         self._run_steps()
         if self.result is not None:
             self.sleep(0)  # The script ended without sending anything, so no response will wake the event loop.
         return 0
 
+    def _is_running_script(self) -> bool:
+        return self.result is None
+
     def _consume_results(self) -> None:
         """Read the available results, and continue the script."""
-        pgconn = self._ready_pgconn
-        pgconn.consume_input()
+        if (response := self._read_input()) is not None:
+            self._in_transaction = response.in_transaction
+            self._continue_after(response)
+            return
         if self.wakes_ns and not self._resume_if_due():
             return  # The script is still sleeping, and the input was only a notice.
-        while (step := self.pending) is not None and not pgconn.is_busy():
+        pgconn = self._ready_pgconn
+        while self.pending is not None and not self.is_bypassing_libpq and not pgconn.is_busy():
             if (result := pgconn.get_result()) is not None:
                 self._last_result = result
             elif self._last_result is None:
                 raise OperationalError("the server closed the connection")
             else:
-                result, self._last_result, self.pending = self._last_result, None, None
-                if result.status <= TUPLES_OK and step.needs_no_check:
-                    self._script_result.ntuples += result.ntuples
-                    self._run_steps()
-                    if self.pending is not None:
-                        return  # the statement just sent cannot have a result yet
-                elif (failure := self._check_result(result, step)) is not None:
-                    self._fail_script(failure)
-                else:
-                    self._run_steps()
+                result, self._last_result = self._last_result, None
+                self._in_transaction = pgconn.transaction_status != _NO_TRANSACTION
+                self._continue_after(result)
         if self._pending_syncs:
             self._consume_pipeline()
+
+    def _continue_after(self, result: Result) -> None:
+        """Check the complete response to the pending statement, and run the next steps or fail the script."""
+        step, self.pending = self.pending, None
+        assert step is not None
+        if result.status <= TUPLES_OK and step.needs_no_check:
+            self.earlier_rows += result.ntuples
+        elif (failure := self._check_result(result, step)) is not None:
+            self._fail_script(failure)
+            return
+        self._on_correct_result(result, step)
+
+    def _on_correct_result(self, result: Result, step: StatementStep) -> None:
+        del result, step
+        self._run_steps()
 
     def _resume_if_due(self) -> bool:
         """Resume a sleeping script. Return False if its sleep is not over yet."""
@@ -217,6 +227,7 @@ class ScriptConnection(PostgresConnection):
                 self._pending_syncs -= 1
         if not self._pending_syncs:
             pgconn.exit_pipeline_mode()
+            self._in_transaction = pgconn.transaction_status != _NO_TRANSACTION
             if self._failure is not None:
                 self._fail_script(self._failure)
             else:
@@ -224,13 +235,27 @@ class ScriptConnection(PostgresConnection):
 
     def classify_failure(self, result: Any, now: int) -> RequestFailure | None:
         del result, now
-        return self._failure
+        return self._script_result.failure
 
     def on_partial_send(self) -> None:
         """Ask the poller to report when the socket can take the rest of a partly sent statement."""
         self.pool.set_write_polling(self, True)
 
     # -- methods that script steps call -----------------------------------------------------------------------
+
+    def send_statement(self, step: StatementStep, values: Values) -> None:
+        may_bypass = self._direct_socket is not None and not self._ready_pgconn.pipeline_status
+        message = step.encode_message(values) if may_bypass else b""
+        self._send_encoded((step, values, self.script, step.prepared, message, b"", None))
+
+    def _send_encoded(self, request: EncodedRequest) -> None:
+        self.parameters, self.pending = request, request[0]
+        if self._direct_socket is None or not self._direct_socket.try_send(request):
+            step, values = request[:2]
+            self.send_through_libpq(step, step.integer_format.decode_values(request[4]) if values is None else values)
+
+    def send_through_libpq(self, step: StatementStep, values: Values) -> None:
+        step.send_through_libpq(self._ready_pgconn, values)
 
     def sleep(self, seconds: float) -> None:
         self.wakes_ns = time.monotonic_ns() + int(seconds * 1e9)
@@ -245,7 +270,7 @@ class ScriptConnection(PostgresConnection):
         return action == "end"
 
     def end_script(self) -> None:
-        if self._ready_pgconn.transaction_status != _NO_TRANSACTION:
+        if self._in_transaction or self.queued:
             problem = f"{self._compiled.name} ends within a transaction; end it with END"
             self._fail_script(RequestFailure(records.SCRIPT_ERROR, problem))
         else:
@@ -266,11 +291,12 @@ class ScriptConnection(PostgresConnection):
         if self.flush():
             self.on_partial_send()
 
-    def _check_result(self, result: pq.abc.PGresult, step: StatementStep) -> RequestFailure | None:
+    def _check_result(self, result: Result, step: StatementStep) -> RequestFailure | None:
         """Check a statement's result. Return the failure, or None if the result is correct."""
         if result.status > TUPLES_OK:
+            assert not isinstance(result, SimpleResponseParser)
             return self._describe_error(result, step)
-        self._script_result.ntuples += result.ntuples
+        self.earlier_rows += result.ntuples
         if problem := step.check_result(result, self.variables):
             return RequestFailure(records.SQLSTATE_WRONG_RESPONSE, f"{step.where}: {problem}")
         return None
@@ -285,13 +311,15 @@ class ScriptConnection(PostgresConnection):
         if self._ready_pgconn.pipeline_status:
             self._ready_pgconn.pipeline_sync()
             self._pending_syncs += 1
-        elif not failure.connection_lost and self._ready_pgconn.transaction_status != _NO_TRANSACTION:
+        elif not failure.connection_lost and self._in_transaction:
             self._ready_pgconn.send_query(b"ROLLBACK")
             self.pending, self._step_index = _ROLLBACK, len(self._compiled.steps) - 1
         else:
             self._finish_script()
 
     def _finish_script(self) -> None:
-        if self._failure is not None:
-            self._script_result.status = _FATAL_ERROR
-        self.result, self.busy = self._script_result, _DONE
+        """Hand the result to `LoadEngine`, and reset the script's state: the engine may start the next one itself."""
+        self.result = result = self._script_result
+        result.ntuples, result.failure = self.earlier_rows, self._failure
+        result.status = 0 if self._failure is None else _FATAL_ERROR
+        self.earlier_rows, self._failure = 0, None

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import operator
+import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 from psycopg import pq
 
-from labkit.loadgen.generator.wire_protocol import PreparedStatement
+from labkit.loadgen.generator.wire_protocol import IntegerMessageFormat, PreparedStatement, SimpleResponseParser
 from labkit.loadgen.workloads.script.evaluation import CompiledExpression, ExpressionCompiler, Variables
 from labkit.loadgen.workloads.script.expressions import Constant
-from labkit.loadgen.workloads.script.parameter_types import choose_types_for_values
+from labkit.loadgen.workloads.script.parameter_types import INT4, INT8, choose_types_for_values
 from labkit.loadgen.workloads.script.steps import (
     Comparison,
+    ExpectedNotNull,
     ExpectedRows,
     JumpStep,
     PipelineCommand,
@@ -23,6 +25,7 @@ from labkit.loadgen.workloads.script.steps import (
     SetVariable,
     SleepCommand,
     Statement,
+    ValuesFromQuery,
 )
 from labkit.loadgen.workloads.script.values import ScriptError, Value, decode_text, encode_parameter, is_true, to_double
 
@@ -34,19 +37,24 @@ _COMPARISONS: Final[dict[Comparison, Callable[[int, int], bool]]] = {
     ">": operator.gt,
     ">=": operator.ge,
 }
+_INTEGER_BYTES: Final = {INT4: 4, INT8: 8}
+Result: TypeAlias = "pq.abc.PGresult | SimpleResponseParser"
+Values = Sequence[bytes | None]
+"""A statement's parameter values, in text format. None is NULL."""
 
 
 class ScriptClient(Protocol):
     """The interface that script steps need from the connection that executes them."""
 
     variables: Variables
-    send_prepared: Callable[..., None]
-    """libpq's PQsendQueryPrepared, called without a wrapper for speed."""
-    send_unprepared: Callable[..., None]
-    pending: StatementStep | None
-    """The statement whose result is awaited."""
     queued: deque[StatementStep]
     """In pipeline mode, the statements whose results are awaited."""
+
+    def send_statement(self, step: StatementStep, values: Values) -> None:
+        """Send a statement whose result the script awaits."""
+        ...
+
+    def send_through_libpq(self, step: StatementStep, values: Values) -> None: ...
 
     def sleep(self, seconds: float) -> None: ...
 
@@ -89,7 +97,8 @@ class CompiledScript:
                 name = make_statement_name(number, i)
                 self.steps.append(StatementStep(step, name, i + 1, in_pipeline=in_pipeline, script=self.name))
             elif isinstance(step, SetVariable):
-                self.steps.append(_SetVariableStep(step.name, compiler.compile_expression(step.value), i + 1))
+                value = compiler.compile_expression(step.value)
+                self.steps.append(AssignmentStep(_compile_set(step.name, value), i + 1))
             elif isinstance(step, SleepCommand):
                 self.steps.append(_SleepStep(compiler.compile_expression(step.time), step.unit_s, i + 1))
             elif isinstance(step, JumpStep):
@@ -99,7 +108,7 @@ class CompiledScript:
                 in_pipeline = step.action != "end"
                 self.steps.append(_PipelineStep(step.action, i + 1))
             else:
-                self.steps.append(_RandomRowStep(step.names, step.rows, rng, i + 1))
+                self.steps.append(AssignmentStep(_compile_random_row(step, rng), i + 1))
         self.steps.append(_EndScriptStep(len(self.steps)))
 
     def format_location(self, step: int) -> str:
@@ -115,15 +124,16 @@ class StatementStep:
         "_expects",
         "_in_pipeline",
         "_into",
-        "_names",
         "_next_step",
         "_one_row",
         "_sql",
         "_types",
+        "integer_format",
         "name",
         "needs_no_check",
         "prepared",
         "result_format",
+        "variable_names",
         "where",
     )
 
@@ -131,7 +141,7 @@ class StatementStep:
         self, statement: Statement, name: bytes, next_step: int, *, in_pipeline: bool, script: str = ""
     ) -> None:
         self.name, self.where, self.result_format = name, f"{script}:{statement.line}", int(statement.binary)
-        self._names, self._in_pipeline = statement.variables, in_pipeline
+        self.variable_names, self._in_pipeline = statement.variables, in_pipeline
         self._sql, self._types = statement.sql.encode(), statement.types
         self._next_step = next_step if in_pipeline else ~next_step
         self._expects, self._into, self._one_row = statement.expects, statement.variable_prefix, statement.one_row
@@ -139,34 +149,55 @@ class StatementStep:
         """Whether the result needs no check, because the statement has no `-- expect`, \\gset or \\aset."""
         self._columns: dict[str, int] = {}
         self.prepared = PreparedStatement(name, None, self.result_format)
+        sizes = [_INTEGER_BYTES.get(oid, 0) for oid in self._types]
+        takes_integers = len(sizes) == len(self.variable_names) and all(sizes)
+        self.integer_format = IntegerMessageFormat(name, sizes, self.result_format) if takes_integers else None
+        if any(isinstance(expected, ExpectedNotNull) for expected in statement.expects):
+            self.prepared.libpq_countdown = sys.maxsize  # this check reads every row, which is faster with libpq
 
     def execute(self, client: ScriptClient) -> int:
-        parameters = None
-        if self._names:
-            variables = client.variables
-            try:
-                parameters = [
-                    # Format integers here, because calling encode_parameter for each value is measurably slower.
-                    b"%d" % value if type(value := variables[name]) is int else encode_parameter(value)
-                    for name in self._names
-                ]
-            except KeyError as error:
-                raise ScriptError(f"variable :{error.args[0]} has no value yet") from None
-        if (
-            parameters
-            and self._types
-            and (types := choose_types_for_values(self._types, parameters)) is not self._types
-        ):
-            client.send_unprepared(self._sql, parameters, types, None, self.result_format)
-        else:
-            client.send_prepared(self.name, parameters, None, self.result_format)
+        values = self.encode_values(client.variables)
         if self._in_pipeline:
+            client.send_through_libpq(self, values)
             client.queued.append(self)
         else:
-            client.pending = self
+            client.send_statement(self, values)
         return self._next_step
 
-    def check_result(self, result: pq.abc.PGresult, variables: Variables) -> str:
+    def encode_values(self, variables: Variables) -> Values:
+        """Return the statement's parameter values. Raises ScriptError."""
+        try:
+            return [
+                # Format integers here, because calling encode_parameter for each value is measurably slower.
+                b"%d" % value if type(value := variables[name]) is int else encode_parameter(value)
+                for name in self.variable_names
+            ]
+        except KeyError as error:
+            raise ScriptError(f"variable :{error.args[0]} has no value yet") from None
+
+    def _fits_prepared_types(self, values: Values) -> bool:
+        """Return whether the values, as SQL literals, have the types with which the statement was prepared."""
+        return not self._types or choose_types_for_values(self._types, values) is self._types
+
+    def encode_message(self, values: Values) -> bytes:
+        """Return the protocol messages that execute the statement, or b"" if libpq must send these values.
+
+        libpq sends NULL, values that need other types, and text with a zero byte, which it truncates there.
+        """
+        texts = [value for value in values if value is not None and 0 not in value]
+        is_plain = len(texts) == len(values) and self._fits_prepared_types(values)
+        return self.prepared.encode_message(texts) if is_plain else b""
+
+    def send_through_libpq(self, pgconn: pq.abc.PGconn, values: Values) -> None:
+        """Execute the prepared statement, or its text if the values need other types. Raises OperationalError."""
+        if self._fits_prepared_types(values):
+            pgconn.send_query_prepared(self.name, values, None, self.result_format)
+        else:
+            pgconn.send_query_params(
+                self._sql, values, choose_types_for_values(self._types, values), None, self.result_format
+            )
+
+    def check_result(self, result: Result, variables: Variables) -> str:
         """Return what is wrong with a result, or an empty string. Also store the values for \\gset in `variables`."""
         rows = result.ntuples if result.nfields else result.command_tuples or 0
         for expected in self._expects:
@@ -186,36 +217,37 @@ class StatementStep:
             variables[self._into + decode_text(name)] = None if value is None else decode_text(value)
         return ""
 
-    def _find_column_index(self, result: pq.abc.PGresult, name: str) -> int:
+    def _find_column_index(self, result: Result, name: str) -> int:
         """Return the index of a result column. Its existence was checked on a server before the load."""
         if name not in self._columns:
             self._columns = {decode_text(result.fname(i) or b""): i for i in range(result.nfields)}
         return self._columns[name]
 
 
-class _SetVariableStep:
-    __slots__ = ("_name", "_next_step", "_value")
+class AssignmentStep:
+    """A step that only sets variables, by calling `assign`."""
 
-    def __init__(self, name: str, value: CompiledExpression, next_step: int) -> None:
-        self._name, self._value, self._next_step = name, value, next_step
+    __slots__ = ("_next_step", "assign")
+
+    def __init__(self, assign: Callable[[Variables], None], next_step: int) -> None:
+        self.assign, self._next_step = assign, next_step
 
     def execute(self, client: ScriptClient) -> int:
-        client.variables[self._name] = self._value(client.variables)
+        self.assign(client.variables)
         return self._next_step
 
 
-class _RandomRowStep:
-    """A step that assigns variables from a random row of a query's result."""
+def _compile_set(name: str, value: CompiledExpression) -> Callable[[Variables], None]:
+    def set_variable(variables: Variables) -> None:
+        variables[name] = value(variables)
 
-    __slots__ = ("_names", "_next_step", "_random", "_rows")
+    return set_variable
 
-    def __init__(self, names: Sequence[str], rows: Sequence[Sequence[Value]], rng: Random, next_step: int) -> None:
-        self._names, self._rows, self._random, self._next_step = names, rows, rng.random, next_step
 
-    def execute(self, client: ScriptClient) -> int:
-        row = self._rows[int(self._random() * len(self._rows))]
-        client.variables.update(zip(self._names, row, strict=True))
-        return self._next_step
+def _compile_random_row(step: ValuesFromQuery, rng: Random) -> Callable[[Variables], None]:
+    """Return a function that assigns variables from a random row of a query's result."""
+    names, rows, random = step.names, step.rows, rng.random
+    return lambda variables: variables.update(zip(names, rows[int(random() * len(rows))], strict=True))
 
 
 class _BranchStep:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from labkit.loadgen.generator import single_statement_scripts
+from labkit.loadgen.generator import presampled_scripts, single_statement_scripts
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.script_connection import ScriptConnection, SetupStatement, SleepAwarePoller
 from labkit.loadgen.generator.script_steps import CompiledScript, make_statement_name
@@ -44,12 +44,12 @@ class ScriptTransport:
         self._sleep_poller = SleepAwarePoller(create_poller())
         self._client_ids = itertools.count()
         self._slots: dict[str, list[ScriptConnection]] = {}
-        self._presampled = single_statement_scripts.presample_lookups(workload)
+        self._lookups = single_statement_scripts.presample_lookups(workload)
         self._connection_class: type[ScriptConnection] = ScriptConnection
-        if self._presampled:
+        if self._lookups:
             self._connection_class = single_statement_scripts.PresampledLookupConnection
-        elif all(map(single_statement_scripts.is_single_statement_script, workload.scripts)):
-            self._connection_class = single_statement_scripts.SingleStatementConnection
+        elif presampled_scripts.can_presample(workload):
+            self._connection_class = presampled_scripts.PresampledScriptConnection
         self._statements = list_setup_statements(workload)
 
     def provide_poller(self) -> Poller:
@@ -67,13 +67,18 @@ class ScriptTransport:
     def generate_requests(self, rng: np.random.Generator) -> Iterator[tuple[Any, ...]]:
         """Return an endless iterator of requests.
 
-        If the scripts' values are sampled in advance, each request holds its encoded statement and can go to any
+        If the scripts' values are sampled in advance, each request holds its encoded statements and can go to any
         connection. Otherwise a request is an empty tuple, and the connection that receives it chooses the script. That
         way a connection to a replica never runs a script that writes.
         """
-        if self._presampled:
-            return encode_in_batches(self._presampled.generate_requests(rng), single_statement_scripts.encode_requests)
+        if self._lookups:
+            return encode_in_batches(self._lookups.generate_requests(rng), single_statement_scripts.encode_requests)
         compiled = compile_scripts(self._workload, Random(int(rng.integers(2**62))))
+        if self._connection_class is presampled_scripts.PresampledScriptConnection:
+            for slot in itertools.chain(*self._slots.values()):
+                slot.scripts = compiled
+            requests = presampled_scripts.generate_requests(self._workload, compiled, rng)
+            return itertools.chain([next(requests)] * 2, requests)  # `LoadEngine.connect` discards the first request
         for name, slots in self._slots.items():
             next_script = map(compiled.__getitem__, self._workload.sample_script_indexes(rng, name)).__next__
             for slot in slots:
@@ -83,11 +88,9 @@ class ScriptTransport:
     def make_result_checker(self) -> Callable[[Any, Any], bool]:
         """Return the function with which `LoadEngine` checks a result.
 
-        It checks only single-statement scripts. Longer scripts check each statement's result themselves.
+        It checks only lookups. The connections for other scripts check each statement's result themselves.
         """
-        if self._connection_class is ScriptConnection:
-            return lambda _result, _request: True
-        return lambda result, request: request[0].needs_no_check or not request[0].check_result(result, {})
+        return single_statement_scripts.check_lookup_result if self._lookups else lambda _result, _request: True
 
     def close(self) -> None:
         """Do nothing: this transport holds no resources."""

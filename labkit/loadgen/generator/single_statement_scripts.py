@@ -1,12 +1,11 @@
-"""A fast path for lookups: scripts that only set variables and then run one statement, as most read scripts do.
+"""Lookups: scripts that set variables to uniformly random integers and then run one statement, as most read scripts do.
 
-`LoadEngine` reads a lookup's response directly, so a lookup costs little more than a request of a built-in workload. If
-every variable is a random integer from a fixed range, the values are sampled in advance, in batches.
+numpy samples their values in batches, and `LoadEngine` reads their results itself, also on an encrypted connection. A
+lookup therefore costs little more than a request of a built-in workload.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
@@ -18,13 +17,12 @@ from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import RequestFailure
 from labkit.loadgen.generator.postgres import PostgresConnection
 from labkit.loadgen.generator.script_connection import TUPLES_OK, ScriptConnection
-from labkit.loadgen.generator.script_steps import StatementStep, make_statement_name
+from labkit.loadgen.generator.script_steps import Result, StatementStep, make_statement_name
 from labkit.loadgen.generator.wire_protocol import EncodedRequest
 from labkit.loadgen.workloads.base import BATCH_SIZE
 from labkit.loadgen.workloads.script.evaluation import ExpressionCompiler
 from labkit.loadgen.workloads.script.parameter_types import choose_types_for_values
-from labkit.loadgen.workloads.script.steps import ExpectedRows, Script, SetVariable, Statement, ValuesFromQuery
-from labkit.loadgen.workloads.script.values import ScriptError
+from labkit.loadgen.workloads.script.steps import Script, SetVariable, Statement, ValuesFromQuery
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
 
@@ -39,54 +37,34 @@ def is_single_statement_script(script: Script) -> bool:
     )
 
 
-class SingleStatementConnection(ScriptConnection):
-    """A connection for single-statement scripts. It evaluates a script's variables just before sending it."""
+LookupRequest = tuple[StatementStep, Sequence[bytes] | None, int]
+"""A statement, its parameter values, and the 1-based number of its script."""
+
+
+class PresampledLookupConnection(ScriptConnection):
+    """A connection for lookups. It prepares the scripts' statements, and then works like a `PostgresConnection`."""
 
     __slots__ = ()
 
     def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
-        del pgconn
-        self.send = self._send_lookup
-
-    def _send_lookup(self, _request: tuple[()]) -> int:
-        self._compiled = compiled = self.next_script()
-        self.script = compiled.number + 1
-        steps, index = compiled.steps, 0
-        try:
-            while (next_index := steps[index].execute(self)) >= 0:
-                index = next_index
-            self.parameters = (self.pending,)
-        except ScriptError as error:
-            self._failure = RequestFailure(records.SCRIPT_ERROR, f"{compiled.format_location(index)}: {error}")
-            self.sleep(0)
-        return self.flush()
+        self._ready_pgconn = pgconn
+        PostgresConnection._bind_request_calls(self, pgconn)
 
     def classify_failure(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
         del now
-        if self._failure is not None:
-            failure, self._failure = self._failure, None
-            return failure
         step: StatementStep = self.parameters[0]
         if result is None or result.status > TUPLES_OK:
             return self._describe_error(result, step)
         return RequestFailure(records.SQLSTATE_WRONG_RESPONSE, f"{step.where}: {step.check_result(result, {})}")
 
 
-LookupRequest = tuple[StatementStep, Sequence[bytes] | None, int]
-"""A statement, its parameter values, and the 1-based number of its script."""
-
-
-class PresampledLookupConnection(SingleStatementConnection):
-    """A connection for single-statement scripts whose values are sampled in advance, so that it needs no variables."""
-
-    __slots__ = ()
-
-    def _bind_request_calls(self, pgconn: pq.abc.PGconn) -> None:
-        PostgresConnection._bind_request_calls(self, pgconn)
-
-    def _connect(self, conninfo: str) -> None:
-        self._pre_encoded = True
-        super()._connect(conninfo)
+def check_lookup_result(result: Result, request: EncodedRequest) -> bool:
+    """Return whether a lookup's result meets its script's expectations."""
+    step: StatementStep = request[0]
+    if not step.needs_no_check and step.check_result(result, {}):
+        return False
+    step.prepared.remember_response(result)
+    return True
 
 
 def encode_requests(batch: list[LookupRequest]) -> list[EncodedRequest]:
@@ -95,7 +73,7 @@ def encode_requests(batch: list[LookupRequest]) -> list[EncodedRequest]:
     for step, values, _ in batch:
         by_script.setdefault(step, []).append(values)
     messages = {step: iter(step.prepared.encode_messages(values)) for step, values in by_script.items()}
-    return [(step, values, script, step.prepared, next(messages[step]), b"") for step, values, script in batch]
+    return [(step, values, script, step.prepared, next(messages[step]), b"", None) for step, values, script in batch]
 
 
 @dataclass(frozen=True)
@@ -120,10 +98,6 @@ class PresampledLookups:
         (statement,) = script.statements
         statement_name = make_statement_name(number, len(script.steps) - 1)
         step = StatementStep(statement, statement_name, 0, in_pipeline=False, script=script.name)
-        # Always use libpq if the workload writes, or if the statement has an `-- expect column` check. That check reads
-        # every row, which is faster with libpq.
-        if self.workload.writes or not all(isinstance(expectation, ExpectedRows) for expectation in statement.expects):
-            step.prepared.libpq_countdown = sys.maxsize
         while not statement.variables:
             yield step, None, number + 1
         while True:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from labkit.errors import BadInput
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import ConnectionSlot
+from labkit.loadgen.generator.postgres import PostgresConnection
 from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.workloads.append_rows import AppendRowsWorkload
@@ -76,4 +77,5 @@ def open_write_log(spec: LoadSpec) -> WriteLogWriter | None:
 
 
 def _get_transaction_key(slot: ConnectionSlot) -> int:
-    return int.from_bytes(slot.parameters[0], "big")
+    assert isinstance(slot, PostgresConnection)
+    return int.from_bytes(slot.workload_parameters[0], "big")

@@ -50,6 +50,10 @@ class AppendRowsWorkload:
         expected_rows = self.rows_per_tx
         return lambda result, _parameters: result.command_tuples == expected_rows
 
+    def list_expected_keys(self, requests: list[Parameters]) -> list[bytes]:
+        """Return no key for any request, because an insert returns no rows."""
+        return [b""] * len(requests)
+
 
 @dataclass(frozen=True)
 class InsertWorkload(AppendRowsWorkload):
@@ -58,6 +62,7 @@ class InsertWorkload(AppendRowsWorkload):
     table: str = "labkit_inserts"
     load: str = ""
     name: ClassVar[str] = names.INSERT
+    list_expected_keys = AppendRowsWorkload.list_expected_keys  # an inherited one would be ignored
 
     @property
     def create_table_statements(self) -> list[str]:

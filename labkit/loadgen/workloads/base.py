@@ -73,11 +73,12 @@ def get_expected_keys_function(workload: Workload) -> ExpectedKeysFunction | Non
     """Return the workload's optional `list_expected_keys` method, which speeds up result checks, or None.
 
     `list_expected_keys` takes a batch of requests. For each, it returns the expected value of the result's first
-    column, such as a user's id. A read workload may define `list_expected_keys` only if:
+    column, such as a user's id, or b"" if the statement returns no rows. Such a workload's requests bypass libpq. A
+    workload may define `list_expected_keys` only if:
 
     - all these values have the same length;
-    - a single row with the expected first column is always a correct result;
-    - its checker uses only `ntuples` and `get_value`.
+    - a result is correct if it has the expected first column, and the command tag of an earlier correct result;
+    - its checker uses only `ntuples`, `command_tuples` and `get_value`.
 
     An inherited `list_expected_keys` is ignored, because the subclass may have a stricter checker.
     """

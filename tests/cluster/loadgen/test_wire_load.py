@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
-import select
-import socket
-import threading
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-import pandas as pd
 import pytest
-from fixtures.counted_loads import drive_until
+from fixtures.direct_path import by_libpq, endings, first_requests, splitting_relay
 from fixtures.loads import DATA, a_spec, drive
 from fixtures.optional_programs import needs
 from psycopg import pq
-from psycopg.conninfo import make_conninfo
 
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
-from labkit.loadgen.generator import postgres, records, wire_protocol
+from labkit.loadgen.generator import records, wire_protocol
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop, OpenLoop
 from labkit.loadgen.generator.client_pools import build_connection_pools
 from labkit.loadgen.generator.spec import LoadSpec, Target
@@ -31,43 +24,10 @@ from labkit.loadgen.routing.balancers import balancer
 from labkit.loadgen.workloads.get_user import GetUserWorkload
 from labkit.loadgen.workloads.script.parser import parse_script
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
-from labkit.results.schema import LoadStats
 
 REQUESTS = 300
-ODD = r"""
-CREATE FUNCTION odd(n int) RETURNS SETOF bytea LANGUAGE plpgsql AS $$ BEGIN
-  CASE n
-    WHEN 1 THEN RAISE division_by_zero;
-    WHEN 2 THEN RAISE NOTICE 'hello';
-    WHEN 3 THEN PERFORM pg_notify('news', 'hello');
-    WHEN 4 THEN PERFORM set_config('application_name', md5(random()::text), false);
-    WHEN 5 THEN RETURN QUERY SELECT ''::bytea FROM generate_series(1, 99);
-    WHEN 6 THEN RETURN NEXT repeat('x', 100000)::bytea;
-    WHEN 7 THEN RETURN;
-    WHEN 8 THEN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(5);
-    WHEN 9 THEN PERFORM pg_sleep(60);
-    ELSE NULL;
-  END CASE;
-  RETURN NEXT '\x430000000d53454c4543542031005a0000000549';  -- the end of a response
-END $$"""
 
-
-@pytest.fixture(scope="module")
-def odd(cluster: Cluster) -> Iterator[Node]:
-    with cluster.primary().session() as connection:
-        connection.execute(ODD)
-    yield cluster.primary()
-    with cluster.primary().session() as connection:
-        connection.execute("DROP FUNCTION odd")
-
-
-@pytest.fixture(autouse=True)
-def fallbacks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Record each fallback to libpq, and make every request try the fast path first."""
-    seen, stand_in = [], wire_protocol._fake_server
-    monkeypatch.setattr(wire_protocol, "_LIBPQ_FALLBACK_REQUESTS", 0)
-    monkeypatch.setattr(wire_protocol, "_fake_server", lambda fd: seen.append(fd) or stand_in(fd))
-    return seen
+pytestmark = pytest.mark.usefixtures("fallbacks")
 
 
 def odd_spec(conninfo: str, first: int, last: int, when: Arrivals, folder: Path) -> LoadSpec:
@@ -75,21 +35,6 @@ def odd_spec(conninfo: str, first: int, last: int, when: Arrivals, folder: Path)
     script = replace(script, steps=(script.steps[0], replace(script.steps[1], binary=True)))
     load = ScriptWorkload("odd", (script,), (1,), session_statements=("LISTEN news",))
     return a_spec(load, [Target("pg1", conninfo, 1)], when, folder, duration_s=60, timeout_s=30)
-
-
-def first_requests(spec: LoadSpec, count: int) -> tuple[LoadStats, pd.DataFrame]:
-    result, ops = drive_until(spec, count)
-    return result, ops[:count]
-
-
-def by_libpq(spec: LoadSpec, count: int) -> tuple[LoadStats, pd.DataFrame]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(postgres, "is_unencrypted", lambda _: False)
-        return first_requests(replace(spec, part=spec.part.parents[2] / "libpq" / "ops" / "part.parquet"), count)
-
-
-def endings(ops: pd.DataFrame) -> list[tuple[str, str, int]]:
-    return list(zip(ops["outcome"], ops["sqlstate"], ops["rows"], strict=True))
 
 
 @pytest.mark.parametrize("when", [ClosedLoop(3), OpenLoop(1000)], ids=["closed", "open"])
@@ -126,33 +71,6 @@ def test_timed_out_read_is_cancelled_on_the_server(odd: Node, tmp_path: Path, fa
         wait_until(lambda: not connection.execute(sleeping).rowcount, 20, "the statement to be cancelled")
 
 
-@contextlib.contextmanager
-def splitting_relay(node: Node) -> Iterator[str]:
-    """Relay one connection to the server, splitting each response one byte later than the previous one."""
-
-    def relay() -> None:
-        client, _ = listener.accept()
-        with client, socket.create_connection((node.host, node.port)) as server, contextlib.suppress(OSError):
-            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            cuts = itertools.count()
-            while ready := select.select([client, server], [], [], 30)[0]:
-                if not (data := ready[0].recv(1 << 16)):
-                    return
-                if ready[0] is client:
-                    server.sendall(data)
-                    continue
-                cut = next(cuts) % len(data)
-                client.sendall(data[:cut])
-                select.select([client], [], [], 0.001)  # it may read the first piece, and must send nothing
-                client.sendall(data[cut:])
-
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        listener.settimeout(30)
-        (thread := threading.Thread(target=relay, daemon=True)).start()
-        yield make_conninfo(node.conninfo("app"), host="127.0.0.1", port=listener.getsockname()[1])
-        thread.join(30)
-
-
 def test_response_split_at_any_byte_is_parsed_correctly(odd: Node, tmp_path: Path, fallbacks: list[int]) -> None:
     with splitting_relay(odd) as conninfo:
         result, ops = first_requests(odd_spec(conninfo, 0, 0, ClosedLoop(1), tmp_path / "run"), REQUESTS)
@@ -165,7 +83,7 @@ def test_wrong_row_is_detected_among_many_correct_responses(load: LoadSpec, fall
         statement = (
             "SELECT CASE WHEN $1 < 'f0000000-0000-0000-0000-000000000000'::uuid THEN $1 ELSE gen_random_uuid() END"
         )
-        keys = GetUserWorkload.list_expected_keys
+        list_expected_keys = GetUserWorkload.list_expected_keys
 
     result, ops = first_requests(replace(load, workload=Mistaken(DATA), duration_s=60), 2000)
     assert result.sqlstates.keys() == {records.SQLSTATE_WRONG_RESPONSE}

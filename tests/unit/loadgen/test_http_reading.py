@@ -18,6 +18,7 @@ from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.http import HttpConnection, HttpTransport
 from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.workloads.base import HttpResponse
 
 
 @dataclass
@@ -33,10 +34,10 @@ class Wire:
         self.slot.send((path,))
         return self.served.recv(65536)
 
-    def deliver(self, data: bytes) -> None:
+    def deliver(self, data: bytes) -> HttpResponse | None:
         self.served.sendall(data)
         assert select.select([self.slot], [], [], 5)[0], "nothing came"
-        self.slot.consume()
+        return self.slot.consume()
 
 
 def http(target: Target) -> HttpConnection:
@@ -81,14 +82,35 @@ def test_response_is_parsed_the_same_however_it_is_fragmented(
     wire: Wire, made: tuple[int, bytes, bytes], cuts: list[int]
 ) -> None:
     status, body, data = made
-    assert wire.send_request(b"/some").startswith(b"GET /api/some HTTP/1.1\r\nHost: 127.0.0.1:")
-    ends = [*sorted({cut % len(data) for cut in cuts} - {0}), len(data)]
-    for begin, end in zip([0, *ends], ends, strict=False):
-        assert wire.slot.busy()
-        wire.deliver(data[begin:end])
-    assert not wire.slot.busy()
-    response, wire.slot.result = wire.slot.result, None
-    assert (response.code, response.body) == (status, body)
+    for pieces in (cuts, [], [], cuts):  # The last two deliveries have headers that the connection may know.
+        assert wire.send_request(b"/some").startswith(b"GET /api/some HTTP/1.1\r\nHost: 127.0.0.1:")
+        ends = [*sorted({cut % len(data) for cut in pieces} - {0}), len(data)]
+        *incomplete, response = [wire.deliver(data[begin:end]) for begin, end in zip([0, *ends], ends, strict=False)]
+        assert not any(incomplete)
+        assert (response.code, response.body) == (status, body)
+
+
+def test_known_headers_complete_only_a_response_that_begins_with_them(wire: Wire) -> None:
+    def encode(body: bytes, status: int = 200) -> bytes:
+        return b"HTTP/1.1 %d OK\r\ncontent-length: %d\r\n\r\n%b" % (status, len(body), body)
+
+    for status, body in [(200, b"first"), (200, b"other"), (500, b"other"), (200, b"third")]:
+        wire.send_request(b"/some")
+        response = wire.deliver(encode(body, status))
+        assert (response.code, response.body) == (status, body)
+
+    wire.send_request(b"/some")
+    nested = encode(b"inner")
+    assert wire.deliver(encode(nested + b"!")[: -len(nested) - 1]) is None
+    assert wire.deliver(nested) is None
+    assert wire.deliver(b"!").body == nested + b"!"
+
+
+def test_rest_of_a_partly_written_request_is_sent_once(wire: Wire) -> None:
+    wire.slot.sent_ns = time.monotonic_ns()
+    assert wire.slot.finish_write((b"written rest", len(b"written "))) == 1
+    assert wire.slot.flush() == 0
+    assert wire.served.recv(99) == b"rest"
 
 
 def test_malformed_url_and_unknown_host_are_refused() -> None:

@@ -10,7 +10,8 @@ import pytest
 
 from labkit.loadgen.generator.wire_protocol import (
     MAX_DIRECTLY_PARSED_ROWS,
-    ONE_ROW_SUFFIX,
+    IntegerMessageFormat,
+    PreparedStatement,
     SimpleResponseParser,
     is_unencrypted,
 )
@@ -72,7 +73,37 @@ def test_simple_response_parser_rejects_truncated_responses_and_unexpected_messa
         for at in range(len(messages) + 1):
             assert not any(found.try_parse(b"".join([*messages[:at], other, *messages[at:]])) for other in OTHERS)
             assert at == len(messages) or not found.try_parse(b"".join(messages[:at] + messages[at + 1 :]))
-        assert not found.try_parse(b"".join(messages[:-2] + ending(len(rows), b"T")))
+        assert not found.try_parse(b"".join(messages[:-2] + ending(len(rows), b"E")))
+
+
+@pytest.mark.parametrize(
+    ("tag", "count"), [(b"BEGIN", None), (b"COMMIT", None), (b"UPDATE 0", 0), (b"INSERT 0 12", 12), (b"MERGE 3", 3)]
+)
+@pytest.mark.parametrize("state", [b"I", b"T"])
+def test_command_without_rows_is_accepted_only_with_its_ready_for_query(tag, count, state) -> None:
+    found, messages = (
+        SimpleResponseParser(),
+        [message(b"2"), message(b"n"), message(b"C", tag + b"\0"), message(b"Z", state)],
+    )
+    whole = b"".join(messages)
+    assert found.try_parse(whole)
+    assert (found.command_tuples, found.in_transaction, found.ntuples, found.nfields) == (count, state == b"T", 0, 0)
+    assert not any(found.try_parse(whole[:cut]) for cut in range(len(whole)))
+    for at in range(len(messages) + 1):
+        others = [*OTHERS, row([])]
+        assert not any(found.try_parse(b"".join([*messages[:at], other, *messages[at:]])) for other in others)
+
+
+@pytest.mark.parametrize("sizes", [[], [4], [8, 4, 4], [8] * 20])
+def test_integer_messages_equal_those_with_binary_parameters(sizes) -> None:
+    rng, integers = Random(len(sizes)), IntegerMessageFormat(b"100%b", sizes, 1)
+    columns = [[-(2 ** (8 * size - 1)), 2 ** (8 * size - 1) - 1, rng.randrange(-99, 99)] for size in sizes]
+    for run, encoded in enumerate(integers.encode(columns, 3)):
+        values = [column[run].to_bytes(size, "big", signed=True) for column, size in zip(columns, sizes, strict=True)]
+        assert encoded == PreparedStatement(b"100%b", [1] * len(sizes), 1).encode_message(values)
+        assert integers.decode_values(encoded) == [b"%d" % column[run] for column in columns]
+    assert not sizes or integers.encode([[2 ** (8 * size - 1)] for size in sizes], 1) is None
+    assert IntegerMessageFormat(b"long", [8] * 100, 1).encode([[1]] * 100, 1) is None
 
 
 def test_responses_above_the_row_limit_are_left_to_libpq() -> None:
@@ -84,12 +115,12 @@ def test_responses_above_the_row_limit_are_left_to_libpq() -> None:
 def test_truncated_longer_response_is_not_mistaken_for_a_single_row_response(key: bytes) -> None:
     found, whole = SimpleResponseParser(), b"".join(response([[b"key", b"12345"]], 2))
     assert found.try_parse(whole)
-    begins = found.get_row_prefix(key) + key
-    assert whole.startswith(begins)
-    assert found.get_row_prefix(b"yek") == b""
-    longer = b"".join(response([[b"key", b"12345" + ONE_ROW_SUFFIX]], 2))[: len(whole)]
-    assert longer.endswith(ONE_ROW_SUFFIX)
-    assert not longer.startswith(begins)
+    head, prefix, tail, suffix, rows = found.describe_pattern(key)
+    assert (whole[head], whole[tail], rows) == (prefix + key, suffix, 1)
+    assert found.describe_pattern(b"yek") is None
+    longer = b"".join(response([[b"key", b"12345" + suffix]], 2))[: len(whole)]
+    assert longer[tail] == suffix
+    assert longer[head] != prefix + key
 
 
 @pytest.mark.parametrize("first", [message(b"1"), b"\x17\x03\x03\x00\x1c", b"\x00\x00\x00\x47\x05"])
