@@ -16,7 +16,7 @@ import re
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -99,10 +99,10 @@ def measure_pgbench(job: Job, cluster: Cluster) -> Measurement:
     return {"requests": requests, "seconds": requests / float(rate.group(1)), "cpu_s": cpu_s}
 
 
-def measure_pgbench_after_warmup(job: Job, cluster: Cluster, on_start: Callable[[int], None]) -> Measurement:
+def measure_pgbench_after_warmup(job: Job, binaries: str, script: str, on_start: Callable[[int], None]) -> Measurement:
     """Count pgbench's requests from `job.start_s` on, by its progress lines. It has no warm-up of its own."""
     options = "-T", math.ceil(job.start_s + job.seconds - time.monotonic()), "-P", 1, "--progress-timestamp"
-    output, _ = run_pgbench(job, cluster.binaries, _build_pgbench_script(job), *options, on_start=on_start)
+    output, _ = run_pgbench(job, binaries, script, *options, on_start=on_start)
     offset_s = time.time() - time.monotonic()
     lines = [(float(at) - offset_s, float(tps)) for at, tps in re.findall(r"progress: (\S+) s, (\S+) tps", output)]
     lines = [(at, tps) for at, tps in lines if at >= job.start_s]
@@ -130,26 +130,30 @@ def measure_client(name: str, job: Job, cluster: Cluster) -> Measurement:
     return harness.run_python_client("benchmarks.sql_clients", name, asdict(job), job.seconds)
 
 
-def measure_in_turns(names: Sequence[str], job: Job, cluster: Cluster, before: str) -> Round:
-    """Measure all clients in short interleaved turns, for a total of `_BATCH_S` each."""
-    job = replace(job, seconds=_BATCH_S * len(names), start_s=time.monotonic() + _STARTUP_S * len(names))
+def measure_in_turns(jobs: Mapping[str, Job], binaries: str, before: str, *, are_scripts: bool = False) -> Round:
+    """Measure each client on its job, in short interleaved turns, for a total of `_BATCH_S` each."""
+    start_s = time.monotonic() + _STARTUP_S * len(jobs)
 
     def run(name: str, on_start: Callable[[int], None]) -> Measurement:
+        job = replace(jobs[name], seconds=_BATCH_S * len(jobs), start_s=start_s)
         if name == "pgbench":
-            return measure_pgbench_after_warmup(job, cluster, on_start)
-        program, checkout = ("labkit", before) if name == "before" else (name, "")
+            script = job.statement if are_scripts else _build_pgbench_script(job)
+            return measure_pgbench_after_warmup(job, binaries, script, on_start)
+        program = "labkit_script" if are_scripts else "labkit" if name == "before" else name
         with harness.start_python_client("benchmarks.sql_clients", program, on_start) as client:
-            return client(asdict(replace(job, checkout=checkout)))
+            return client(asdict(replace(job, checkout=before if name == "before" else "")))
 
-    return time_slicing.measure_in_time_slices({name: functools.partial(run, name) for name in names}, job.start_s)
+    return time_slicing.measure_in_time_slices({name: functools.partial(run, name) for name in jobs}, start_s)
 
 
-def _format_ratio(batches: Sequence[Round], name: str, metric: Callable[[Measurement], float]) -> str:
-    """Format the ratio of labkit's metric to another client's, with its 95 % confidence interval."""
+def format_ratio(
+    batches: Sequence[Round], name: str, metric: Callable[[Measurement], float], labkit: str = "labkit"
+) -> str:
+    """Format the ratio of labkit's metric to that of the client `name`, with its 95 % confidence interval."""
     middle, low, high = intervals.paired_ratio(
-        *([metric(batch[client]) for batch in batches] for client in (name, "labkit"))
+        *([metric(batch[client]) for batch in batches] for client in (name, labkit))
     )
-    return "" if name == "labkit" else f"{middle:.2f} × (CI {low:.2f} – {high:.2f})"
+    return "" if name == labkit else f"{middle:.2f} × (CI {low:.2f} – {high:.2f})"
 
 
 def format_table(measured: Sequence[Round], batches: Sequence[Round] = ()) -> str:
@@ -167,7 +171,7 @@ def format_table(measured: Sequence[Round], batches: Sequence[Round] = ()) -> st
         ratios = [format_spread(by_client[name], 2, " ×") for by_client in (rate_ratios, cpu_ratios)]
         if batches:
             ratios = [
-                _format_ratio(batches, name, metric) for metric in (harness.requests_per_s, harness.cpu_us_per_request)
+                format_ratio(batches, name, metric) for metric in (harness.requests_per_s, harness.cpu_us_per_request)
             ]
         cells = format_spread(rate[name]), format_spread(cost[name], 1, " µs"), *ratios
         lines.append(f"| {LABELS[name]} | {' | '.join(cells)} |")
@@ -221,7 +225,10 @@ def main(
                     labkit_runners[name](job) if name in labkit_runners else measure_client(name, job, cluster)
                 ),
             )
-        batches = [measure_in_turns(names, job, cluster, before) for _ in range(0 if count else _BATCHES)]
+        batches = [
+            measure_in_turns(dict.fromkeys(names, job), cluster.binaries, before)
+            for _ in range(0 if count else _BATCHES)
+        ]
     finally:
         provider.down("bench")
     facts = harness.describe_environment() | {"postgresql": cluster.version, "users": users, "connections": connections}

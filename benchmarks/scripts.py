@@ -3,6 +3,9 @@
 In `python -m benchmarks.scripts`, both alternately run the same script on one server, with one user per connection or
 at a fixed rate. Both log every request, and the results come from those logs. labkit's request count is checked against
 pg_stat_statements.
+
+`--turns` gives more precise ratios on a noisy machine: the clients alternate every 30 ms. A suspended client keeps its
+row locks, so each client has a server of its own, and they swap servers within each batch of turns.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import json
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 from pathlib import Path
 
@@ -19,7 +22,7 @@ import numpy as np
 
 from benchmarks import harness
 from benchmarks.harness import Measurement, Round, format_spread
-from benchmarks.load import BEFORE_OPTION, run_pgbench, start_labkit_versions
+from benchmarks.load import BEFORE_OPTION, format_ratio, measure_in_turns, run_pgbench, start_labkit_versions
 from benchmarks.sql_clients import PERCENTILES, WARMUP_S, Job, summarize_latencies
 from labkit._internal import paths
 from labkit.clusters import providers
@@ -31,6 +34,13 @@ from labkit.loadgen.workloads.script.builtin_scripts import PGBENCH_BUILTIN_SCRI
 
 SCRIPTS = {
     **PGBENCH_BUILTIN_SCRIPTS,
+    # A script whose statements depend on a response, so that labkit cannot encode them in advance.
+    "gset": r"""\set aid random(1, 100000 * :scale)
+BEGIN;
+SELECT abalance FROM pgbench_accounts WHERE aid = :aid FOR UPDATE \gset
+UPDATE pgbench_accounts SET abalance = :abalance + 1 WHERE aid = :aid;
+END;
+""",
     "join": r"""\set aid random(1, 100000 * :scale - 19)
 SELECT a.aid, a.abalance, a.filler, b.bid, b.bbalance FROM pgbench_accounts AS a JOIN pgbench_branches AS b USING (bid)
 WHERE a.aid >= :aid ORDER BY a.aid LIMIT 20;
@@ -96,20 +106,53 @@ def _format_row(
 
 
 @contextlib.contextmanager
-def _start_embedded_server(scale: int) -> Iterator[tuple[Node, str]]:
+def _start_embedded_server(scale: int, name: str = "bench-scripts") -> Iterator[tuple[Node, str]]:
     """Start an embedded server with pgbench's tables. Yield the server and the folder of its binaries."""
     provider, settings = providers.get_provider("embedded"), {"shared_preload_libraries": "pg_stat_statements"}
-    cluster = provider.up(ClusterSpec(name="bench-scripts", replicas=0, settings=settings))
+    cluster = provider.up(ClusterSpec(name=name, replicas=0, settings=settings))
     try:
         pgbench_tables.create_tables(cluster.primary(), scale)
         with cluster.primary().session() as connection:
             connection.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
         yield cluster.primary(), cluster.binaries
     finally:
-        provider.down("bench-scripts", purge=True)
+        provider.down(name, purge=True)
+
+
+def _measure_on_each_server(
+    script: str, names: Sequence[str], servers: list[tuple[Node, str]], connections: int, scale: int, before: str
+) -> Round:
+    """Measure the clients in turns, once for each assignment of clients to servers, and return their totals."""
+    totals = {name: dict.fromkeys(("requests", "seconds", "cpu_s"), 0.0) for name in names}
+    for _ in servers[:]:
+        servers.append(servers.pop(0))
+        jobs = {
+            name: Job(node.conninfo("app"), SCRIPTS[script], scale, 1, connections, connections, 0.0)
+            for name, (node, _) in zip(names, servers, strict=True)
+        }
+        for name, measured in measure_in_turns(jobs, servers[0][1], before, are_scripts=True).items():
+            totals[name] = {key: total + measured[key] for key, total in totals[name].items()}
+    return totals
+
+
+def compare_in_turns(scripts: Sequence[str], batches: int, connections: int, scale: int, before: str) -> Iterator[str]:
+    """Yield the rows of a table of labkit's throughput and CPU cost as multiples of pgbench's."""
+    names = ["labkit", *(["before"] if before else []), "pgbench"]
+    yield from ("| script | client | requests/s | client CPU per request |", "|---|---|---:|---:|")
+    with contextlib.ExitStack() as stack:
+        servers = [stack.enter_context(_start_embedded_server(scale, f"bench-scripts-{name}")) for name in names]
+        for script in scripts:
+            measured = [
+                _measure_on_each_server(script, names, servers, connections, scale, before) for _ in range(batches)
+            ]
+            for name in names[:-1]:
+                rate = format_ratio(measured, "pgbench", harness.requests_per_s, name)
+                cost = format_ratio(measured, "pgbench", harness.cpu_us_per_request, name)
+                yield f"| {script} | {name} | {rate} | {cost} |"
 
 
 @click.command()
+@click.option("--turns", "batches", default=0, help="instead of rounds, this many batches of short turns")
 @click.option("--rounds", "count", default=7, show_default=True)
 @click.option("--seconds", default=4.0, show_default=True, help="measured seconds per client and round")
 @click.option("--connections", default=16, show_default=True)
@@ -121,6 +164,7 @@ def _start_embedded_server(scale: int) -> Iterator[tuple[Node, str]]:
 @click.option("--out", type=click.Path(path_type=Path), help="folder for scripts.json")
 @BEFORE_OPTION
 def main(
+    batches: int,
     count: int,
     seconds: float,
     connections: int,
@@ -133,6 +177,12 @@ def main(
     before: str,
 ) -> None:
     """Compare labkit and pgbench on scripts, on one server: an embedded one, or yours."""
+    if batches:
+        if server or rate:
+            raise click.UsageError("--turns needs embedded servers and a closed loop")
+        for row in compare_in_turns(scripts or list(PGBENCH_BUILTIN_SCRIPTS), batches, connections, scale, before):
+            print(row, flush=True)
+        return
     out, names = out or paths.data_folder() / "bench", ["labkit", *(["before"] if before else []), "pgbench"]
     out.mkdir(parents=True, exist_ok=True)
     columns = [*names, *(f"{name} / pgbench" for name in names[:-1])]

@@ -142,7 +142,7 @@ def run_labkit_script(job: Job) -> dict[str, float]:
                 timeout_s=30,
                 seed=random.randrange(2**31),
                 part=Path(folder) / "ops" / "part.parquet",
-                epoch_ns=time.monotonic_ns(),
+                start_ns=int((job.start_s - WARMUP_S) * 1e9),
             )
         )
         if result.sqlstates:
@@ -152,6 +152,7 @@ def run_labkit_script(job: Job) -> dict[str, float]:
     measured = ops[(done_ns >= result.warm_until_ns) & (done_ns < result.to_ns)]
     seconds = (result.to_ns - result.warm_until_ns) / 1e9
     totals = {"seconds": seconds, "cpu_s": result.generator_cpu_percent / 100 * seconds, "sent": result.requests}
+    totals |= {"from_s": result.warm_until_ns / 1e9, "to_s": result.to_ns / 1e9}
     return totals | summarize_latencies(measured["latency_ns"].to_numpy() / 1e6, measured["wait_ns"].to_numpy() / 1e6)
 
 
