@@ -100,7 +100,7 @@ class ApiConnection(BaseHttpConnection):
             raise RequestNotSent
         return self._send_bytes(self._begin_request(parameters))
 
-    def prepare_write(self, request: tuple[bytes, int, int, bytes]) -> bytes:
+    def encode_next_request(self, request: tuple[bytes, int, int, bytes]) -> bytes:
         if self._server_closes or self.sent_ns - self._last_used_ns > IDLE_CHECK_NS or self._transport.tls:
             return b""
         self._last_used_ns = self.sent_ns

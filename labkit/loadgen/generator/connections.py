@@ -120,15 +120,15 @@ class ConnectionSlot(ABC):
         """Whether the request in flight is known not to write, although other requests of the load may."""
         return False
 
-    def prepare_write(self, request: Any) -> bytes:  # noqa: ARG002
+    def encode_next_request(self, request: Any) -> bytes:  # noqa: ARG002
         """Begin a request right after a response, and return the bytes that the caller must write to the socket.
 
-        Return b"", and change nothing, if the request must go through `send`.
+        Return b"" if the request must go through `send`.
         """
         return b""
 
     @abstractmethod
-    def finish_write(self, attempt: tuple[bytes, int]) -> int:
+    def handle_incomplete_send(self, attempt: tuple[bytes, int]) -> int:
         """Handle a failed or partial write, given as (message, bytes written). Return and raise as `send` does."""
 
     @abstractmethod

@@ -44,7 +44,7 @@ from labkit.loadgen.generator.target_selection import (
     build_node_picker_factory,
 )
 from labkit.loadgen.generator.transports import create_transport
-from labkit.loadgen.generator.wire_protocol import NO_KNOWN_RESPONSE
+from labkit.loadgen.generator.wire_protocol import LEFT_TO_LIBPQ, NO_KNOWN_RESPONSE
 from labkit.loadgen.generator.write_log_writer import open_write_log
 from labkit.results.schema import TIMEOUT_SQLSTATES, LoadStats
 
@@ -262,8 +262,8 @@ class LoadEngine:
         With `drain`, issue no new requests, and return as soon as all requests have completed. Pass `stopped` to keep
         running although the load has already been asked to stop.
 
-        The usual event is a known response to a statement that bypassed libpq (see wire_protocol.py). It is handled
-        without any Python function call. Sending wakes the server, which evicts the interpreter from the CPU caches, so
+        The usual event is a known response to a statement that bypassed libpq (see wire_protocol.py). Its handling
+        is inlined, for speed. Sending wakes the server, which evicts the interpreter from the CPU caches, so
         the loop first reads all responses, and then writes the statements and HTTP requests that follow them.
         """
         clock, wait, find_slot, pools = time.monotonic_ns, self._poller.wait, self._by_fd.get, self._pools
@@ -291,12 +291,16 @@ class LoadEngine:
                     continue
                 rows: int | None = None
                 if slot.is_bypassing_libpq:
+                    # An EncodedRequest: [2] is the script, [3] the statement, [4] the message and [5] the key.
                     request = slot.parameters
                     statement, following = request[3], request[6]
                     try:
                         data = read(fd, statement.read_bytes)
-                    except OSError:
+                    except LEFT_TO_LIBPQ:
                         data = b""
+                    except OSError as error:
+                        self._drop_connection(slot, records.CONNECTION_LOST, str(error), clock())
+                        continue
                     head, prefix, tail, suffix, known_rows = statement.known_responses.get(len(data), NO_KNOWN_RESPONSE)
                     if data[head] == prefix + request[5] and data[tail] == suffix:
                         if following is None:
@@ -341,7 +345,7 @@ class LoadEngine:
                     if slot.is_bypassing_libpq:
                         slot.script, message = request[2], b"" if request[3].libpq_countdown else request[4]
                     else:
-                        message = slot.prepare_write(request)
+                        message = slot.encode_next_request(request)
                     if message:
                         if write_log is not None:
                             write_log.record_intent(slot, now)
@@ -358,7 +362,7 @@ class LoadEngine:
                     written = 0
                 if written < len(message):
                     slot = self._by_fd[fd]
-                    self._send_or_fail(slot, slot.finish_write, (message, written), now)
+                    self._send_or_fail(slot, slot.handle_incomplete_send, (message, written), now)
             now = clock()
             if self._next_arrival_ns and now >= self._next_arrival_ns:
                 self._issue_due_arrivals(now)

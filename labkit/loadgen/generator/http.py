@@ -236,7 +236,7 @@ class BaseHttpConnection(ConnectionSlot):
             return 1
         return 0
 
-    def finish_write(self, attempt: tuple[bytes, int]) -> int:
+    def handle_incomplete_send(self, attempt: tuple[bytes, int]) -> int:
         data, written = attempt
         if not written:
             return self._send_bytes(data)
@@ -341,15 +341,16 @@ class HttpConnection(BaseHttpConnection):
     def _send_request(self, request: HttpRequest) -> int:
         if self._server_closes or (self.sent_ns - self._last_used_ns > IDLE_CHECK_NS and not self.is_alive()):
             raise RequestNotSent
-        if self._transport.is_next_sampled():
+        if self._headers is None and self._transport.is_next_sampled():
             self._collect_headers()
         return self._send_bytes(self._prefix + request[0] + self._suffix)
 
-    def prepare_write(self, request: HttpRequest) -> bytes:
+    def encode_next_request(self, request: HttpRequest) -> bytes:
         if self._server_closes or self.sent_ns - self._last_used_ns > IDLE_CHECK_NS:
             return b""
         if self._transport.is_next_sampled():
             self._collect_headers()
+            return b""  # Send it at once, so that its timings do not count the event loop's other work as network time.
         self._last_used_ns = self.sent_ns
         data: bytes = self._prefix + request[0] + self._suffix
         return data

@@ -127,7 +127,7 @@ class PostgresConnection(ConnectionSlot):
         super().__init__()
         self._hosts, self._statement, self._types = hosts, workload.statement.encode(), workload.types
         self._pre_encoded = get_expected_keys_function(workload) is not None
-        """Whether this connection's requests are already encoded as protocol messages, and so may bypass libpq."""
+        """Whether `parameters` holds an `EncodedRequest`. Only such a request may bypass libpq."""
         self._pgconn: pq.abc.PGconn | None = None
         self._direct_socket: DirectSocket | None = None
         self._step: Callable[[], int]
@@ -252,7 +252,7 @@ class PostgresConnection(ConnectionSlot):
 
     # -- using and closing the open connection ----------------------------------------------------------------
 
-    def finish_write(self, attempt: tuple[bytes, int]) -> int:  # noqa: ARG002
+    def handle_incomplete_send(self, attempt: tuple[bytes, int]) -> int:  # noqa: ARG002
         abort_connection(self.fd)
         return 0
 

@@ -23,6 +23,8 @@ from labkit.loadgen.workloads.script.steps import Script, SetVariable, Statement
 from labkit.loadgen.workloads.script.values import ScriptError
 from labkit.loadgen.workloads.script.workload import ScriptWorkload
 
+_BATCH_SIZE = 32  # The event loop waits while a batch is encoded, for tpcb-like about 0.2 ms.
+
 
 def can_presample(workload: ScriptWorkload) -> bool:
     """Return whether the runs of all scripts are independent of responses, of earlier runs and of their connection."""
@@ -60,11 +62,11 @@ def generate_requests(
 
     def encode_batch(indexes: list[int]) -> list[EncodedRequest]:
         # Sample in the order of the runs, so that a seed gives the same values as it does without presampling.
-        outcomes = [samplers[index].sample_variables() for index in indexes]
+        failures = [samplers[index].sample_run_or_fail() for index in indexes]
         chains = [sampler.encode_sampled_runs() for sampler in samplers]
-        return [failure or next(chains[index]) for index, failure in zip(indexes, outcomes, strict=True)]
+        return [failure or next(chains[index]) for index, failure in zip(indexes, failures, strict=True)]
 
-    return encode_in_batches(workload.sample_script_indexes(rng, ""), encode_batch)
+    return encode_in_batches(workload.sample_script_indexes(rng, ""), encode_batch, _BATCH_SIZE)
 
 
 class _ScriptSampler:
@@ -77,7 +79,7 @@ class _ScriptSampler:
         self._used_names = {name for step in self._statements for name in step.variable_names}
         self._sampled: list[Variables] = []
 
-    def sample_variables(self) -> EncodedRequest | None:
+    def sample_run_or_fail(self) -> EncodedRequest | None:
         """Evaluate the variables of one more run. If that fails, return a request whose only content is the failure."""
         variables = self._variables.copy()
         try:

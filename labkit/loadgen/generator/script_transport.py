@@ -78,7 +78,7 @@ class ScriptTransport:
             for slot in itertools.chain(*self._slots.values()):
                 slot.scripts = compiled
             requests = presampled_scripts.generate_requests(self._workload, compiled, rng)
-            return itertools.chain([next(requests)] * 2, requests)  # `LoadEngine.connect` discards the first request
+            return itertools.chain([()], requests)  # `LoadEngine.connect` discards the first request
         for name, slots in self._slots.items():
             next_script = map(compiled.__getitem__, self._workload.sample_script_indexes(rng, name)).__next__
             for slot in slots:

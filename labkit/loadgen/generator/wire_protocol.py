@@ -18,7 +18,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, TypeAlias
 
-from psycopg import OperationalError, pq
+from psycopg import pq
 
 from labkit.loadgen.generator.connections import ConnectionSlot
 
@@ -32,10 +32,13 @@ _SMALL_READ_BYTES: Final = (
     470  # Python allocates a buffer of this size from its own pools, which is faster than malloc.
 )
 _MAX_TEMPLATES: Final = 4096
-_ENCODE_BATCH_SIZE: Final = 128  # Encoding a batch of this many requests takes 0.1 ms, or 0.7 ms for tpcb-like.
+_ENCODE_BATCH_SIZE: Final = 128  # Encoding a batch of this many requests takes about 0.1 ms.
 # If this module cannot parse a response, it hands the request back to libpq, which costs as much as five requests. So
 # after one such response, this many of the following requests are sent through libpq instead of bypassing it.
 _LIBPQ_FALLBACK_REQUESTS: Final = 100
+
+LEFT_TO_LIBPQ: Final = (BlockingIOError, ConnectionResetError)
+"""The errors of a read that libpq can handle. The kernel reports any other, such as a timeout, only once."""
 
 
 def _encode_message(kind: bytes, body: bytes = b"") -> bytes:
@@ -173,10 +176,10 @@ EncodedRequest: TypeAlias = tuple[
 
 
 def encode_in_batches(
-    requests: Iterator[Any], encode: Callable[[list[Any]], Iterable[EncodedRequest]]
+    requests: Iterator[Any], encode: Callable[[list[Any]], Iterable[EncodedRequest]], size: int = _ENCODE_BATCH_SIZE
 ) -> Iterator[EncodedRequest]:
     """Return an iterator that encodes the requests in batches with `encode`."""
-    batches = iter(lambda: list(itertools.islice(requests, _ENCODE_BATCH_SIZE)), [])
+    batches = iter(lambda: list(itertools.islice(requests, size)), [])
     return itertools.chain.from_iterable(map(encode, batches))
 
 
@@ -321,8 +324,8 @@ class DirectSocket:
             elif len(data) == _SMALL_READ_BYTES:
                 statement.read_bytes = MAX_READ_BYTES
                 data += os.read(self._fd, MAX_READ_BYTES - len(data))
-        except OSError:
-            pass  # libpq will report the error
+        except LEFT_TO_LIBPQ:
+            pass
         if self._response.try_parse(data):
             slot.is_bypassing_libpq = False
             return self._response
@@ -345,11 +348,11 @@ class DirectSocket:
         received, slot.unread, slot.is_bypassing_libpq = slot.unread, b"", False
         with _fake_server(self._fd) as server:
             self._pgconn.send_query_prepared(statement.name, None, None, statement.result_format)
-            if self._pgconn.flush():  # libpq must not send the rest to the real server, which would run it twice
-                raise OperationalError("libpq could not take over the request")
-            if received:
+            if not (is_unsent := self._pgconn.flush()) and received:
                 server.sendall(received)
                 self._pgconn.consume_input()  # one call suffices: libpq reads at least 8 KiB at a time
+        if is_unsent:  # The rest of libpq's request must not reach the real server.
+            abort_connection(self._fd)
 
 
 @contextlib.contextmanager

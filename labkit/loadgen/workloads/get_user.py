@@ -55,7 +55,7 @@ class GetUserWorkload(base.ReadWorkload):
 
         def is_correct(response: base.HttpResponse, request: base.HttpRequest) -> bool:
             response.ntuples = 1
-            return response.body.partition(request[0][id_offset:])[1] != b""  # `in` first tries to read an integer
+            return response.body.partition(request[0][id_offset:])[1] != b""  # several times faster than `in`
 
         return is_correct
 

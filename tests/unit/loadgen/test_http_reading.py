@@ -108,7 +108,7 @@ def test_known_headers_complete_only_a_response_that_begins_with_them(wire: Wire
 
 def test_rest_of_a_partly_written_request_is_sent_once(wire: Wire) -> None:
     wire.slot.sent_ns = time.monotonic_ns()
-    assert wire.slot.finish_write((b"written rest", len(b"written "))) == 1
+    assert wire.slot.handle_incomplete_send((b"written rest", len(b"written "))) == 1
     assert wire.slot.flush() == 0
     assert wire.served.recv(99) == b"rest"
 
