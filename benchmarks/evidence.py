@@ -63,6 +63,7 @@ _POSTGRES_15_ENV = {"LABKIT_PG_BIN": str(DEBIAN_15)} if DEBIAN_15.exists() else 
 _POSTGRES_19 = Path("/opt/labkit-postgres-19.0/bin")  # installed by .ci/postgres-19; otherwise set LABKIT_PG_BIN
 _POSTGRES_19_ENV = {"LABKIT_PG_BIN": str(_POSTGRES_19)} if _POSTGRES_19.exists() else {}
 # Many short rounds, because the speed of a virtual machine changes within minutes.
+_BARE_HTTP = "--rounds 20 --seconds 1 --only wrk --endpoint bare"
 _READ_SCALING = {"duration_s": "30", "rounds": "20", "warmup_s": "0.5"}
 # With 200 users, a request is shorter than the warm-up.
 _SERVICE = {"duration_s": "10", "rounds": "10", "warmup_s": "0.5", "vus": "200", "step_s": "0"}
@@ -100,7 +101,9 @@ STEPS = (
     Step("managers", 12, "managed-failover", "sample/managed-failover", _MANAGERS, _POSTGRES_15_ENV),
     Step("routing", 20, "routing", "routing", {"trials": "8", "rounds": "16"}),
     Step("load-generators", 2, module="benchmarks.load", options="--rounds 5 --seconds 1"),
-    Step("scripts-beside-pgbench", 2, module="benchmarks.scripts", options="--rounds 5 --seconds 1.5 --scale 10"),
+    Step("scripts-beside-pgbench", 7, module="benchmarks.scripts", options="--turns 8"),
+    Step("reads-beside-pgbench", 3, module="benchmarks.load", options="--only pgbench"),
+    Step("http-beside-wrk", 3, module="benchmarks.http_load", options=_BARE_HTTP),
     Step("kit", 3, module="benchmarks.kit"),
     Step("sampling", 4, module="benchmarks.sampling"),
     Step("playground", 2, module="benchmarks.playground", options="--screenshot docs/playground.png"),
