@@ -106,7 +106,7 @@ class GuessResult:
             return format_duration(value)
         digits = 2 if abs(value) < 100 else 3
         figure = format_number(int(value)) if value == int(value) else format_number(value, digits)
-        return f"{figure} {self.question.unit}".strip()
+        return f"{figure} {self.question.unit}".strip() if figure != "1" else _format_one(self.question.unit)
 
     def _describe_sample_answer(self) -> str:
         if self.sample_answer is None or self.sample_answer.value is None:
@@ -156,6 +156,11 @@ class GuessResults(Chart):
 
     def to_cell_outputs(self) -> list[CellOutput]:
         return [self.to_cell_output()]
+
+
+def _format_one(unit: str) -> str:
+    """Format the value 1 with a unit, which may be a plural."""
+    return {"times": "1.0 times", "rows": "1 row", "users": "1 user"}.get(unit, f"1 {unit}".strip())
 
 
 def _parse_number(typed: str) -> float | None:

@@ -8,7 +8,7 @@ import pytest
 
 import labkit
 from labkit.analysis.animation import ReaderStats, WriterStats
-from labkit.course.lessons import durability_matrix, your_own_queries
+from labkit.course.lessons import durability_matrix, read_scaling, your_own_queries
 from labkit.course.playground.cluster_state import ClusterState, ServerState
 from labkit.course.playground.quests import QuestTracker
 from labkit.course.playground.settings import PlaygroundSettings
@@ -22,6 +22,11 @@ def test_guess_of_no_difference_is_graded_wrong_when_the_run_shows_a_clear_diffe
     guess: str, was: float, close: bool
 ) -> None:
     assert GuessResult(your_own_queries.LESSON.questions[0], guess, MeasuredAnswer(was, "")).is_good_guess == close
+
+
+@pytest.mark.parametrize(("factor", "shown"), [(1.0, "1.0 times"), (1.004, "1.0 times"), (2.0, "2 times")])
+def test_factor_of_one_is_shown_with_a_decimal(factor: float, shown: str) -> None:
+    assert shown in GuessResult(read_scaling.LESSON.questions[0], "", MeasuredAnswer(factor, "")).heading
 
 
 @pytest.mark.parametrize("kept", ["losing == 0", "mode == 'async'", "mode == 'ANY 1' and level == 'on'"])
