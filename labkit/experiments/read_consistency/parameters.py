@@ -144,7 +144,7 @@ class ReadConsistency(ScriptParameters):
         pauses = f" and {self.think_s:g} s of think time before each" if self.think_s else ""
         observers = f" and up to {max(OBSERVER_CONNECTIONS, 1 + self.replicas)} observers" if self.observers else ""
         clients = f"{self.sessions} sessions{observers}"
-        return f"as much as they can serve to {clients}, each with one request at a time{pauses}"
+        return f"as many requests as the servers can serve to {clients}, each with one request at a time{pauses}"
 
     @property
     def session_count(self) -> int:

@@ -99,7 +99,7 @@ def _add_safety_settings(
 def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
     if _is_attached(p):
         servers = f"the servers of {cluster.name}" if cluster.provider == COMPOSE.name else "the attached servers"
-        print_notice(f"sends {servers} {p.rate_description}; Ctrl-C stops all load from this machine within a second")
+        print_notice(f"load on {servers}: {p.rate_description}; Ctrl-C stops all load from this machine within 1 s")
         for message in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
             print_notice(message)
 

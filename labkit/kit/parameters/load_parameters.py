@@ -39,7 +39,7 @@ HttpServiceWorkload = Annotated[str, build_choice_conversion(*SERVICE_ENDPOINTS)
 UserCount = Annotated[int, Field(ge=1)]
 
 SCRIPTS_HELP = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
-UNLIMITED_RATE_DESCRIPTION = "up to as much as the servers can serve"
+UNLIMITED_RATE_DESCRIPTION = "as many requests as the servers can serve"
 _DEFAULT_MAX_CONNECTIONS = 100
 SPARE_CONNECTIONS = 10  # connections per node left free for metrics sampling, replication and an ad hoc query
 OBSERVER_CONNECTIONS = 2
