@@ -6,6 +6,7 @@ that defines test functions runs under pytest. test_manual_links.py checks that 
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import subprocess
@@ -45,6 +46,16 @@ OUTPUT = {"python.md": (r"\Afailover/\S+: No .*lost", ".*".join(FAILOVER_STEPS))
 """Page -> patterns for the standard output and the standard error of its examples."""
 
 
+def read_readme_stack_program() -> str:
+    """Return the README's program that needs a Compose project.
+
+    Its fence has a second word, so that benchmarks/readme_figure.py finds only the other program.
+    """
+    blocks = manual_pages.read_code_blocks(manual_pages.ROOT / "README.md")
+    (program,) = (code for _, code in blocks if "labkit.compose(" in code)
+    return program
+
+
 def read_examples(page: Path) -> list[str]:
     """Return the page's Python blocks, except those that other test files run."""
     if page.name == "own_stack.md":  # its examples need a Compose project: test_own_stack_programs.py
@@ -53,6 +64,8 @@ def read_examples(page: Path) -> list[str]:
         return []
     kit_sections = ("The kit", "Find out why", "Build nodes by hand") if page.name == "python.md" else ()
     tested_elsewhere = [program for heading in kit_sections for program in kit_programs.read_programs(heading)]
+    if page.name == "README.md":
+        tested_elsewhere.append(read_readme_stack_program())
     blocks = manual_pages.read_code_blocks(page)
     return [code for language, code in blocks if language == "python" and code not in tested_elsewhere]
 
@@ -102,3 +115,16 @@ def test_python_examples_of_each_docs_page_run(page: Path, tmp_path: Path) -> No
         ended = run_python(tmp_path, "page_examples.py")
         for pattern, text in zip(OUTPUT.get(page.name, ("", "")), (ended.stdout, ended.stderr), strict=True):
             assert re.search(pattern, text, re.DOTALL), text
+
+
+def list_calls(program: str) -> set[tuple[object, ...]]:
+    """Return each call's function, number of positional arguments, and keywords."""
+    calls = (node for node in ast.walk(ast.parse(program)) if isinstance(node, ast.Call))
+    return {(ast.unparse(call.func), len(call.args), *(keyword.arg for keyword in call.keywords)) for call in calls}
+
+
+def test_readme_stack_program_makes_the_calls_of_a_tested_program() -> None:
+    """test_own_stack_programs.py runs the first program of docs/own_stack.md."""
+    blocks = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")
+    tested = next(code for language, code in blocks if language == "python")
+    assert list_calls(read_readme_stack_program()) <= list_calls(tested)
