@@ -162,10 +162,12 @@ def test_hanging_node_counts_as_an_outage_although_no_request_fails(seeded, vict
 
 @pytest.mark.usefixtures("steady")
 def test_dead_unused_node_and_terminated_sampler_session_do_not_count_as_outages(seeded, victim):
-    sampler = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'labkit-sampler'"
+    samplers = "FROM pg_stat_activity WHERE application_name = 'labkit-sampler'"
     with labkit.background_load(seeded, "get-user", on="primary", sample_interval_s=0.25) as load:
         victim.control.kill()
-        assert len(seeded.primary().sql(sampler)) == 1
+        primary = seeded.primary()
+        wait_until(lambda: len(primary.sql(f"SELECT pid {samplers}")) == 2, 20, "the metrics and wait-event samplers")
+        assert len(primary.sql(f"SELECT pg_terminate_backend(pid) {samplers}")) == 2
         wait_until(
             lambda: "probe_recovered" in set(load.run.events().kind), 20, "the sampler to reconnect", interval_s=0.1
         )
