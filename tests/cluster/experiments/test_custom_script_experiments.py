@@ -73,7 +73,7 @@ def test_scripts_on_attached_servers_run_read_only_as_an_unprivileged_user(
     )
 
     run = labkit.read_scaling(labkit.ReadScaling.build(there))
-    assert "as much as" in capsys.readouterr().out
+    assert "load on the attached servers" in capsys.readouterr().out
     assert {(block.workload, block.arm, *block.sqlstates) for block in run.blocks} == {
         ("towns.sql", "primary-only"),
         ("towns.sql", "replicas-round-robin"),
