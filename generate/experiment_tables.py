@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from generate.declarations import load_experiments
 from generate.markdown import format_table, join_words
@@ -18,6 +18,8 @@ from labkit.kit.parameters.base import Parameters
 
 _COMMON = ("provider", "cluster", "replicas", "keep_cluster", "seed", "run_id")
 _READ_LOAD = ("users", "workloads", "workload", "vus", "connections", "duration_s", "rounds", "warmup_s")
+_OTHER_COMMON = ("fail_if", "timeout_s", "sample_interval_s")
+_OTHER_READ_LOAD = ("locale", "define", "setup", "processes", "think_s", "repeat_disturbed")
 
 _EXTRA_PARAMETERS: Mapping[str, tuple[str, ...]] = {
     "read-scaling": ("arms", "rate", "hit_ratio"),
@@ -58,16 +60,20 @@ def _describe_parameter(parameters: type[Parameters], name: str) -> tuple[str, s
     return f"`{name}`", ", ".join(f"`{value}`" for value in defaults), meaning
 
 
-def _tabulate_parameters(parameters: type[Parameters], names: Iterable[str]) -> str:
-    return format_table(("parameter", "default", "meaning"), [_describe_parameter(parameters, name) for name in names])
+def _tabulate_parameters(parameters: type[Parameters], names: Iterable[str], others: Sequence[str]) -> str:
+    """Tabulate the parameters in `names`, and list the names in `others` below the table."""
+    table = format_table(("parameter", "default", "meaning"), [_describe_parameter(parameters, name) for name in names])
+    return f"{table}\n\nAlso: {', '.join(f'`{name}`' for name in others)}." if others else table
 
 
 def _tabulate_own_parameters(experiment: Experiment) -> str:
-    """Tabulate an experiment's main parameters, except those whose row is already in a table of shared parameters."""
+    """Tabulate an experiment's main parameters and name the others. Omit what the section on shared parameters has."""
     shared = {_describe_parameter(ReadScaling, name) for name in (*_COMMON, *_READ_LOAD)}
     names = dict.fromkeys((*experiment.key_parameters, *_EXTRA_PARAMETERS.get(experiment.name, ())))
     own = [name for name in names if _describe_parameter(experiment.parameters, name) not in shared]
-    return _tabulate_parameters(experiment.parameters, own)
+    listed = {*_COMMON, *_READ_LOAD, *_OTHER_COMMON, *_OTHER_READ_LOAD, *own}
+    others = [name for name in experiment.parameters.model_fields if name not in listed]
+    return _tabulate_parameters(experiment.parameters, own, others)
 
 
 def _tabulate_faults(effects: Iterable[tuple[str, str]]) -> str:
@@ -86,8 +92,8 @@ def _describe_primary_fault(fault: PrimaryFault) -> str:
 
 RENDERERS: Renderers = {
     "experiments": _tabulate_experiments,
-    "common parameters": lambda: _tabulate_parameters(ReadScaling, _COMMON),
-    "read load parameters": lambda: _tabulate_parameters(ReadScaling, _READ_LOAD),
+    "common parameters": lambda: _tabulate_parameters(ReadScaling, _COMMON, _OTHER_COMMON),
+    "read load parameters": lambda: _tabulate_parameters(ReadScaling, _READ_LOAD, _OTHER_READ_LOAD),
     **{
         f"parameters of {experiment.name}": functools.partial(_tabulate_own_parameters, experiment)
         for experiment in load_experiments()

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import ast
+import html
+import json
+import re
+from pathlib import Path
 from typing import Any, Literal, get_args
 
 import pandas as pd
@@ -12,6 +17,8 @@ from labkit.analysis import frames
 from labkit.analysis.frames.interleaved_time_slices import _is_invalid
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, scalability_law
+from labkit.course import outline
+from labkit.course.runtime.lesson_spec import load_lesson
 from labkit.experiments.concurrency_sweep import findings as sweep
 from labkit.loadgen.workloads import READ_WORKLOADS
 from labkit.results.store import Run
@@ -30,6 +37,7 @@ INSTEAD = {
     "more_nodes": "labkit.experiments.concurrency_sweep.findings.extrapolate_to_more_nodes",
     "parse_names": "labkit._internal.sync_replication_setting.SyncReplicationSetting.from_standby_names",
     "read_cascading_replica_lag": "cluster.lag()",
+    "read_parameter_defaults": "labkit.course.runtime.lesson_spec.Lesson.full_run_parameters",
     "scalability": "labkit.experiments.concurrency_sweep.findings.compute_usl_parameters",
     "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
 }
@@ -98,3 +106,16 @@ def read_cascading_replica_lag(connection: Any, primary_lsn: int) -> list[dict[s
         ) AS lag
     """
     return [row for (row,) in connection.execute(query, (format_lsn(primary_lsn),))]
+
+
+def read_parameter_defaults(notebook: Path) -> dict[str, Any]:
+    """Return the parameters that a notebook accepts from papermill, with their defaults for a batch run."""
+    cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
+    source = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
+    # For a parameter set to None, read the default from its comment: `vus = None  # [short: 200, full: 1000] …`.
+    lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(source))
+    in_cell = {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
+    name = notebook.resolve().name
+    if name in outline.LESSONS and load_lesson(name).experiment:
+        return load_lesson(name).full_run_parameters() | in_cell
+    return in_cell

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import ast
-import html
 import json
-import re
 from pathlib import Path
-from typing import Any
 
 from labkit._internal import paths
 
@@ -77,12 +73,3 @@ def find_extra_sections_template(notebook: str) -> Path:
     templates = {lesson_name(experiment.notebook): experiment.report_template for experiment in EXPERIMENTS.values()}
     templates["compare_runs"] = COMPARISON_TEMPLATE
     return templates.get(lesson_name(notebook)) or Path(__file__).with_name("lessons") / f"{lesson_name(notebook)}.md"
-
-
-def read_parameter_defaults(notebook: Path) -> dict[str, Any]:
-    """Return the parameters that a notebook lists for papermill, with their defaults for a batch run."""
-    cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
-    source = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
-    # For a parameter set to None, read the default from its comment: `vus = None  # [short: 200, full: 1000] …`.
-    lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(source))
-    return {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}

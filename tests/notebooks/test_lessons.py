@@ -18,15 +18,13 @@ from labkit.course import outline
 from labkit.course.runtime.lesson_spec import load_lesson
 from labkit.errors import BadInput
 from labkit.experiments import quick_preset
+from labkit.experiments.catalogue import get_default_parameters
+from labkit.results.schema.events import CommitVisibilityDelays
 from labkit.results.store import RUN_MIME, RunStore
 
 CLEAR, UNCLEAR = "bda1f1", "777bd0"
 """Samples of read-scaling: one shows that there is no gain, in the other the machine's speed changed."""
-LESSONS_WITH_RUNS = [
-    notebook
-    for notebook in outline.LESSONS
-    if "run_id" in outline.read_parameter_defaults(paths.notebooks_folder() / notebook)
-]
+LESSONS_WITH_RUNS = [notebook for notebook in outline.LESSONS if load_lesson(notebook).experiment]
 
 
 def cell(notebook: str = outline.LESSONS[1]) -> str:
@@ -40,6 +38,11 @@ def earlier_cell(notebook: str = outline.LESSONS[1]) -> str:
     lesson = load_lesson(notebook)
     lines = [f"{name} = {lesson.interactive_parameters()[name]!r}\n" for name in lesson.main_parameters]
     return "".join(["quick = True  # the short version, about 35 s; False: the full one\n", *lines])
+
+
+def cell_with_every_parameter(notebook: str) -> str:
+    """The parameter cell of a copy that was saved from labkit 0.4."""
+    return "".join(f"{name} = {value!r}\n" for name, value in load_lesson(notebook).parameter_cell_values().items())
 
 
 def start_lesson(jupyter: Jupyter, *cells: str, number: str = "01") -> Any:
@@ -64,7 +67,7 @@ def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
-@pytest.mark.parametrize("cell", [cell, earlier_cell])
+@pytest.mark.parametrize("cell", [cell, cell_with_every_parameter, earlier_cell])
 def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
     jupyter: Jupyter, notebook: str, cell
 ) -> None:
@@ -87,11 +90,33 @@ def test_displayed_parameter_values_match_those_that_run(jupyter, request, noteb
     output = jupyter(*cells, f"import labkit\nlesson = labkit.lesson('{notebook[:2]}', globals())")
     variables = IPython.get_ipython().user_ns
     assert ("full version" if who == "batch" else "short version") in output
+    shown = get_default_parameters(load_lesson(notebook).experiment) | variables
     for name, value in variables["lesson"].p.as_dict().items():
-        if variables[name] is None:
-            assert f"{name} = {value!r}" in " ".join(output.split())
-        else:
-            assert variables[name] == value, name
+        assert shown[name] == value or f"{name} = {value!r}" in " ".join(output.split()), name
+
+
+@pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
+@pytest.mark.parametrize("injected", ["cluster = 'mine'", "quick = True\nfail_if = 'invalid'", "provider = None"])
+def test_papermill_parameter_has_the_same_effect_whether_or_not_the_cell_lists_it(jupyter, notebook, injected):
+    short, long = (
+        start_lesson(jupyter, source, f"# Parameters\n{injected}", number=notebook[:2]).p
+        for source in (cell(notebook), cell_with_every_parameter(notebook))
+    )
+    assert short == long
+
+
+def test_table_of_lesson_06_counts_the_stale_reads_of_the_recorded_events(jupyter):
+    run = RunStore(paths.sample_runs_folder()).latest("streaming-replication")
+    cells = nbformat.read(paths.notebooks_folder() / outline.LESSONS[6], as_version=4).cells
+    *imports, expression = next(each.source for each in cells if each.id == "table").splitlines()
+    IPython.get_ipython().user_ns["run"] = run
+    jupyter("\n".join([*imports, f"table = {expression}"]))
+    table = IPython.get_ipython().user_ns["table"].set_index(["level", "node"])
+    events = run.events_of(CommitVisibilityDelays)
+    assert table["stale_reads"].to_dict() == {
+        (event.level, event.node): sum(missed > 0 for missed in event.missed_ms) for event in events
+    }
+    assert table["stale_reads"].any()
 
 
 def test_batch_run_of_a_lesson_uses_the_quick_flag_from_its_parameter_cell(jupyter):

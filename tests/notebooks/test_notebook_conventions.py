@@ -22,11 +22,10 @@ from labkit.loadgen.workloads.get_user import GetUserWorkload
 from labkit.loadgen.workloads.search_users import SearchUsersWorkload
 
 NOTEBOOKS = sorted(path for path in paths.notebooks_folder().glob("*.ipynb") if not path.is_symlink())
-EXPERIMENT_NOTEBOOKS = [
-    path for path in outline.list_lesson_notebooks() if "run_id" in outline.read_parameter_defaults(path)
-]
+EXPERIMENT_NOTEBOOKS = [path for path in outline.list_lesson_notebooks() if load_lesson(path.name).experiment]
 EACH_LESSON = pytest.mark.parametrize("path", outline.list_lesson_notebooks(), ids=lambda path: path.stem)
 MAX_CELL_LINES = 10
+MAX_PARAMETER_CELL_LINES = 8
 MAX_KIT_CELL_LINES = 16  # with its own imports
 # Calls that show a figure, and so need an introductory sentence.
 FIGURES = ("plots.", "figures.", "lesson.picture(")
@@ -74,24 +73,29 @@ def test_lesson_has_three_questions_and_its_quiz_chart_and_answer_cells_are_in_o
 
 
 @EACH_LESSON
-def test_parameter_cell_leads_with_three_to_five_parameters_and_documents_all(path: Path) -> None:
-    (cell,) = tagged(nbformat.read(path, as_version=4), "parameters")
+def test_parameter_cell_is_short_and_has_every_parameter_that_the_lesson_invites_to_change(path: Path) -> None:
+    notebook = nbformat.read(path, as_version=4)
+    (cell,) = tagged(notebook, "parameters")
     assert cell.cell_type == "code"
-    assert 3 <= len(cell.source.partition("\n\n")[0].splitlines()) <= 5
+    assert len(cell.source.splitlines()) <= MAX_PARAMETER_CELL_LINES
     assert all(each.help for each in PythonTranslator.inspect(cell))
+    (suggestions,) = [each.source for each in notebook.cells if "## What to try next" in each.source]
+    invited = set(re.findall(r"`(\w+) = ", suggestions))
+    assert invited
+    assert invited <= {each.name for each in PythonTranslator.inspect(cell)}
 
 
 @pytest.mark.parametrize("path", EXPERIMENT_NOTEBOOKS, ids=lambda path: path.stem)
-def test_parameter_cell_matches_the_experiment_defaults(path: Path) -> None:
+def test_parameter_cell_has_the_defaults_and_the_manual_names_every_other_parameter(path: Path) -> None:
     (cell,), lesson = tagged(nbformat.read(path, as_version=4), "parameters"), load_lesson(path.name)
-    assert {
-        each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(cell)
-    } == lesson.parameter_cell_values()
-    assert outline.read_parameter_defaults(path) == {
-        "quick": None,
-        **get_default_parameters(lesson.experiment),
-        **lesson.defaults,
-    }
+    in_cell = {each.name: ast.literal_eval(each.default) for each in PythonTranslator.inspect(cell)}
+    assert in_cell.items() <= lesson.parameter_cell_values().items()
+    manual = (paths.notebooks_folder().parent / "docs" / "experiments.md").read_text(encoding="utf-8")
+    shared, own = (
+        manual.partition(f"{heading}\n")[2].partition("\n#")[0]
+        for heading in ("## Shared parameters", f"### {lesson.experiment}")
+    )
+    assert get_default_parameters(lesson.experiment).keys() <= set(re.findall(r"`(\w+)`", shared + own))
 
 
 @EACH_LESSON
@@ -116,7 +120,7 @@ def test_cells_are_short_and_define_no_functions_or_classes(path: Path) -> None:
         assert not [node for node in ast.walk(tree) if isinstance(node, made)], cell.source
         tags = cell.metadata.get("tags", [])
         most = MAX_KIT_CELL_LINES if "skip-execution" in tags else MAX_CELL_LINES
-        assert len(cell.source.splitlines()) <= most or "parameters" in tags, cell.source
+        assert len(cell.source.splitlines()) <= most, cell.source
 
 
 @EACH_LESSON
@@ -134,7 +138,7 @@ def test_notebook_ends_with_verdicts_and_no_cell_reassigns_a_parameter(path: Pat
     notebook = nbformat.read(path, as_version=4)
     later = ast.parse("\n".join(cell.source for cell in code(notebook) if cell not in tagged(notebook, "parameters")))
     names = {node.id for node in ast.walk(later) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    assert not outline.read_parameter_defaults(path).keys() & names
+    assert not load_lesson(path.name).parameter_cell_values().keys() & names
 
 
 @pytest.mark.parametrize("name", EXPERIMENTS)

@@ -14,27 +14,27 @@ _STOPS, _LOST, _KEPT = "the primary stops", "the replica cannot catch up", "the 
 
 
 def _answer_stale_read_share(run: Run) -> MeasuredAnswer:
-    visibility = findings.tabulate_differences(run)
+    visibility = findings.tabulate_stale_reads(run)
     level = _DEFAULT if (visibility["level"] == _DEFAULT).any() else visibility["level"].iloc[0]
     rows = visibility[visibility["level"] == level]
-    reads = int(rows["commits"].sum())
-    missed = reads - round(float((rows["visible_share"] * rows["commits"]).sum()))
+    reads, missed = int(rows["reads"].sum()), int(rows["stale_reads"].sum())
     text = f"At the level `{level}`, {missed:,} of {reads:,} reads missed the row"
     if not missed:
         return MeasuredAnswer(
             0, f"{text}. Only `{_APPLY}` guarantees this result, and only on the replica that commits wait for."
         )
-    return MeasuredAnswer(100 * missed / reads, f"{text}, for {format_duration(float(rows['max_ms'].max()))} at most.")
+    longest = format_duration(float(rows["longest_stale_ms"].max()))
+    return MeasuredAnswer(100 * missed / reads, f"{text}, for {longest} at most.")
 
 
 def _answer_which_level_guarantees_visibility(run: Run) -> MeasuredAnswer:
-    visibility = findings.tabulate_differences(run)
+    visibility = findings.tabulate_stale_reads(run)
     waited_for = visibility[(visibility["level"] == _APPLY) & visibility["synchronous"]]
     if waited_for.empty:
         return MeasuredAnswer(None, f"This run did not try `{_APPLY}`.")
     row = next(iter_rows(waited_for))
-    text = f"On {row.node}, {round(row.visible_share * row.commits):,} of {row.commits:,} rows were found at once."
-    if row.visible_share < 1:
+    text = f"On {row.node}, {row.reads - row.stale_reads:,} of {row.reads:,} rows were found at once."
+    if row.stale_reads:
         return MeasuredAnswer(_NONE, text)
     return MeasuredAnswer(
         _APPLY, f"`{_APPLY}` waits for replay, `on` only for the flush. {text} Other replicas give no guarantee."
@@ -60,6 +60,7 @@ LESSON = Lesson(
     main_parameters={
         "replicas": "number of replicas; only the first is synchronous",
         "levels": "synchronous_commit: what a commit waits for before it returns",
+        "interval_ms": "milliseconds between two commits",
         "slot_keep_mb": "how much WAL the primary keeps for a replica that is down",
     },
     questions=(

@@ -93,6 +93,7 @@ LESSON = Lesson(
         "policies": "read policies: which server each read goes to",
         "think_s": "seconds that a user waits before each write and read",
         "levels": 'synchronous_commit: "on" waits for the disk of a replica, "off" for nothing',
+        "delay_s": "seconds by which the replicas stay behind the primary",
     },
     questions=(
         Question(

@@ -339,10 +339,13 @@ def _describe_short_or_full_version(
 ) -> str:
     """Return a sentence that says whether the short or the full version of the lesson will run.
 
-    The sentence lists each parameter whose effective value differs from the value in the notebook's parameter cell.
+    The sentence lists each parameter whose effective value differs from the value in the notebook or, if the notebook
+    does not set it, from the experiment's default.
     """
     values = parameters.as_dict()
-    lines = [name for name in values if name in given.in_cell - given.injected and given.values[name] != values[name]]
+    expected = {row["name"]: row["default"] for row in parameters.table()}
+    expected |= {name: value for name, value in given.values.items() if name not in given.stale}
+    lines = [name for name in values if name not in given.injected and expected[name] != values[name]]
     version = "short" if quick_preset.parse_quick_switch(is_short) else "full"
     listed = ", ".join(f"{name} = {values[name]!r}" for name in lines)
     return f"This is the {version} version{f', with {listed}' if listed else ''}."

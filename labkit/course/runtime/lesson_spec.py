@@ -50,7 +50,7 @@ class Lesson:
     experiment: str
     """The name of the lesson's experiment; empty if it runs none."""
     main_parameters: Mapping[str, str]
-    """The parameters that the notebook lists first, each mapped to its comment, or to "" to show its help text."""
+    """The parameters in the notebook's parameter cell, each mapped to its comment, or to "" to show its help text."""
     questions: tuple[Question, ...]
     quick_s: int
     """The approximate duration of the lesson's short version on 2 cores, in seconds."""
@@ -90,8 +90,9 @@ class Lesson:
         return {**self.full_run_parameters(), **self.short_run_parameters(), **self.interactive_defaults}
 
     def parameter_cell_values(self) -> dict[str, Scalar | None]:
-        """Return the values that the notebook's parameter cell has before the student edits it.
+        """Return the value that each parameter has in an unedited parameter cell.
 
+        All parameters are included, because copies saved from labkit 0.4 list them all.
         Some parameters have different defaults in an interactive notebook and in a full-length run. Their value is
         None, which means that the default is chosen when the notebook runs.
         """

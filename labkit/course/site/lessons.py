@@ -19,11 +19,9 @@ from labkit.analysis.charts.markup import strip_style_sheet
 from labkit.analysis.report import html_embedding
 from labkit.analysis.report.sections import INTERACTIVE_TAGS
 from labkit.analysis.statistics import compare
-from labkit.course import outline
 from labkit.course.runtime.lesson_spec import load_lesson
 from labkit.course.site import doc_pages
 from labkit.errors import LabkitError
-from labkit.experiments import catalogue
 from labkit.results.store import Run
 
 _TEMPLATE = Path(__file__).parent / "templates" / "lesson"
@@ -43,12 +41,11 @@ def choose_sample_runs(notebook: Path, samples: Sequence[Run]) -> dict[str, Run]
     Most lessons get {"run_id": run}, where `run` is the run of their experiment whose parameters are closest to the
     notebook's. The lesson that compares runs gets {"runs_a": run, "runs_b": run}, with two runs of the same load.
     """
-    parameters = outline.read_parameter_defaults(notebook)
-    if "run_id" not in parameters:
-        return dict(zip(("runs_a", "runs_b"), _find_most_similar_run_pair(samples), strict=False))
     lesson = load_lesson(notebook.name)
+    if not lesson.experiment:
+        return dict(zip(("runs_a", "runs_b"), _find_most_similar_run_pair(samples), strict=False))
     experiment, samples = lesson.experiment, [run for run in samples if lesson.sample in run.id] or samples
-    parameters = catalogue.get_default_parameters(experiment) | parameters
+    parameters = lesson.full_run_parameters()
 
     def count_differences(run: Run) -> int:
         return sum(run.parameters.get(name, value) != value for name, value in parameters.items() if name != "run_id")

@@ -78,6 +78,22 @@ def tabulate_differences(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
+def tabulate_stale_reads(run: Run) -> pd.DataFrame:
+    """Return how many reads missed the row that had just been committed, per synchronous_commit level and replica.
+
+    Columns:
+        level, node: str. synchronous: whether this is the synchronous replica.
+        reads: the number of commits, each followed by a read. stale_reads: how many of these reads missed the row.
+        longest_stale_ms: the longest time for which a row stayed invisible.
+    """
+    table = tabulate_differences(run)
+    return table[["level", "node", "synchronous"]].assign(
+        reads=table["commits"],
+        stale_reads=((1 - table["visible_share"]) * table["commits"]).round().astype(int),
+        longest_stale_ms=table["max_ms"],
+    )
+
+
 def compute_visibility_delay_ms(visibility: CommitVisibilityDelays) -> npt.NDArray[np.float64]:
     """Return, for each row, the time from its commit's acknowledgement to the start of the last read that missed it.
 
