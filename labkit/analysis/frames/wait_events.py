@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from labkit._internal.number_formatting import format_number, format_percent
-from labkit.analysis.frames import block_timeline, metric_series, node_time_series, run_time_axis
+from labkit._internal.number_formatting import format_cores, format_number, format_percent
+from labkit.analysis.frames import block_timeline, metric_series, node_time_series, resource_samples, run_time_axis
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.results.store import Run
@@ -20,6 +20,7 @@ _EVENT = ["wait_event_type", "wait_event"]
 _COLUMNS = ["workload", "arm", "second", "node", *_EVENT, "sessions"]
 _MAX_LAYERS = 6  # in a chart; less frequent events are summed as `OTHER`
 _MIN_OBSERVATIONS = 10  # the sampled active sessions that are needed to name a main wait
+_MIN_CPU_CORES = 0.2  # below this, the servers' CPU use may be background work
 _MEANINGS = {
     "IPC:SyncRep": "commits waiting for a synchronous replica",
     "IO:WalSync": "flushing WAL to disk",
@@ -62,6 +63,8 @@ class WaitProfile:
     note: str
     has_gaps: bool
     """Whether some bins lack a node, so that their sums are lower bounds."""
+    cpu_cores: float
+    """The average CPU use of the sampled nodes; 0 if it was not measured."""
 
     @property
     def averages(self) -> pd.Series[float]:
@@ -76,9 +79,18 @@ class WaitProfile:
         return layers.assign(**{OTHER: rest.sum(axis="columns", min_count=1)}) if len(rest.columns) else layers
 
     def describe_main_wait(self) -> str:
-        """Return one sentence with the most frequent wait event and its share of the active sessions' time."""
+        """Return one sentence with the most frequent wait event and its share of the active sessions' time.
+
+        A session is idle while it receives a request or sends a response. That is most of the work of a short query, so
+        the sampled shares would mislead if the servers' CPU use far exceeds the active sessions.
+        """
         averages = self.averages
         average = f"{'at least ' if self.has_gaps else ''}{format_number(averages.sum())}"
+        if self.cpu_cores > max(_MIN_CPU_CORES, 2 * averages.sum()) and not self.note:
+            return (
+                f"CPU use, {format_cores(self.cpu_cores)} cores, far exceeded the active sessions, {average} on "
+                "average, so the servers spent most of their time on CPU that sampling misses, and little in waits."
+            )
         if self.observations < _MIN_OBSERVATIONS:
             return f"Active sessions, {average} on average, were seen too rarely to name a main wait."
         shares = averages / averages.sum()
@@ -93,7 +105,9 @@ class WaitProfile:
 @cache_per_run
 def build_wait_profiles(run: Run) -> dict[tuple[str, str], WaitProfile]:
     """Return the profile of each workload and arm that has samples."""
-    profiles, bins = {}, _list_time_bins(run)
+    if (bins := _list_time_bins(run)).empty:
+        return {}
+    profiles, cpu = {}, filter_rows(resource_samples.resources(run), metric="cpu_percent")
     for (workload, arm), rows in _bin_samples(run).groupby(["workload", "arm"], sort=False):
         widths_s = filter_rows(bins, workload=str(workload), arm=str(arm)).set_index("second")["width_s"]
         events = (rows["wait_event_type"] + ":" + rows["wait_event"]).where(rows["wait_event_type"] != CPU, CPU)
@@ -108,7 +122,10 @@ def build_wait_profiles(run: Run) -> dict[tuple[str, str], WaitProfile]:
         ]
         note = "; ".join(filter(None, [*gaps, describe_limitations(run)]))
         observations = int(rows["total"].sum())
-        profiles[str(workload), str(arm)] = WaitProfile(sessions[order], widths_s, observations, note, bool(gaps))
+        cpu_percent = filter_rows(cpu, workload=str(workload), arm=str(arm)).groupby("node")["value"].mean()
+        cores = float(cpu_percent[cpu_percent.index.isin(rows["node"])].sum()) / 100
+        profile = WaitProfile(sessions[order], widths_s, observations, note, bool(gaps), cores)
+        profiles[str(workload), str(arm)] = profile
     return profiles
 
 

@@ -65,6 +65,17 @@ def test_each_arm_has_a_sentence_with_the_figures_of_its_plot(run):
     np.testing.assert_equal(layers["IPC:SyncRep"].values, [8, np.nan, 12])
 
 
+def test_no_wait_is_named_if_the_servers_used_far_more_cpu_than_the_samples_show(make_run):
+    run = make_run(rounds=1, workloads=("get-user",), arms=("primary-only",), block_s=3.0)
+    client_read = ("Client", "ClientRead")
+    store(run, [(run.blocks[0], n / 100, "pg1", client_read, int(n % 20 == 0)) for n in range(300)])
+    (profile,) = build_wait_profiles(run).values()
+    cores, sessions = map(float, re.findall(r"\d[\d.]*", sentence := profile.describe_main_wait()))
+    assert cores == pytest.approx(run.resources().query("node == 'pg1'").cpu_percent.mean() / 100, rel=0.05)
+    assert sessions == 0.05
+    assert "ClientRead" not in sentence
+
+
 def test_rare_events_are_stacked_as_one_layer_that_keeps_the_total(make_run):
     run = make_run(rounds=1, workloads=("get-user",), arms=("primary-only",), block_s=1.0)
     store(run, [(run.blocks[0], 0.5, "pg1", ("IO", f"Event{n}"), n) for n in range(1, 11)])
