@@ -47,10 +47,7 @@ OUTPUT = {"python.md": (r"\Afailover/\S+: No .*lost", ".*".join(FAILOVER_STEPS))
 
 
 def read_readme_stack_program() -> str:
-    """Return the README's program that needs a Compose project.
-
-    Its fence has a second word, so that benchmarks/readme_figure.py finds only the other program.
-    """
+    """Return the README's program that needs a Compose project."""
     blocks = manual_pages.read_code_blocks(manual_pages.ROOT / "README.md")
     (program,) = (code for _, code in blocks if "labkit.compose(" in code)
     return program

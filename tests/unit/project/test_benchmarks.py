@@ -61,7 +61,7 @@ def test_documented_benchmark_commands_match_the_steps_that_produce_the_publishe
 
 def test_every_docs_image_has_a_generator() -> None:
     photographed = {Path(step.options.split()[-1]).stem for step in evidence.STEPS if "--screenshot" in step.options}
-    assert {figures.DIFFERENCES_IMAGE, *photographed, figures.REPORT_IMAGE, readme_figure.IMAGE_NAME} == {
+    assert {figures.DIFFERENCES_IMAGE, *photographed, figures.REPORT_IMAGE, *readme_figure.IMAGE_NAMES} == {
         picture.stem for picture in (paths.project_folder() / "docs").glob("*.png")
     }
 
