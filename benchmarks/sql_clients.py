@@ -51,6 +51,7 @@ class ThroughputMeter:
         self._from = start_s or time.monotonic() + WARMUP_S
         self.until = self._from + seconds
         self.requests, self._cpu, self._began = 0, 0.0, 0.0
+        self._cpu_at_end = 0.0
 
     def count_response(self) -> bool:
         """Count one response. Return False once the window has ended."""
@@ -62,13 +63,15 @@ class ThroughputMeter:
         if now < self.until:
             self.requests += 1
             return True
+        # The users' queued requests still complete after the window. They are not counted, so neither is their CPU.
+        self._cpu_at_end = self._cpu_at_end or time.process_time()
         return False
 
     def result(self) -> dict[str, float]:
         return {
             "requests": self.requests,
             "seconds": self.until - self._began,
-            "cpu_s": time.process_time() - self._cpu,
+            "cpu_s": (self._cpu_at_end or time.process_time()) - self._cpu,
             "from_s": self._began,
             "to_s": self.until,
         }

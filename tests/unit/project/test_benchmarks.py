@@ -7,12 +7,13 @@ import re
 import subprocess
 from dataclasses import asdict
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import evidence, figures, load, readme_figure
+from benchmarks import evidence, figures, load, readme_figure, sql_clients
 from benchmarks.sql_clients import Job
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
@@ -76,3 +77,12 @@ def test_failed_benchmark_step_does_not_stop_the_others(tmp_path: Path, monkeypa
     assert "Beautiful is better than ugly" in (tmp_path / "evidence" / "found.txt").read_text(encoding="utf-8")
     again = CliRunner().invoke(evidence.main, ["--list"])
     assert "1 of 2 steps to do" in again.output
+
+
+def test_throughput_meter_counts_no_cpu_after_its_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: now, process_time=lambda: now / 2)
+    monkeypatch.setattr(sql_clients, "time", clock)
+    meter = sql_clients.ThroughputMeter(2, start_s=10)
+    for now in (9, 10, 11, 12, 13, 20):
+        assert meter.count_response() == (now < 12)
+    assert (meter.result()["requests"], meter.result()["cpu_s"]) == (2, 1)
