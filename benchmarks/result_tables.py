@@ -63,14 +63,20 @@ def _format_ratio_as_change(ratio: float, low: float, high: float) -> str:
     return f"{format_signed_percent(ratio)} % ({format_signed_percent(low)} … {format_signed_percent(high)})"
 
 
-def _format_change(blocks: pd.DataFrame, arm: str, baseline: str, measure: str = "requests_per_s") -> str:
-    by_round = blocks.pivot_table(index="round", columns="arm", values=measure)
-    return _format_ratio_as_change(*map(float, intervals.paired_ratio(by_round[baseline], by_round[arm])))
+def _compute_pooled_rate(blocks: pd.DataFrame, arm: str) -> float:
+    """Return an arm's requests per second over all its rounds, as a run's summary does."""
+    own = filter_rows(blocks, arm=arm)
+    return float((own["requests_per_s"] * own["measured_s"]).sum() / own["measured_s"].sum())
+
+
+def _format_change(blocks: pd.DataFrame, arm: str, baseline: str) -> str:
+    by_round = blocks.pivot_table(index="round", columns="arm", values="requests_per_s")
+    pooled = [_compute_pooled_rate(blocks, name) for name in (baseline, arm)]
+    return _format_ratio_as_change(*map(float, intervals.pooled_ratio(by_round[baseline], by_round[arm], pooled)))
 
 
 def _format_throughput(blocks: pd.DataFrame, arm: str) -> str:
-    typical = float(intervals.geometric_mean_with_interval(filter_rows(blocks, arm=arm)["requests_per_s"])[0])
-    return f"{float(f'{typical:.3g}'):,.0f}"
+    return f"{float(f'{_compute_pooled_rate(blocks, arm):.3g}'):,.0f}"
 
 
 def _format_share(blocks: pd.DataFrame, count: str, total: str = "") -> str:
