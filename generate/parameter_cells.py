@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 
+from generate.markdown import join_words
 from labkit.course.runtime.lesson_spec import Lesson
+from labkit.kit.parameters.sensitive_parameters import CALLER_ONLY_PARAMETERS
 
 
 def render_parameter_cell(lesson: Lesson) -> str:
     """Render a lesson's parameter cell: `quick`, the parameters that the lesson discusses, and `run_id`."""
     versions = f"True: the short version, about {lesson.quick_s} s; False: the full one"
     values = lesson.parameter_cell_values()
+    refused = [name for name in CALLER_ONLY_PARAMETERS if name in values]
+    exceptions = f", except {join_words(refused)}" if refused else ""
     return "\n".join(
         [
             f"quick = None  # {versions}; None: short in JupyterLab, full in papermill",
             *(_format_assignment(lesson, name, values[name]) for name in (*lesson.main_parameters, "run_id")),
-            f"# You can add any other parameter that `labkit run {lesson.experiment} --help` lists.",
+            f"# You can add any other parameter that `labkit run {lesson.experiment} --help` lists{exceptions}.",
         ]
     )
 
