@@ -13,18 +13,26 @@ import yaml
 from releases import shown
 from releases.shown import HOME
 
+from labkit.course import outline
+from labkit.course.runtime.lesson_spec import load_lesson
+
 
 def files() -> Mapping[str, str]:
     """List the notebooks with their papermill parameters, and the files in configs/."""
-    notebooks = {f"notebooks/{file.name}": _parameters(file) for file in (HOME / "notebooks").glob("*.ipynb")}
+    found = (file for pattern in ("*.ipynb", "labs/*.ipynb") for file in (HOME / "notebooks").glob(pattern))
+    notebooks = {file.relative_to(HOME).as_posix(): _parameters(file) for file in found}
     configs = (file for kind in ("*.yaml", "*.js") for file in (HOME / "configs").rglob(kind))
     return notebooks | {file.relative_to(HOME).as_posix(): "" for file in configs if "sample" not in file.parts}
 
 
 def _parameters(notebook: Path) -> str:
+    """List the names in the parameter cell and, for a lesson, the other parameters that it accepts from papermill."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
     listed = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
-    return ", ".join(re.findall(r"(?m)^(\w+) = ", listed))
+    names, target = re.findall(r"(?m)^(\w+) = ", listed), notebook.resolve().name
+    if target in outline.LESSONS and (lesson := load_lesson(target)).experiment:
+        names += lesson.full_run_parameters()
+    return ", ".join(dict.fromkeys(names))
 
 
 def make() -> Mapping[str, str]:
