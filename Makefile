@@ -71,8 +71,9 @@ unit: install-dev
 test: install-dev $(ALONE)
 	$(TOGETHER) -m quick $$(grep -Eo '^tests/(cluster|notebooks)/[^:]*' tests/quick.txt | uniq) tests/unit
 
+# CI leaves out the tests in tests/before_release.txt.
 test-more: install-dev $(ALONE)
-	$(TOGETHER) -m 'not quick'
+	$(TOGETHER) -m 'not quick$(if $(CI), and not before_release)'
 
 test-all: install-dev
 	$(PYTEST)

@@ -2,6 +2,7 @@
 
 import gc
 import os
+import re
 import signal
 import sys
 from collections.abc import Generator, Sequence
@@ -64,6 +65,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     begin first: notebooks, then those on Docker.
     """
     _mark_quick(items)
+    _mark_before_release(items)
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
     for item in items:
@@ -84,6 +86,15 @@ def _mark_quick(items: Sequence[pytest.Item]) -> None:
         is_selected = (is_fast_unit or {file, function, item.nodeid} & lines) and f"not {item.nodeid}" not in lines
         if is_selected and not item.get_closest_marker("long") and not item.get_closest_marker("needs"):
             item.add_marker(pytest.mark.quick)
+
+
+def _mark_before_release(items: Sequence[pytest.Item]) -> None:
+    """Mark the tests that before_release.txt lists."""
+    lines = Path(__file__).with_name("before_release.txt").read_text(encoding="utf-8").splitlines()
+    listed = re.compile("|".join(re.escape(line).replace(r"\*", ".*") for line in lines if line.startswith("tests/")))
+    for item in items:
+        if listed.fullmatch(item.nodeid):
+            item.add_marker(pytest.mark.before_release)
 
 
 def _on_docker(item: pytest.Item) -> bool:
