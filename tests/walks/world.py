@@ -9,7 +9,8 @@ from collections.abc import Callable, Collection, Iterator
 
 import psutil
 import psycopg
-from fixtures.clusters import prepare, restart
+import pytest
+from fixtures.clusters import make_new_servers_cheap, prepare, restart
 
 from labkit._internal import paths
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
@@ -314,6 +315,7 @@ class Worlds:
     def __init__(self, name: str) -> None:
         self.name, self._commands = name, Commands()
         self._prepared = prepare(f"{name}-spare", 3, SETTINGS, small=True)
+        make_new_servers_cheap(pytest.MonkeyPatch(), paths.data_folder())  # for subscribers, until this process ends
 
     @contextlib.contextmanager
     def new(self, nodes: int) -> Iterator[World]:
