@@ -19,7 +19,6 @@ IMAGE_NAMES = ("side_by_side", "own_stack")
 """The figure of each program, in the README's order."""
 _DPI = 200  # twice the displayed resolution, for high-density screens
 _PROJECT = "labkit-readme"
-_MOVE_READS = "# Now switch your backend to the replicas, and restart it."
 
 
 @contextlib.contextmanager
@@ -57,8 +56,7 @@ def main() -> None:
     cluster_program, stack_program = re.findall(r"(?ms)^```python\n(.*?)^```$", readme)
     save_figure(cluster_program, IMAGE_NAMES[0])
     with run_example_stack() as move_reads:
-        program = stack_program.replace("social-network", _PROJECT).replace(_MOVE_READS, "move_reads()")
-        save_figure(program, IMAGE_NAMES[1], move_reads=move_reads)
+        save_figure(stack_program.replace("social-network", _PROJECT), IMAGE_NAMES[1], input=lambda _: move_reads())
 
 
 if __name__ == "__main__":

@@ -124,4 +124,4 @@ def test_readme_stack_program_makes_the_calls_of_a_tested_program() -> None:
     """test_own_stack_programs.py runs the first program of docs/own_stack.md."""
     blocks = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")
     tested = next(code for language, code in blocks if language == "python")
-    assert list_calls(read_readme_stack_program()) <= list_calls(tested)
+    assert list_calls(read_readme_stack_program()) <= list_calls(tested) | {("input", 1), ("figure.savefig", 1)}
