@@ -11,7 +11,7 @@ from labkit.kit.parameters.sensitive_parameters import CALLER_ONLY_PARAMETERS
 
 def render_parameter_cell(lesson: Lesson) -> str:
     """Render a lesson's parameter cell: `quick`, the parameters that the lesson discusses, and `run_id`."""
-    versions = f"True: the short version, about {lesson.quick_s} s; False: the full one"
+    versions = f"True: short, about {lesson.quick_s} s; False: full"
     values = lesson.parameter_cell_values()
     refused = [name for name in CALLER_ONLY_PARAMETERS if name in values]
     exceptions = f", except {join_words(refused)}" if refused else ""
@@ -30,7 +30,7 @@ def _format_assignment(lesson: Lesson, name: str, value: object) -> str:
         first, second = ("JupyterLab", "papermill") if name in lesson.interactive_defaults else ("short", "full")
         interactive_value = lesson.interactive_parameters()[name]
         full_value = lesson.full_run_parameters()[name]
-        comment = f"[{first}: {_format_literal(interactive_value)}, {second}: {_format_literal(full_value)}] {comment}"
+        comment = f"{comment} [{first}: {_format_literal(interactive_value)}, {second}: {_format_literal(full_value)}]"
     return f"{name} = {_format_literal(value)}  # {comment}"
 
 

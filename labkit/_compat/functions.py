@@ -112,10 +112,11 @@ def read_parameter_defaults(notebook: Path) -> dict[str, Any]:
     """Return the parameters that a notebook accepts from papermill, with their defaults for a batch run."""
     cells = json.loads(notebook.read_text(encoding="utf-8"))["cells"]
     source = "".join("".join(cell["source"]) for cell in cells if "parameters" in cell["metadata"].get("tags", []))
-    # For a parameter set to None, read the default from its comment: `vus = None  # [short: 200, full: 1000] …`.
+    # In a copy from 0.4, the default of a None is in its comment: `vus = None  # [short: 200, full: 1000] …`.
     lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(source))
     in_cell = {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
     name = notebook.resolve().name
     if name in outline.LESSONS and load_lesson(name).experiment:
-        return load_lesson(name).full_run_parameters() | in_cell
+        chosen = {key: value for key, value in in_cell.items() if value is not None}
+        return in_cell | load_lesson(name).full_run_parameters() | chosen
     return in_cell

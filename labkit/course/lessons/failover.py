@@ -92,7 +92,7 @@ LESSON = Lesson(
     main_parameters={
         "by_hand": "True: you run each failover step; False: labkit runs them all",
         "mode": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
-        "fault": 'how the primary dies; also "kill" and "kill-all-behind"',
+        "fault": 'how the primary dies; "kill-all-behind" disconnects both replicas first',
     },
     questions=(
         Question(

@@ -58,7 +58,7 @@ def _answer_whether_preflight_warns(run: Run) -> MeasuredAnswer:
 LESSON = Lesson(
     experiment="promotion-crash",
     main_parameters={
-        "causes": "what is done to standby.signal; also mounted, immutable, sticky, foreign",
+        "causes": "what is done to standby.signal",
         "provider": 'servers on this machine; "docker": in containers',
     },
     questions=(

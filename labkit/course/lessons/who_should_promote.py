@@ -87,8 +87,8 @@ def _answer_whether_sync_commits_lose_rows(run: Run) -> MeasuredAnswer:
 LESSON = Lesson(
     experiment="managed-failover",
     main_parameters={
-        "manager": "the HA manager; also pg_auto_failover and repmgr",
-        "faults": "how the primary fails; also postgres-killed and primary-cut-off",
+        "manager": "the HA manager",
+        "faults": "how the primary fails; primary-cut-off partitions it",
         "modes": 'which replicas a commit waits for: "ANY 1" is any one, "async" is none',
     },
     questions=(
