@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from releases import answers, arguments, columns, commands, fields, project, python, service
 
 FOLDER = Path(__file__).parent
+REFERENCE_RUNS = FOLDER / "0.3.0" / "runs"
 LIST = "offered.json"
 CORRECTED = "corrected"
 """The key of allowed removals: kind -> description of the removal -> why it was a mistake or never guaranteed."""

@@ -18,9 +18,9 @@ WITHOUT_SERVERS = [kind for kind in KINDS if kind != lists.ON_A_CLUSTER]
 
 @pytest.fixture(scope="module", autouse=True)
 def own_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """A data folder with runs of a release, as there was one when the lists were written."""
+    """Use a data folder with the runs for which a release's lists are written."""
     folder = tmp_path_factory.mktemp("data")
-    shutil.copytree(RELEASES[0] / "runs", folder / "runs")
+    shutil.copytree(lists.REFERENCE_RUNS, folder / "runs")
     with data_in(folder):
         yield
 
