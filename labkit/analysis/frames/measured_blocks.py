@@ -99,6 +99,7 @@ class OpsRowGroup:
         )
         outcomes, codes = _decode_categorical(frame["outcome"])
         self.ok: BoolArray = (outcomes == "ok")[codes]
+        self.unknown: BoolArray = (outcomes == "unknown")[codes]
         self.states, self.state_codes = (
             _decode_categorical(frame["sqlstate"]) if "sqlstate" in frame else (outcomes[:0], codes[:0])
         )
@@ -157,6 +158,7 @@ class MeasuredBlock:
     hanging: int = 0  # the errors that `select_hanging_requests` selects
     longest_hang_ms: float = 0.0
     load_end_ns: int | None = None  # set if `facts` is only a segment of a load
+    unknown: int = 0  # the errors whose outcome is unknown: writes that may have committed
 
     @property
     def measured_s(self) -> float:
@@ -253,6 +255,7 @@ class MeasuredBlock:
         self._pieces.append(
             _RequestChunk(location, len(rows.ok), first_due_s, first_done_s, last_done_s, rows if keep else None)
         )
+        self.unknown += int(batch.unknown[in_block][rows.due].sum())
         rows, codes = rows.select(rows.due), batch.state_codes[in_block][rows.due]
         self.requests += len(rows.ok)
         self.errors.update(batch.states[codes[~rows.ok]].tolist())
