@@ -24,9 +24,9 @@ def assign_event_tones(profiles: list[WaitProfile]) -> dict[str, Tone]:
 
 
 def render_wait_events(run: Run) -> Markup:
-    """Render the sentences and the chart of each workload. Return "" if the run has no wait events."""
+    """Render a sentence for each workload and arm, and a chart unless its samples are too sparse; "" if none exist."""
     profiles, parts = build_wait_profiles(run), []
-    tones = assign_event_tones(list(profiles.values()))
+    tones = assign_event_tones([profile for profile in profiles.values() if not profile.is_too_sparse])
     for workload in dict.fromkeys(workload for workload, _ in profiles):
         arms = {arm_label(arm): profile for (name, arm), profile in profiles.items() if name == workload}
         for arm, profile in arms.items():
@@ -35,8 +35,9 @@ def render_wait_events(run: Run) -> Markup:
                 tag("p", name, profile.describe_main_wait(), tag("small", f" {profile.note}") if profile.note else "")
             )
         end_s = max(profile.widths_s.sum() for profile in arms.values())
-        plots = [_build_plot(arm, profile, tones, end_s) for arm, profile in arms.items()]
-        parts.append(PlotRows("Active sessions by wait event", {workload: plots}, _HINT).html())
+        plots = [_build_plot(arm, profile, tones, end_s) for arm, profile in arms.items() if not profile.is_too_sparse]
+        if plots:
+            parts.append(PlotRows("Active sessions by wait event", {workload: plots}, _HINT).html())
     return Markup().join(parts)
 
 

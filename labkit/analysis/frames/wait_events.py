@@ -72,6 +72,15 @@ class WaitProfile:
         sampled_s = self.widths_s[self.sessions.notna().any(axis="columns")].sum()
         return self.sessions.mul(self.widths_s, axis="index").sum() / sampled_s
 
+    @property
+    def is_too_sparse(self) -> bool:
+        """Whether the samples caught too little of the servers' work for the events' shares to mean anything."""
+        return self._misses_most_cpu or self.observations < _MIN_OBSERVATIONS
+
+    @property
+    def _misses_most_cpu(self) -> bool:
+        return self.cpu_cores > max(_MIN_CPU_CORES, 2 * float(self.averages.sum())) and not self.note
+
     def select_layers(self, events: list[str]) -> pd.DataFrame:
         """Return the columns of `sessions` for those `events` that occurred, followed by the sum of all others."""
         layers = self.sessions[[event for event in events if event in self.sessions]]
@@ -86,7 +95,7 @@ class WaitProfile:
         """
         averages = self.averages
         average = f"{'at least ' if self.has_gaps else ''}{format_number(averages.sum())}"
-        if self.cpu_cores > max(_MIN_CPU_CORES, 2 * averages.sum()) and not self.note:
+        if self._misses_most_cpu:
             return (
                 f"CPU use, {format_cores(self.cpu_cores)} cores, far exceeded the active sessions, {average} on "
                 "average, so the servers spent most of their time on CPU that sampling misses, and little in waits."
