@@ -19,7 +19,7 @@ from labkit.analysis.frames.host_cpu import (
     compute_slowest_relative_cpu_speed,
     summarize_cpu_interference,
 )
-from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.measured_blocks import list_result_blocks, read_measured_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import describe_most_common_error
 from labkit.analysis.statistics import compare
@@ -131,13 +131,24 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
     return warnings + warn_about_failed_requests(run) + warn_about_busy_generator(run)
 
 
+def describe_errors(errors: int, unknown: int, requests: int, target: str = "") -> str:
+    """Count errors in a phrase. The `unknown` ones among them are not called failed: they may have committed."""
+    total = format_quantity(requests, "request") + (f" to {target}" if target else "")
+    if not unknown:
+        return f"{errors:,} of {total} failed"
+    if unknown == errors:
+        return f"{unknown:,} of {total} had an unknown outcome"
+    return f"{errors - unknown:,} of {total} failed, and {unknown:,} had an unknown outcome"
+
+
 def warn_about_failed_requests(run: Run) -> list[Caveat]:
-    """Warn if some requests failed, but too few to make the run invalid."""
+    """Warn if some requests were errors, but too few to make the run invalid."""
     loads = [load for load in iter_rows(frames.headline(run)) if load.errors > 0]
     if not loads or any(load.errors > MAX_ERROR_SHARE * load.requests for load in loads):
         return []
-    failed = f"{sum(load.errors for load in loads):,} of {frames.headline(run)['requests'].sum():,} requests failed"
-    phrase = truncate(f"{failed}{describe_most_common_error(list_result_blocks(run))}", _MAX_PHRASE_CHARS)
+    unknown = sum(block.unknown for block in read_measured_blocks(run))
+    errors = describe_errors(sum(load.errors for load in loads), unknown, int(frames.headline(run)["requests"].sum()))
+    phrase = truncate(f"{errors}{describe_most_common_error(list_result_blocks(run))}", _MAX_PHRASE_CHARS)
     return [Caveat(phrase=phrase, tag="errors")]
 
 

@@ -48,7 +48,7 @@ def render_settings(answer: Answer) -> Markup:
 
 
 def _render_conclusion(answer: Answer) -> list[str]:
-    return [tag("strong", add_no_break_spaces(answer.says)), " ", add_no_break_spaces(answer.adds)]
+    return [tag("strong", add_no_break_spaces(answer.says)), " ", render_inline_code(answer.adds)]
 
 
 def render_for_notebook(answer: Answer, picture: Chart | None, below: str = "") -> str:

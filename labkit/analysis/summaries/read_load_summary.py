@@ -21,7 +21,7 @@ from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.report.tables import original_differences
 from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN, bottleneck
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
-from labkit.analysis.summaries import paired_changes
+from labkit.analysis.summaries import caveats, paired_changes
 from labkit.results.checkers import offered_load
 from labkit.results.schema import SQLSTATE_DROPPED
 from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
@@ -51,13 +51,16 @@ def mark_inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable
         no_verdict = result.with_changes(says="Inconclusive.", rows=rows, next=(), notes=())
         for _, arm, blocks in group_blocks_by_workload_and_arm(run):
             sent = sum(block.requests - block.errors[SQLSTATE_DROPPED] for block in blocks)
-            failed = sent - sum(block.successful_requests for block in blocks)
-            if failed > offered_load.MAX_ERROR_SHARE * sent or (
+            errors = sent - sum(block.successful_requests for block in blocks)
+            if errors > offered_load.MAX_ERROR_SHARE * sent or (
                 not sent and offered_load.has_too_many_errors([block.facts for block in blocks])
             ):
-                how_many = f"{failed:,} of {sent:,} requests" if sent else "Requests"
-                detail = f"{how_many} to {format_arm_with_article(arm)} failed."
-                return no_verdict.with_changes(adds=detail, short="requests failed")
+                target, unknown = format_arm_with_article(arm), sum(block.unknown for block in blocks)
+                if sent:
+                    detail = caveats.describe_errors(errors, unknown, sent, target)
+                else:  # The outcomes of the warm-up's errors are not counted, and a write's may be unknown.
+                    detail = f"Requests to {target} {'ended in errors' if run.record.load_writes else 'failed'}"
+                return no_verdict.with_changes(adds=f"{detail}.", short="too many errors")
         if node_outages.find_outages(run):
             return no_verdict.with_changes(says="The result is inconclusive.", adds="", short="inconclusive")
         return result
@@ -66,9 +69,11 @@ def mark_inconclusive_on_failure(summarize: Callable[[Run], Answer]) -> Callable
 
 
 def describe_load(run: Run) -> str:
-    """Describe the load, such as `1,000 users` or `200 requests/s`; empty if it varied during the run."""
+    """Describe the load, such as `1,000 virtual users` or `200 requests/s`; empty if it varied during the run."""
     loads = {
-        format_quantity(round(block.vus), "user") if block.vus else f"{format_number(block.offered_per_s)} requests/s"
+        format_quantity(round(block.vus), "virtual user")
+        if block.vus
+        else f"{format_number(block.offered_per_s)} requests/s"
         for block in list_result_blocks(run)
     }
     return loads.pop() if len(loads) == 1 else ""

@@ -9,7 +9,6 @@ from labkit._internal.number_formatting import (
     finite_or_none,
     format_duration,
     format_number,
-    format_quantity,
     format_relative_change,
 )
 from labkit.analysis import frames
@@ -20,7 +19,7 @@ from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.request_stats import is_api_load
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, latency_changes, paired_changes, read_load_summary
 from labkit.results.schema import SQLSTATE_DROPPED
 from labkit.results.schema.answer import Answer, KeyFigure
 from labkit.results.store import Run
@@ -47,10 +46,15 @@ def _summarize_single_target(run: Run) -> Answer:
     load = next(iter(iter_rows(frames.headline(run))))
     rate, p99 = f"{format_number(load.requests_per_s)} requests/s", format_duration(load.p99_ms)
     says = f"{rate}, with a median latency of {format_duration(load.p50_ms)} and a p99 of {p99}."
-    errors_text = f"{format_quantity(int(load.errors), 'request')} of {load.requests:,} failed." if load.errors else ""
-    if load.dropped:
-        errors_text += f" {load.dropped:,} of these were dropped unsent, because `max_in_flight` was reached."
+    if load.requests <= load.errors:
+        says = _describe_load_without_successes(rate, load.requests) if load.requests_per_s else "No request succeeded."
     blocks = read_measured_blocks(run)
+    unknown = sum(block.unknown for block in blocks)
+    errors_text = f"{caveats.describe_errors(int(load.errors), unknown, load.requests)}." if load.errors else ""
+    if load.dropped:
+        errors_text += (
+            f" {load.dropped:,} of the failed requests were dropped unsent, because `max_in_flight` was reached."
+        )
     if hanging := sum(block.hanging for block in blocks):
         longest = format_duration(max(block.longest_hang_ms for block in blocks))
         errors_text += f" {hanging:,} hung when the load ended; their wait of up to {longest} counts as latency."
@@ -65,7 +69,7 @@ def _summarize_single_target(run: Run) -> Answer:
         rows.append(KeyFigure(label=load.workload, measure="failover outage, ms", value=1e3 * max(failovers_s)))
     return Answer(
         question=f"How does {load.workload} perform on {format_arm_with_article(load.arm)}?",
-        says=says if load.requests > load.errors else "No request succeeded.",
+        says=says,
         adds=f"{operations_text} {errors_text}".strip(),
         short=f"{load.workload} on {arm_label(load.arm)}: {rate}, p99 {p99}",
         setup=read_load_summary.describe_load(run),
@@ -73,6 +77,13 @@ def _summarize_single_target(run: Run) -> Answer:
         # After a cluster operation, such as a kill, omit the warnings that assume a steady state.
         doubts=tuple(caveats.warn_about_busy_generator(run) if operations_text else caveats.collect_load_warnings(run)),
     )
+
+
+def _describe_load_without_successes(rate: str, requests: int) -> str:
+    """Describe a load whose only successful responses were to requests from its warm-up."""
+    if not requests:
+        return f"{rate}, but no request started during the measurement."
+    return f"{rate}, but none of the requests that started during the measurement succeeded."
 
 
 def _describe_http_failures(run: Run) -> list[str]:
@@ -105,6 +116,8 @@ def _summarize_target_comparison(run: Run) -> Answer:
         for row in by_metric[metric]:
             results.append(f"{arm_label(pair.arm)} against {arm_label(pair.against)}: {_describe_change(row, noun)}")
     says, *adds = [f"{capitalize_first(result)}." for result in results] or ["Nothing was compared."]
+    latency = [latency_changes.describe_latency_changes(run, pair.arm, pair.against) for pair in pairs]
+    adds += [texts[0] for texts in latency if texts]
     return Answer(
         question=f"Do the targets differ in the {noun} of {run.parameters['workload']}?",
         says=says,
@@ -114,7 +127,10 @@ def _summarize_target_comparison(run: Run) -> Answer:
         rows=tuple(itertools.chain(rows.pop(metric, ()), *rows.values())),
         sides=(arm_label(pairs[0].against), arm_label(pairs[0].arm) if len(pairs) == 1 else "other"),
         doubts=(*caveats.warn_about_confounded_arms(run), *caveats.collect_load_warnings(run)),
-        notes=tuple(read_load_summary.explain_skipped_interleaving(run)),
+        notes=(
+            *(text for texts in latency for text in texts[1:]),
+            *read_load_summary.explain_skipped_interleaving(run),
+        ),
     )
 
 

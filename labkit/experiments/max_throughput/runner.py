@@ -66,9 +66,9 @@ def _list_failure_reasons(run: Run, block: LoadBlock, limit_ms: float) -> list[s
         reasons.append(f"p99 {format_measurement(p99)} ms")
     if block.dropped:
         reasons.append(f"{block.dropped:,} dropped")
-    failed = sum(count for state, count in block.sqlstates.items() if state != SQLSTATE_DROPPED)
-    if failed:
-        reasons.append(f"{failed:,} failed")
+    errors = sum(count for state, count in block.sqlstates.items() if state != SQLSTATE_DROPPED)
+    if errors:
+        reasons.append(f"{errors:,} ended in an error")
     if not offered_load.kept_up_with_rate(block.measured, offered_per_s, block.measured_s):
         reasons.append(f"answered {block.measured / block.measured_s:,.0f}/s of {offered_per_s:,.0f}/s")
     return reasons

@@ -61,8 +61,8 @@ def describe_failures(block: ConsistencyBlock) -> str:
     if block.sqlstates.get(SQLSTATE_WRONG_RESPONSE) or failed > MAX_ERROR_SHARE * attempted:
         worst = max(block.sqlstates, key=lambda state: (state == SQLSTATE_WRONG_RESPONSE, block.sqlstates[state]))
         return (
-            f"with {block.policy} {failed:,} of {attempted:,} operations failed in round {block.round + 1}, such as "
-            f"{block.problems[worst]}"
+            f"with {block.policy} {failed:,} of {attempted:,} operations were errors in round {block.round + 1}, "
+            f"such as {block.problems[worst]}"
         )
     no_commits = f"with {block.policy} no commit succeeded on {block.primary} in round {block.round + 1}"
     return "" if block.commits else no_commits

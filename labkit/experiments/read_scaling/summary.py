@@ -13,7 +13,7 @@ from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
-from labkit.analysis.summaries import caveats, paired_changes, read_load_summary
+from labkit.analysis.summaries import caveats, latency_changes, paired_changes, read_load_summary
 from labkit.experiments.read_scaling import slowdown_causes
 from labkit.results.checkers.arm_comparisons import NODES
 from labkit.results.schema import ArmComparison, InterleavedResult
@@ -95,7 +95,25 @@ def _build_summary(run: Run) -> Answer:
         summary = _rewrite_heading_for_interleaved_run(run, summary, main_rows)
     if skip_reason := _describe_skipped_quota(run):
         summary = summary.model_copy(update={"adds": f"{summary.adds} {skip_reason}".strip()})
-    return summary
+    return _add_latency_changes(run, pair, summary)
+
+
+def _add_latency_changes(run: Run, pair: ArmComparison, summary: Answer) -> Answer:
+    """Add the main change of latency to the heading, and the others to the notes.
+
+    A run in rounds, such as a lesson's, keeps its short heading. There the change replaces the general follow-up
+    question, unless a question on the replicas' speed has already done so.
+    """
+    texts = list(latency_changes.describe_latency_changes(run, pair.arm, pair.against))
+    if texts and run.record.interleaved:
+        text = texts.pop(0)
+        if _describe_cpu_quota_result(run):
+            text = f"Without a quota, {text[0].lower()}{text[1:]}"
+        summary = summary.model_copy(update={"adds": f"{summary.adds} {text}".strip()})
+    elif texts and summary.next[-1] == _WHEN_REPLICAS_HELP:
+        follow_up = FollowUp(question="Why did latency change?", answer=texts.pop(0))
+        summary = summary.model_copy(update={"next": (*summary.next[:-1], follow_up)})
+    return summary.model_copy(update={"notes": (*summary.notes, *texts)})
 
 
 def _rewrite_heading_for_interleaved_run(run: Run, summary: Answer, throughput: list[KeyFigure]) -> Answer:

@@ -90,6 +90,8 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
     assert "CI" in run.answer.heading
     assert shared.low < shared.change < shared.high
     assert shared.interleaved or "too long" in run.record.interleaved[0].skipped, "on a very busy machine"
+    latencies = [row for row in run.answer.rows if row.measure.endswith("ms")]
+    assert ("server time" in run.answer.heading) == any(row.substantial_direction != "nothing" for row in latencies)
     assert "reads" not in done.stderr
     if cpu_quota.explain_quota_unavailable(run.record.provider, 2, 0.25):
         assert "left out" in run.answer.heading

@@ -1,0 +1,128 @@
+"""Sentences on a change of latency between two arms: how much is waiting, and whether uneven queues caused that."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from decimal import Decimal
+
+from labkit._internal.names import LOAD_TEST
+from labkit._internal.number_formatting import format_abs_percent, format_duration, format_number
+from labkit.analysis.formatting import format_arm_with_article
+from labkit.analysis.frames import connection_waits
+from labkit.analysis.frames.measured_blocks import MeasuredBlock, group_blocks_by_workload_and_arm
+from labkit.analysis.frames.per_run_cache import cache_per_run
+from labkit.analysis.statistics import compare
+from labkit.analysis.summaries import paired_changes
+from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
+from labkit.results.store import Run
+
+_POLICIES_THAT_IGNORE_QUEUES = (ROUND_ROBIN, "round-robin-locked", "random")
+_UNEVEN_GAP = 0.2  # Queues are uneven if their waits differ by this share of the mean latency.
+_SERVER_EXPLAINS = 0.5  # The mean server time is named if its relative change is this share of the latency's.
+
+
+@dataclass(frozen=True)
+class _LatencyChange:
+    """A substantial change of one latency percentile, with the blocks of the baseline and of the candidate."""
+
+    percent: int
+    before_ms: float
+    after_ms: float
+    before: Sequence[MeasuredBlock]
+    after: Sequence[MeasuredBlock]
+
+    @property
+    def relative(self) -> float:
+        return self.after_ms / self.before_ms - 1
+
+
+@cache_per_run
+def describe_latency_changes(run: Run, arm: str, against: str) -> tuple[str, ...]:
+    """Describe each significant change of p99 or p50 of at least 10 %, beginning with the largest change of p99."""
+    changes = sorted(_find_changes(run, arm, against), key=lambda change: (-change.percent, -abs(change.relative)))
+    texts, named_causes = [], set[str]()
+    for change in changes:
+        split, *causes = _describe_change(run, change)
+        texts.append(" ".join([split, *(cause for cause in causes if cause not in named_causes)]))
+        named_causes.update(causes)
+    return tuple(texts)
+
+
+def _find_changes(run: Run, arm: str, against: str) -> Iterator[_LatencyChange]:
+    blocks = {(workload, name): blocks for workload, name, blocks in group_blocks_by_workload_and_arm(run)}
+    for workload, percent in itertools.product(dict.fromkeys(workload for workload, _ in blocks), (99, 50)):
+        if not (change := compare.compare_arm_pair(run, workload, arm, against).get(f"p{percent}_ms")):
+            continue
+        row = paired_changes.build_change_row(workload, "", "less", change)
+        if row.substantial_direction != "nothing" and row.before and row.value:
+            paired = compare.pair_by_round(blocks[workload, against], blocks[workload, arm])
+            before, after = (list(itertools.chain.from_iterable(rounds)) for rounds in paired)
+            yield _LatencyChange(percent, row.before, row.value, before, after)
+
+
+def _describe_change(run: Run, change: _LatencyChange) -> list[str]:
+    """Return a sentence that splits the change, followed by the causes of the wait if the wait is the larger part."""
+    facts, verb = change.after[0].facts, "rose" if change.relative > 0 else "fell"
+    subject = f"The p{change.percent} of {facts.workload} on {format_arm_with_article(facts.arm)}"
+    start = f"{subject} {verb} {format_abs_percent(change.relative)} %"
+    if any(block.facts.reported or not block.facts.has_queue_wait_data for block in (*change.before, *change.after)):
+        return [f"{start}."]
+    wait_ms, server_ms = _split_change(change)
+    split = (
+        f"{start} ({_format_signed_ms(wait_ms + server_ms)}): {_format_signed_ms(wait_ms)} waiting for one of "
+        f"labkit's connections, {_format_signed_ms(server_ms)} server time."
+    )
+    if abs(wait_ms) <= abs(server_ms):
+        return [split]
+    # Uneven queues raise their arm's p99, but can move its median either way.
+    arms = [change.after, change.before] if change.relative > 0 else [change.before, change.after]
+    queues = (_describe_uneven_queues(run, blocks) for blocks in (arms if change.percent == 50 else arms[:1]))
+    return list(filter(None, [split, _describe_server_time(change), next(filter(None, queues), "")]))
+
+
+def _split_change(change: _LatencyChange) -> tuple[Decimal, Decimal]:
+    """Return the changes in ms of the wait and of the server time, which add up to that of the summary's figures.
+
+    The summary rounds its figures. The larger part absorbs that rounding error.
+    """
+    wait_ms = change.after_ms * connection_waits.compute_wait_share(change.after, change.percent)
+    wait_ms -= change.before_ms * connection_waits.compute_wait_share(change.before, change.percent)
+    server_ms = change.after_ms - change.before_ms - wait_ms
+    before, after = (Decimal(format_number(ms).replace(",", "")) for ms in (change.before_ms, change.after_ms))
+    smaller = round(Decimal(min(wait_ms, server_ms, key=abs)), 2 - min(before, after).adjusted())
+    larger = after - before - smaller
+    return (larger, smaller) if abs(wait_ms) > abs(server_ms) else (smaller, larger)
+
+
+def _format_signed_ms(ms: Decimal) -> str:
+    return f"{ms.normalize():+,f} ms".replace("-", "−") if ms else "0 ms"
+
+
+def _compute_mean_server_ms(blocks: Sequence[MeasuredBlock]) -> float:
+    total_ms = sum(block.right_latency_ms - block.right_wait_ms for block in blocks)
+    return total_ms / sum(block.timed_requests for block in blocks)
+
+
+def _describe_server_time(change: _LatencyChange) -> str:
+    """Name the mean server time if it changed along with latency: behind a queue, a slow server shows as waiting."""
+    before_ms, after_ms = _compute_mean_server_ms(change.before), _compute_mean_server_ms(change.after)
+    if before_ms <= 0 or (after_ms / before_ms - 1) / change.relative < _SERVER_EXPLAINS:
+        return ""
+    span = f"from {format_number(before_ms)} to {format_number(after_ms)} ms"
+    return f"The wait follows the overall mean server time: {span}."
+
+
+def _describe_uneven_queues(run: Run, blocks: Sequence[MeasuredBlock]) -> str:
+    """Name an arm's uneven queues and the policy that avoids them; empty if its policy already considers queues."""
+    facts = blocks[0].facts
+    if (policy := facts.policy or ROUND_ROBIN) not in _POLICIES_THAT_IGNORE_QUEUES:
+        return ""
+    shortest_ms, longest_ms = connection_waits.compare_node_queues(run, facts.workload, facts.arm) or (0.0, 0.0)
+    mean_ms = sum(block.right_latency_ms for block in blocks) / sum(block.timed_requests for block in blocks)
+    if longest_ms - shortest_ms < _UNEVEN_GAP * mean_ms:
+        return ""
+    option = 'policy="least-in-flight"' if run.experiment == LOAD_TEST else "-p policy=least-in-flight"
+    waits = f"waits of {format_duration(shortest_ms)} and {format_duration(longest_ms)}"
+    return f"With {policy} routing, the nodes' queues were uneven ({waits}); `{option}` avoids that."
