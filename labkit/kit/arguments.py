@@ -6,6 +6,7 @@ import contextlib
 import functools
 import os
 import re
+import secrets
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
@@ -51,7 +52,7 @@ INLINE_SCRIPT_NAME = "script"
 Runs are compared by workload name, so a fixed name lets the user compare two versions of a script.
 """
 _NOT_OPTIONS = ("run_id", "keep_cluster", "locale", "fail_if", "script")
-_FROM_ARGUMENTS = ("provider", "cluster", "replicas", "users", "workload", "on")
+_FROM_ARGUMENTS = ("provider", "cluster", "replicas", "users", "workload", "on", "seed_is_random")
 
 WorkloadArgument = str | os.PathLike[str] | ApiRequest | Sequence[ApiRequest]
 NodeSelection = str | Node | Sequence[str | Node]
@@ -74,6 +75,7 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
     workload: str = param("get-user", "a built-in workload, or the name of a script")
     script: str = Field(default="", exclude=True)
     on: str = param("", "the names of the targets")
+    seed_is_random: bool = param(False, "whether labkit chose the seed, because the caller gave none")
     vus: int = param_with_new_default(OfferedLoadParameters, "vus", 10)
     duration_s: float = param(10.0, "measured seconds on each target", low=0.5, high=86_400)
     rounds: int = param_with_new_default(OfferedLoadParameters, "rounds", 1)
@@ -106,6 +108,8 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
 
     def as_dict(self) -> dict[str, Any]:
         unused = (*_NOT_OPTIONS, *(() if self.workload in READ_WORKLOADS else ("users", "hit_ratio")))
+        if not self.seed_is_random:
+            unused += ("seed_is_random",)
         return {name: value for name, value in super().as_dict().items() if name not in unused}
 
     def find_conflicts(self) -> list[str]:
@@ -242,6 +246,8 @@ def validate_load_test(
     values["replicas"] = min(8, len(cluster.member_nodes) - 1)
     if given.get("rate") and "vus" not in given:
         values["vus"] = 0
+    if "seed" not in given:
+        values |= {"seed": choose_random_seed(), "seed_is_random": True}
     try:
         options = (HttpLoadTestOptions if api else LoadTestOptions).build(values)
     except BadInput as error:
@@ -271,6 +277,11 @@ def validate_load_test(
     query_nodes = [query.node or cluster.primary() for query in queries]
     check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
     return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, sampled_queries=queries)
+
+
+def choose_random_seed() -> int:
+    """Return a new seed, so that a load neither reads the rows that the last one cached nor repeats its keys."""
+    return secrets.randbelow(2**31)  # independent of the caller's `random.seed`
 
 
 def _convert_to_plain_value(value: Any) -> Any:

@@ -1,0 +1,44 @@
+"""The seed of a load test, and the values that must differ between loads or connections."""
+
+import pandas as pd
+import pytest
+from fixtures.api_server import serve_api
+
+import labkit
+from labkit.clusters.waiting import wait_until
+from labkit.kit import arguments
+from labkit.kit.arguments import choose_random_seed
+
+BRIEF = {"vus": 1, "think_s": 0.01, "duration_s": 0.5, "warmup_s": 0}
+
+
+@pytest.fixture(autouse=True)
+def random_seeds(monkeypatch):
+    """Undo the fixture `fixed_load_seed`."""
+    monkeypatch.setattr(arguments, "choose_random_seed", choose_random_seed)
+
+
+def test_a_script_samples_new_values_unless_it_gets_the_recorded_seed(make_cluster):
+    cluster = make_cluster(replicas=0)
+    cluster.primary().sql("CREATE TABLE sampled (id bigint)")
+
+    def insert_values(**options):
+        script = "\\set id random(1, 1000000000000)\nINSERT INTO sampled VALUES (:id)"
+        run = labkit.load_test(cluster, script, **BRIEF, **options)
+        return run, set(cluster.primary().sql("DELETE FROM sampled RETURNING id").id)
+
+    (first, first_ids), (_, second_ids) = insert_values(), insert_values()
+    _, repeated_ids = insert_values(seed=first.parameters["seed"])
+    assert not first_ids & second_ids
+    assert len(first_ids & repeated_ids) == min(len(first_ids), len(repeated_ids)) > 0
+
+
+def test_background_http_loads_send_different_rows(cluster):
+    def request_paths():
+        with serve_api() as server:
+            request = labkit.http(server.url).get("/user/{id}", pd.DataFrame({"id": range(1000)}))
+            with labkit.background_load(cluster, request, vus=1, think_s=0.01):
+                wait_until(lambda: len(server.received) >= 10, 30, "ten requests")
+            return [received.path for received in server.received[:10]]
+
+    assert request_paths() != request_paths()
