@@ -145,6 +145,8 @@ class PresampledScriptConnection(ScriptConnection):
         if following is None:
             self.end_script()
         else:
+            if self.warning:  # Keep the rest of the chain from the engine, which would record a success.
+                following[3].libpq_countdown += 1
             self._send_encoded(following)
         if self.flush():
             self.on_partial_send()

@@ -153,6 +153,13 @@ class ScriptConnection(PostgresConnection):
             return not self._ready_pgconn.is_busy() and self._is_usable
         return False
 
+    def _on_notice(self, notice: pq.abc.PGresult) -> None:
+        """Ignore all warnings but that of a cancelled wait for synchronous replication: a script may raise its own."""
+        # That warning has no SQLSTATE of its own, and its text depends on lc_messages.
+        is_from_commit = notice.error_field(pq.DiagnosticField.SOURCE_FUNCTION) == b"SyncRepWaitForLSN"
+        if is_from_commit or notice.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED) != b"WARNING":
+            super()._on_notice(notice)
+
     # -- methods that LoadEngine calls ------------------------------------------------------------------------
 
     def _start_script(self, _request: Any) -> int:
@@ -319,6 +326,9 @@ class ScriptConnection(PostgresConnection):
 
     def _finish_script(self) -> None:
         """Hand the result to `LoadEngine`, and reset the script's state: the engine may start the next one itself."""
+        if self.warning:  # One of the script's commits is local only, so a failover may lose it.
+            failure = self._failure or RequestFailure(records.COMMIT_WARNING, self.warning, self.earlier_rows)
+            self._failure, self.warning = failure._replace(outcome=records.UNKNOWN), ""
         self.result = result = self._script_result
         result.ntuples, result.failure = self.earlier_rows, self._failure
         result.status = 0 if self._failure is None else _FATAL_ERROR

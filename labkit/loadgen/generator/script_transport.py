@@ -39,10 +39,10 @@ def compile_scripts(workload: ScriptWorkload, rng: Random) -> list[CompiledScrip
 class ScriptTransport:
     """The transport for a workload of pgbench-style scripts."""
 
-    def __init__(self, workload: ScriptWorkload) -> None:
+    def __init__(self, workload: ScriptWorkload, first_client_id: int = 0) -> None:
         self._workload = workload
         self._sleep_poller = SleepAwarePoller(create_poller())
-        self._client_ids = itertools.count()
+        self._client_ids = itertools.count(first_client_id)
         self._slots: dict[str, list[ScriptConnection]] = {}
         self._lookups = single_statement_scripts.presample_lookups(workload)
         self._connection_class: type[ScriptConnection] = ScriptConnection

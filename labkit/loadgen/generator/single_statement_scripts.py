@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
+from typing import Any
 
 import numpy as np
 from psycopg import pq
@@ -50,8 +51,15 @@ class PresampledLookupConnection(ScriptConnection):
         self._ready_pgconn = pgconn
         PostgresConnection._bind_request_calls(self, pgconn)
 
-    def classify_failure(self, result: pq.abc.PGresult | None, now: int) -> RequestFailure | None:
+    def _on_notice(self, notice: pq.abc.PGresult) -> None:
+        super()._on_notice(notice)
+        if self.warning:
+            self._finish_script()  # `LoadEngine` keeps this failed result in place of the statement's own.
+
+    def classify_failure(self, result: Any, now: int) -> RequestFailure | None:
         del now
+        if result is self._script_result and (failure := self._script_result.failure):
+            return failure._replace(connection_lost=not self._is_usable)
         step: StatementStep = self.parameters[0]
         if result is None or result.status > TUPLES_OK:
             return self._describe_error(result, step)
