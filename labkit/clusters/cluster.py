@@ -53,6 +53,7 @@ class ReplicaLag:
 
     `state` comes from pg_stat_replication, on the upstream node in the case of a cascading replica. It is
     `disconnected` if the replica is connected to no node, and `unknown` if an attached replica reports no state.
+    While a subscriber's initial table copy runs or keeps failing, its state is `copying` and its lag is unknown.
     """
 
     name: str
@@ -227,7 +228,12 @@ class Cluster(UserFacing):
                 lag = replica_lag.measure_disconnected_lag(primary, written_lsn, node, responsive)
             state, sync_state = (row["state"], row["sync_state"]) if row else ("disconnected", None)
             lags[node.name] = ReplicaLag(node.name, *lag, state, sync_state)
+        copying = subscriptions.find_unfinished_copies(self.nodes)
         for name, slot in subscriptions.read_slowest_slots(primary, self.nodes).items():
+            if name in copying:
+                state = slot.state if slot.state == "disconnected" else "copying"
+                lags[name] = ReplicaLag(name, None, None, state, slot.sync_state)
+                continue
             lag = replica_lag.measure_lag_at(primary, written_lsn, slot.lsn, slot.replay_lag_s)
             lags[name] = ReplicaLag(name, *lag, slot.state, slot.sync_state)
         of_nodes = [lags.pop(node.name) for node in self.nodes if node.name in lags]
@@ -394,8 +400,12 @@ class Cluster(UserFacing):
 
         A replica that streams from a skipped one is skipped too, with a warning. If a replica's replay is paused or
         delayed, the cause is logged after 2 s. Raises WaitTimeout; ClusterError if the primary is partitioned.
+
+        Logical subscribers are not awaited. One whose initial table copy has not finished gets a warning.
         """
         self._wait_for_replicas(deadline_s, skip=(), fail_early=False)
+        for cause in subscriptions.find_unfinished_copies(self.nodes).values():
+            log.warning("not waiting for a subscriber. %s", cause)
 
     @connection_reuse.reuse_connections()
     def wait_for_undelayed_replicas(self, deadline_s: float = 60.0, required: Collection[str] = ()) -> None:

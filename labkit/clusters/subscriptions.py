@@ -1,7 +1,8 @@
 """Logical subscribers, among a cluster's standalone nodes or external to it, and their replication slots.
 
 A subscriber's position comes from its slots, because pg_stat_replication has no row for it while its apply worker keeps
-exiting after a conflict.
+exiting after a conflict. The slots advance even while a table's initial copy keeps failing, so the lag is unknown until
+pg_subscription_rel shows every table as copied.
 """
 
 from __future__ import annotations
@@ -26,7 +27,15 @@ SELECT slot_name::text, (greatest(confirmed_flush_lsn, replay_lsn) - '0/0')::big
        coalesce(state, CASE WHEN active THEN 'unknown' ELSE 'disconnected' END) AS state, sync_state,
        extract(epoch FROM replay_lag)::float8 AS replay_lag_s
 FROM pg_replication_slots LEFT JOIN pg_stat_replication ON pid = active_pid WHERE confirmed_flush_lsn IS NOT NULL"""
+SUBSCRIBED_DATABASES_QUERY = """
+SELECT DISTINCT datname::text, datname = current_database()
+FROM pg_subscription JOIN pg_database d ON d.oid = subdbid"""
+# pg_subscription_rel covers one database. In the states s and r, a table's changes come through the main slot.
+UNCOPIED_TABLES_QUERY = """
+SELECT subslotname::text, srrelid::regclass::text FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid
+WHERE srsubstate NOT IN ('s', 'r') AND subslotname IS NOT NULL ORDER BY 2"""
 _TABLE_SYNC_SLOT = re.compile(r"pg_\d+_sync_\d+_\d+")  # exists only while a subscription copies a table
+_MAX_LISTED_TABLES = 3
 _PG_SUBSCRIPTION_FILE, _MAX_CATALOG_BYTES, _NAME_BYTES = "global/6100", 2**20, 64
 
 
@@ -95,6 +104,36 @@ def read_slowest_slots(primary: Node, nodes: Collection[Node]) -> dict[str, Logi
         on_primary = list(map(LogicalSlot._make, connection.execute(LOGICAL_SLOTS_QUERY)))
     slowest = {name: min(own, key=lambda s: (s.lsn, s.state == "streaming")) for name, own in subscribed.items()}
     return slowest | select_external_slots(on_primary, [{s.slot_name for s in own} for own in subscribed.values()])
+
+
+def read_uncopied_tables(node: Node, database: str) -> list[tuple[str, str]]:
+    """Return the rows of UNCOPIED_TABLES_QUERY in one database; none if it refuses connections."""
+    with contextlib.suppress(ClusterError), node.session(connect_timeout=2, dbname=database) as connection:
+        return connection.execute(UNCOPIED_TABLES_QUERY).fetchall()
+    return []
+
+
+def find_unfinished_copies(nodes: Collection[Node]) -> dict[str, ClusterError]:
+    """Map each responsive subscriber that has not copied all its tables from the cluster to an error naming them."""
+    unfinished = {}
+    for node in [node for node in nodes if node.is_standalone and not node.is_frozen()]:
+        with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+            slots, tables = select_cluster_slots(connection.execute(SUBSCRIPTIONS_QUERY), nodes), list[str]()
+            for database, is_current in connection.execute(SUBSCRIBED_DATABASES_QUERY).fetchall():
+                rows = connection.execute(UNCOPIED_TABLES_QUERY) if is_current else read_uncopied_tables(node, database)
+                tables += [table for slot, table in rows if slot in slots]
+            if tables:
+                unfinished[node.name] = ClusterError(describe_unfinished_copy(tables), node=node.name)
+    return unfinished
+
+
+def describe_unfinished_copy(tables: Sequence[str]) -> str:
+    """Explain why a subscriber that has yet to copy `tables` has no lag."""
+    more = f" and {len(tables) - _MAX_LISTED_TABLES} more" if len(tables) > _MAX_LISTED_TABLES else ""
+    return (
+        f"the initial table copy of {', '.join(tables[:_MAX_LISTED_TABLES])}{more} has not finished, so the lag is "
+        "unknown; if the copy keeps failing, the subscriber's log has the reason"
+    )
 
 
 def query_kinds(nodes: Collection[Node]) -> dict[str, Kind | None]:

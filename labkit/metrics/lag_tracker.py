@@ -3,17 +3,21 @@
 pg_stat_replication.replay_lag changes only when a replica reports its position. For a partitioned, frozen or stopped
 replica it keeps its last value, and after wal_sender_timeout the row disappears. The primary's earlier samples still
 show how long the WAL that the replica lacks has existed. Cascaded replicas and logical subscribers are measured against
-the same samples.
+the same samples. The age of WAL from before the first sample comes from `Cluster.lag`.
 """
 
 from __future__ import annotations
 
 import bisect
+import contextlib
+import time
 from collections.abc import Collection, Container, Iterator, Mapping
 from typing import NamedTuple
 
+from labkit.clusters.cluster import Cluster
 from labkit.clusters.subscriptions import LogicalSlot, select_external_slots
 from labkit.clusters.wal import PAGE_BYTES
+from labkit.errors import ClusterError
 from labkit.metrics.probe import Reading
 
 
@@ -42,6 +46,35 @@ class ReplicationState(NamedTuple):
     logical_slots: Collection[LogicalSlot] = ()
 
 
+class InitialLag(NamedTuple):
+    """A node's lag at the monotonic time `at_s`, before sampling began, when the primary was at `written_lsn`."""
+
+    at_s: float
+    written_lsn: int
+    lag_bytes: int
+    lag_s: float
+
+    def estimate_lag_s(self, replica: ReplicaFeedback, now_s: float) -> float:
+        """Return the age of the oldest WAL from before `at_s` that the node still lacks; 0 if there is none.
+
+        The age is exact until the node advances. From then on, its replay_lag applies if it reports one, and otherwise
+        the age is interpolated by LSN.
+        """
+        missing_share = min(1.0, (self.written_lsn - replica.replay_lsn) / self.lag_bytes)
+        if missing_share <= 0 or (missing_share < 1 and replica.replay_lag_s):
+            return 0.0
+        return now_s - self.at_s + missing_share * self.lag_s
+
+
+def read_initial_lags(cluster: Cluster) -> dict[str, InitialLag]:
+    """Return the lag of each node that is already behind; none if the primary is down."""
+    with contextlib.suppress(ClusterError):
+        if behind := {lag.name: (lag.lag_bytes, lag.lag_s) for lag in cluster.lag() if lag.lag_bytes and lag.lag_s}:
+            at_s, written_lsn = time.monotonic(), cluster.primary().lsn().written or 0
+            return {name: InitialLag(at_s, written_lsn, *lag) for name, lag in behind.items()}
+    return {}
+
+
 class LagTracker:
     """The WAL positions that the probes of one cluster have sampled, from which it computes each node's lag.
 
@@ -49,7 +82,9 @@ class LagTracker:
     nodes, so `finish_tick` computes it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, initial_lags: Mapping[str, InitialLag] | None = None) -> None:
+        self._initial_lags = initial_lags or {}
+        self._is_copying: dict[str, bool] = {}
         self._histories: dict[str, list[PrimarySample]] = {}  # for each primary, the first sample of each flushed LSN
         self._responsive_primaries: set[str] = set()
         self._replay_lsns: dict[str, int] = {}
@@ -65,9 +100,9 @@ class LagTracker:
         self._replay_lsns[node] = replay_lsn
         self._tick_states[node] = state or ReplicationState({}, {})
 
-    def record_subscriber(self, node: str, slots: Container[str]) -> None:
-        """Record the slots of a standalone node's subscriptions."""
-        self._subscribed_slots[node] = slots
+    def record_subscriber(self, node: str, slots: Container[str], *, is_copying: bool = False) -> None:
+        """Record the slots of a standalone node's subscriptions. Its lag is unknown while it `is_copying` a table."""
+        self._subscribed_slots[node], self._is_copying[node] = slots, is_copying
 
     def record_failure(self, node: str) -> None:
         """Record that a node could not be queried."""
@@ -86,7 +121,7 @@ class LagTracker:
             history.append(sample)
         self._tick_primary, self._tick_states[node] = (node, sample, replicas), state
         self._replay_lsns |= {replica: row.replay_lsn for replica, row in state.feedback.items()}
-        return [reading for item in state.feedback.items() for reading in _compute_lag(*item, sample, history)]
+        return [reading for item in state.feedback.items() for reading in self._compute_lag(*item, sample, history)]
 
     def finish_tick(self) -> tuple[float, list[Reading]]:
         """Return the time of the primary's sample, and the lag of the nodes that are not its direct standbys."""
@@ -98,7 +133,7 @@ class LagTracker:
         indirect = [name for name in replicas if name not in states[primary].feedback and name not in self._histories]
         rows = [*self._locate_replicas(indirect, primary, states), *self._locate_subscribers(primary, states)]
         history = self._histories[primary]
-        return sample.at_s, [reading for item in rows for reading in _compute_lag(*item, sample, history)]
+        return sample.at_s, [reading for item in rows for reading in self._compute_lag(*item, sample, history)]
 
     def _locate_replicas(
         self, replicas: Collection[str], primary: str, states: Mapping[str, ReplicationState]
@@ -129,18 +164,22 @@ class LagTracker:
         external = select_external_slots(slots.values(), self._subscribed_slots.values())
         subscribers = self._subscribed_slots | {name: {slot.slot_name} for name, slot in external.items()}
         for node, names in subscribers.items():
-            if own := [slot for name, slot in slots.items() if name in names]:
+            own = [slot for name, slot in slots.items() if name in names]
+            if own and not self._is_copying.get(node):
                 lsn = min(slot.lsn for slot in own)
                 yield node, ReplicaFeedback(lsn, lsn, max(slot.replay_lag_s or 0.0 for slot in own))
 
-
-def _compute_lag(node: str, row: ReplicaFeedback, sample: PrimarySample, history: list[PrimarySample]) -> list[Reading]:
-    lag_bytes = max(0, sample.written_lsn - row.replay_lsn)
-    # On an idle primary, replay_lag keeps the value of the last write for a while.
-    is_writing = history[-1] is sample
-    reported_s = (row.replay_lag_s or 0.0) if lag_bytes or is_writing else 0.0
-    lag_s = max(reported_s, _compute_missing_wal_age_s(history, row, sample.at_s))
-    return [(node, "lag_bytes", float(lag_bytes)), (node, "lag_s", lag_s)]
+    def _compute_lag(
+        self, node: str, row: ReplicaFeedback, sample: PrimarySample, history: list[PrimarySample]
+    ) -> list[Reading]:
+        lag_bytes = max(0, sample.written_lsn - row.replay_lsn)
+        # On an idle primary, replay_lag keeps the value of the last write for a while.
+        is_writing = history[-1] is sample
+        reported_s = (row.replay_lag_s or 0.0) if lag_bytes or is_writing else 0.0
+        lag_s = max(reported_s, _compute_missing_wal_age_s(history, row, sample.at_s))
+        if lag_bytes and (initial := self._initial_lags.get(node)):
+            lag_s = max(lag_s, initial.estimate_lag_s(row, sample.at_s))
+        return [(node, "lag_bytes", float(lag_bytes)), (node, "lag_s", lag_s)]
 
 
 def _compute_missing_wal_age_s(history: list[PrimarySample], replica: ReplicaFeedback, now_s: float) -> float:

@@ -177,8 +177,7 @@ class ServerStatisticsProbe(Probe):
         if self._wal_bytes is not None:
             readings.append((self.node, "pg_wal_bytes", self._wal_bytes))
         if self._server.is_standalone:
-            rows = await self._fetch_rows(subscriptions.SUBSCRIPTIONS_QUERY)
-            self._lags.record_subscriber(self.node, subscriptions.select_cluster_slots(rows, self._others))
+            await self._record_subscriptions()
             return readings
         role = "replica" if written_lsn is None else "primary"
         self._on_settings(self.node, role, dict(zip(DECISIVE_SETTINGS, settings, strict=True)))
@@ -189,6 +188,21 @@ class ServerStatisticsProbe(Probe):
             return readings
         sample = PrimarySample(sampled_s, written_lsn, flushed_lsn)
         return readings + self._lags.record_primary(self.node, sample, state, [n.name for n in self._list_members()])
+
+    async def _record_subscriptions(self) -> None:
+        """Record the slots of a standalone node's subscriptions, and whether an initial table copy is unfinished."""
+        rows = await self._fetch_rows(subscriptions.SUBSCRIPTIONS_QUERY)
+        slots, tables = subscriptions.select_cluster_slots(rows, self._others), list[str]()
+        for database, is_current in await self._fetch_rows(subscriptions.SUBSCRIBED_DATABASES_QUERY) if slots else ():
+            if is_current:
+                rows = await self._fetch_rows(subscriptions.UNCOPIED_TABLES_QUERY)
+            else:
+                rows = await asyncio.to_thread(subscriptions.read_uncopied_tables, self._server, database)
+            tables += [table for slot, table in rows if slot in slots]
+        self._lags.record_subscriber(self.node, slots, is_copying=bool(tables))
+        if tables:
+            reason = subscriptions.describe_unfinished_copy(tables)
+            self.not_measured = {**self.not_measured, **dict.fromkeys(LAG_METRICS, reason)}
 
     def _list_members(self) -> list[Node]:
         return [node for node in self._replicas if not node.is_standalone]
@@ -250,7 +264,7 @@ class ServerStatisticsProbe(Probe):
             if isinstance(error, psycopg.errors.InsufficientPrivilege):
                 # Do not try again: every attempt would add an error to the server's log.
                 reason, self._wal_size_due_s = "pg_ls_waldir() needs the role pg_monitor", math.inf
-            self.not_measured = {"pg_wal_bytes": reason}
+            self.not_measured = {**self.not_measured, "pg_wal_bytes": reason}
 
     def close(self) -> None:
         if self._connection is not None:

@@ -148,3 +148,26 @@ def test_an_external_subscriber_is_in_lag_status_and_plots_under_the_name_of_its
     assert [line.get_label() for line in figure.axes[0].lines] == ["slot far"]
     assert run.resources().query("node == 'slot far'").lag_bytes.between(earlier.lag_bytes, later["lag_bytes"]).all()
     assert "slot far" in over_time(run).html()
+
+
+@pytest.mark.parametrize("login", [{}, {"dbname": "postgres"}], ids=["own database", "other database"])
+def test_a_subscriber_has_unknown_lag_until_its_table_copy_succeeds(make_cluster, caplog, login):
+    cluster = make_cluster(replicas=0, settings={"wal_level": "logical"})
+    primary, subscriber = cluster.primary(), cluster.add_node("subscriber", initdb=True)
+    subscriber.configure({"wal_retrieve_retry_interval": "200ms"})
+    create_table = "CREATE TABLE notes (id int PRIMARY KEY); INSERT INTO notes VALUES (1)"
+    primary.sql(f"{create_table}; CREATE PUBLICATION notes FOR TABLE notes")
+    with subscriber.session(**login) as connection:
+        connection.execute(create_table)
+        connection.execute(f"CREATE SUBSCRIPTION notes CONNECTION '{primary.conninfo()}' PUBLICATION notes")
+        wait_until(lambda: get_lag(cluster, "subscriber").state == "copying", 30, "the apply worker")
+        status = read_cluster_status(cluster)["nodes"][1]
+        assert (status["replication"], status["lag_bytes"], status["lag_s"]) == ("copying", None, None)
+        cluster.wait_for_catchup()
+        assert "copy of notes" in caplog.text
+        run = labkit.load_test(cluster, "SELECT 1", rate=20, duration_s=0.5, warmup_s=0)
+        assert frames.resources(run).query("metric in ('lag_s', 'lag_bytes')").empty
+        assert "copy of notes" in run.record.not_measured["subscriber"]["lag_s"]
+        connection.execute("DELETE FROM notes")
+    wait_until(lambda: get_lag(cluster, "subscriber").lag_s == 0, 60, "the table copy")
+    assert read_status(cluster, "replication")[1] == ("streaming",)

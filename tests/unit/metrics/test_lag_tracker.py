@@ -2,7 +2,7 @@
 
 from labkit.clusters.subscriptions import LogicalSlot
 from labkit.clusters.wal import PAGE_BYTES
-from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback, ReplicationState
+from labkit.metrics.lag_tracker import InitialLag, LagTracker, PrimarySample, ReplicaFeedback, ReplicationState
 
 
 def sample(tracker, at_s, lsn, feedback=None, *, primary="pg1", slot_lsn=None):
@@ -75,3 +75,13 @@ def test_an_external_subscriber_is_sampled_beside_a_subscribed_node_but_a_table_
     tracker.record_subscriber("added", {"own"})
     tracker.record_primary("pg1", PrimarySample(5, 1000, 1000), ReplicationState({}, {}, slots), [])
     assert {node for node, _, _ in tracker.finish_tick()[1]} == {"added", "slot far"}
+
+
+def test_lag_from_before_the_first_sample_counts_until_that_wal_is_replayed():
+    tracker = LagTracker({"pg3": InitialLag(at_s=0, written_lsn=300, lag_bytes=200, lag_s=20)})
+    assert sample(tracker, 1, 300, slot_lsn=100) == (200, 21)
+    assert sample(tracker, 2, 400, (100, 100, 0.002)) == (300, 22)
+    assert sample(tracker, 3, 400, (200, 200, None)) == (200, 13)
+    assert sample(tracker, 4, 400, (200, 200, 8)) == (200, 8)
+    assert sample(tracker, 5, 400, (300, 300, None)) == (100, 3)
+    assert sample(tracker, 6, 400, (400, 400, None)) == (0, 0)
