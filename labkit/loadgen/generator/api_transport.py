@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
+import socket
 import ssl
 from collections.abc import Callable
 from typing import Any
@@ -20,6 +22,7 @@ from labkit.loadgen.http_api.workload import ApiWorkload, NamedRequest
 from labkit.loadgen.workloads.base import HttpResponse
 from labkit.results.key_log import KeyLogFile
 
+_PROBE_TIMEOUT_S = 1.5
 _FINAL_HEAD = re.compile(rb"^HTTP/\d\.\d [2-9]\d\d.*?\r?\n\r?\n", re.DOTALL | re.MULTILINE)
 _BODY_LENGTH_HEADER = re.compile(rb"^(?:content-length:|transfer-encoding:.*chunked)", re.IGNORECASE | re.MULTILINE)
 
@@ -34,15 +37,39 @@ class ApiTransport:
         self.known_heads: KnownHeads = {}
         self.quoted_statuses: set[int] = set()
         """The failure statuses for which a response body has been quoted."""
+        self.closing_statuses: set[int] = set(range(500, 600)) if workload.writes else set()
+        """The statuses after which the server may close the connection without notice, which would lose a write.
+
+        uvicorn does so after an unhandled exception, whichever status the application's error handler has sent.
+        """
 
     def create_connections(self, target: Target, hosts: HostSelector | None = None) -> list[ApiConnection]:  # noqa: ARG002
         """Create the connections, for the host's first address that can be reached. Raises LoadError."""
         try:
-            with self.workload.origin.connect() as probe:
-                family, address = probe.family, probe.getpeername()
+            family, address = self._choose_address()
         except (BadInput, OSError) as error:
             raise LoadError(str(error)) from None
         return [ApiConnection(self, family, address) for _ in range(target.connections)]
+
+    def _choose_address(self) -> tuple[int, Any]:
+        """Return the family and the address to connect to. Raises BadInput or OSError.
+
+        A timeout does not rule an address out, because another load generator may have filled the server's backlog.
+        """
+        origin, unresponsive = self.workload.origin, []
+        for family, _, _, _, address in socket.getaddrinfo(origin.host, origin.port, type=socket.SOCK_STREAM):
+            with contextlib.suppress(OSError), socket.socket(family) as probe:
+                probe.settimeout(_PROBE_TIMEOUT_S)
+                try:
+                    probe.connect(address)
+                except TimeoutError:
+                    unresponsive.append((family, address))
+                else:
+                    return family, address
+        if unresponsive:
+            return unresponsive[0]
+        with origin.connect() as probe:  # This raises an error that explains the refusal.
+            return probe.family, probe.getpeername()
 
     def provide_poller(self) -> Poller:
         return create_poller()
@@ -53,7 +80,7 @@ class ApiTransport:
 
 
 class ApiConnection(BaseHttpConnection):
-    """A connection to the user's API. A request of which any byte was sent is never sent again."""
+    """A connection to the user's API. A write of which any byte was sent is never sent again."""
 
     __slots__ = ("_request", "_requests", "_transport", "_write_number")
 
@@ -61,6 +88,7 @@ class ApiConnection(BaseHttpConnection):
         super().__init__(family, address, transport.known_heads)
         self._transport, self._requests = transport, transport.workload.requests
         self._request: NamedRequest = self._requests[0]
+        self._closing_statuses = transport.closing_statuses
         self._write_number = 0  # the request's number in the key log, or 0
         self.consume, self.send = self._read_and_classify_response, self._send_request
 
@@ -76,14 +104,19 @@ class ApiConnection(BaseHttpConnection):
                 return events
             host = self._transport.workload.origin.host
             self._socket = sock = tls.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
-            self._receive, self._write = _raise_if_blocked(sock.recv), _raise_if_blocked(sock.send)
         try:
             sock.do_handshake()
         except ssl.SSLWantReadError:
             return IN
         except ssl.SSLWantWriteError:
             return OUT
+        self._bind_socket_calls()
         return 0
+
+    def _bind_socket_calls(self) -> None:
+        super()._bind_socket_calls()
+        if isinstance(self._socket, ssl.SSLSocket):
+            self._receive, self._write = _raise_if_blocked(self._receive), _raise_if_blocked(self._write)
 
     def is_alive(self) -> bool:
         """Return whether an idle connection is still open. Reading also consumes the session tickets of TLS 1.3."""
@@ -113,6 +146,14 @@ class ApiConnection(BaseHttpConnection):
             sent_key = request.sent_key and json.loads(request.sent_key.render([row], [number])[0])
             self._write_number = key_log.record_sent(request.name, sent_key) if request.logs_keys else 0
         return data
+
+    def _encode_repeatable_request(self) -> bytes:
+        return b"" if self._request.writes else bytes(self.parameters[0])
+
+    def _start_repeating_request(self) -> bool:
+        if self.last_status >= 400 and not self._head and self._transport.workload.writes:
+            self._transport.closing_statuses.add(self.last_status)
+        return super()._start_repeating_request()
 
     def _read_and_classify_response(self) -> HttpResponse | None:
         if (response := self._read_response()) is None:

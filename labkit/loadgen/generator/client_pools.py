@@ -10,13 +10,14 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, SupportsIndex
+from typing import TYPE_CHECKING, SupportsIndex, cast
 
 from psycopg import OperationalError, pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.loadgen.generator.arrivals import OpenLoop
-from labkit.loadgen.generator.connections import ConnectionSlot, NodeConnectionPool
+from labkit.loadgen.generator.connections import IDLE, ConnectionSlot, NodeConnectionPool
+from labkit.loadgen.generator.http import BaseHttpConnection
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.proxied_writers import ProxiedConnection, ServerIdentifier
 from labkit.loadgen.generator.socket_polling import Poller
@@ -40,12 +41,21 @@ _WARMUP_EXECUTIONS = 8
 _SESSION_ATTRS_BY_PASS = {"read-write": ("read-write",), "prefer-standby": ("standby", "any"), "primary": ("primary",)}
 """The target_session_attrs to use in each pass over the hosts. As in libpq, prefer-standby takes two passes."""
 
+_SYN_TIMEOUT_NS = (5_000_000, 1_000_000_000)
+"""The initial and the maximum wait for a TCP handshake with an API, in addition to four round trips."""
+_MIN_PARALLEL_CONNECTS = 8
+_OPENING_STALL_NS = 1_000_000_000  # A load on an API starts once the server has taken no further connection this long.
+_MAX_IDLE_NS = 1_500_000_000  # This is below the default keep-alive timeouts of gunicorn (2 s) and uvicorn (5 s).
+_MIN_KEEP_ALIVE_NS = 100_000_000  # An idle connection that is closed sooner has not hit a keep-alive timeout.
+
 
 def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller) -> list[NodeConnectionPool]:
     """Build one connection pool per target node.
 
     If `spec.clients` is set, build a single pool whose connections choose their own node. Raises BadInput.
     """
+    if isinstance(spec.workload, ApiWorkload):
+        return [ApiConnectionPool(spec, transport.create_connections(spec.targets[0]), poller)]
     if spec.clients is None:
         node_pools = [
             NodeConnectionPool(i, t.name, transport.create_connections(t), poller, spec.fails_fast_if_node_down)
@@ -55,9 +65,6 @@ def build_connection_pools(spec: LoadSpec, transport: Transport, poller: Poller)
             warmup_requests = spec.arrivals.rate * spec.warmup_s / len(node_pools) / len(spec.workload.scripts)
             for pool in node_pools:
                 pool.idle = _RotatingIdleList(max(1, int(warmup_requests / _WARMUP_EXECUTIONS)))
-        if isinstance(spec.workload, ApiWorkload):
-            # A backend without keep-alive may serve its connections only in the order in which it accepted them.
-            node_pools[0].idle = _FifoIdleList()
         return node_pools
     hosts: HostSelector
     if spec.clients.balancer_conninfo and spec.write_log is not None:
@@ -145,6 +152,92 @@ class _RotatingIdleList(list[ConnectionSlot]):
 
     def pop(self, index: SupportsIndex | None = None) -> ConnectionSlot:
         return super().pop(max(len(self) - self._active, 0) if index is None else index)
+
+
+class _TimedIdleList(_FifoIdleList):
+    """A list of idle connections that records when each became idle."""
+
+    def __init__(self, since_ns: dict[ConnectionSlot, int]) -> None:
+        super().__init__()
+        self._since_ns = since_ns
+
+    def append(self, slot: ConnectionSlot) -> None:
+        self._since_ns[slot] = time.monotonic_ns()
+        list.append(self, slot)
+
+
+class ApiConnectionPool(NodeConnectionPool):
+    """The connections to a user's HTTP API, which may accept fewer of them than the load has users.
+
+    A server whose listen backlog is full drops a SYN, and the kernel repeats it only after a second or more. That is
+    not a failure: the pool soon makes a new attempt, and requests meanwhile queue for the connections that are open.
+
+    A write is lost if it coincides with the server's keep-alive timeout. If the load writes, the pool therefore
+    replaces an idle connection before that timeout.
+    """
+
+    def __init__(self, spec: LoadSpec, slots: Sequence[ConnectionSlot], poller: Poller) -> None:
+        super().__init__(0, spec.targets[0].name, slots, poller, spec.fails_fast_if_node_down)
+        self._idle_since_ns: dict[ConnectionSlot, int] = {}
+        # A backend without keep-alive may serve its connections only in the order in which it accepted them.
+        self.idle = _TimedIdleList(self._idle_since_ns) if spec.workload.writes else _FifoIdleList()
+        self._max_idle_ns = _MAX_IDLE_NS
+        self._syn_timeout_ns, self._round_trip_ns = _SYN_TIMEOUT_NS[0], 0
+        self._most_open, self._last_growth_ns = -1, 0
+        # A TLS handshake waits in the backlog as a request would, so it gets as much time.
+        self.connect_timeout_ns = max(self.connect_timeout_ns, int(spec.timeout_s * 1e9))
+
+    def is_ready_for_load(self, now: int) -> bool:
+        if self.open_count > self._most_open:
+            self._most_open, self._last_growth_ns = self.open_count, now
+        return super().is_ready_for_load(now) or now - self._last_growth_ns > _OPENING_STALL_NS
+
+    def has_failed_to_open(self, is_overdue: bool) -> bool:  # noqa: ARG002
+        return bool(self.connect_error) and not self._round_trip_ns and not any(self.connecting_slots)
+
+    def open_due_connections(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
+        if self._idle_since_ns:
+            self._replace_idle_connections(now, by_fd)
+        if self.open_count < len(self.slots):
+            self._abandon_dropped_syns(now, by_fd)
+        return super().open_due_connections(now, by_fd)
+
+    def handle_event(self, slot: ConnectionSlot, by_fd: dict[int, ConnectionSlot]) -> bool | None:
+        was_idle, is_ready, now = slot.state == IDLE, super().handle_event(slot, by_fd), time.monotonic_ns()
+        if is_ready:
+            connect_ns = now - slot.connect_started_ns
+            self._round_trip_ns = min(self._round_trip_ns or connect_ns, connect_ns)
+            self._syn_timeout_ns = _SYN_TIMEOUT_NS[0]
+        elif was_idle and slot.state != IDLE and cast(BaseHttpConnection, slot).last_status:
+            idle_ns = now - self._idle_since_ns.get(slot, now)
+            if idle_ns >= _MIN_KEEP_ALIVE_NS:
+                self._max_idle_ns = min(self._max_idle_ns, idle_ns * 3 // 4)
+        return is_ready
+
+    def _on_connect_failure(self, slot: ConnectionSlot, problem: str, by_fd: dict[int, ConnectionSlot]) -> bool:
+        self._max_idle_ns = _MAX_IDLE_NS  # The server has stopped, so it was no timeout that closed the connections.
+        return super()._on_connect_failure(slot, problem, by_fd)
+
+    def _replace_idle_connections(self, now: int, by_fd: dict[int, ConnectionSlot]) -> None:
+        """Close the connections that have been idle for too long since a response, so that the pool reopens them."""
+        for slot in cast(list[BaseHttpConnection], self.idle[:]):
+            if now - self._idle_since_ns[slot] < self._max_idle_ns:
+                break
+            if slot.last_status:
+                self.close_connection(slot, by_fd)
+
+    def _abandon_dropped_syns(self, now: int, by_fd: dict[int, ConnectionSlot]) -> None:
+        """Close the sockets whose TCP handshake is overdue, and adapt the pace of new attempts to the server."""
+        connecting = cast(list[BaseHttpConnection], list(self.connecting_slots))
+        oldest_ns = now - self._syn_timeout_ns - 4 * self._round_trip_ns
+        dropped = [slot for slot in connecting if slot.connect_started_ns < oldest_ns and slot.is_syn_unanswered()]
+        for slot in dropped:
+            self.close_connection(slot, by_fd)
+        if dropped:
+            self._connect_limit = max(self._connect_limit // 2, _MIN_PARALLEL_CONNECTS)
+            self._syn_timeout_ns = min(2 * self._syn_timeout_ns, _SYN_TIMEOUT_NS[1])
+        elif not connecting:
+            self._connect_limit = min(2 * self._connect_limit, BaseHttpConnection.max_parallel_connects)
 
 
 class MultiHostClientPool(NodeConnectionPool):

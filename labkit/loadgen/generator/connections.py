@@ -187,6 +187,8 @@ class NodeConnectionPool:
         self._poller, self._fails_fast = poller, fails_fast
         self._failures = 0
         self._retry_ns = self._probe_ns = 0
+        self._connect_limit = slots[0].max_parallel_connects if slots else 0
+        self._by_fd: dict[int, ConnectionSlot] = {}
 
     @property
     def is_node_unreachable(self) -> bool:
@@ -202,6 +204,14 @@ class NodeConnectionPool:
     def connecting_slots(self) -> Iterator[ConnectionSlot]:
         return (slot for slot in self.slots if slot.state == OPENING)
 
+    def is_ready_for_load(self, now: int) -> bool:  # noqa: ARG002
+        """Return whether enough connections are open for the load to start."""
+        return self.open_count == len(self.slots)
+
+    def has_failed_to_open(self, is_overdue: bool) -> bool:
+        """Return whether the load cannot start. `is_overdue` means that the time for opening connections is over."""
+        return bool(self.connect_error) or (is_overdue and self.open_count < len(self.slots))
+
     def open_due_connections(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
         """Start reopening closed connections once the backoff has passed. Return True if one failed immediately.
 
@@ -210,7 +220,7 @@ class NodeConnectionPool:
         if not self.down or now < (self._probe_ns if self.is_node_unreachable else self._retry_ns):
             return False
         opening = sum(1 for _ in self.connecting_slots)
-        allowed = (self.down[0].max_parallel_connects if self.open_count or not self._failures else 1) - opening
+        allowed = (self._connect_limit if self.open_count or not self._failures else 1) - opening
         failed = False
         for _ in range(min(allowed, len(self.down))):
             failed |= not self._start_connect(self.down.pop(), now, by_fd)
@@ -244,6 +254,14 @@ class NodeConnectionPool:
         self.close_connection(slot, by_fd)
         if not self._failures:
             self._start_connect(self.down.pop(), now, by_fd)
+
+    def replace_socket(self, slot: ConnectionSlot) -> None:
+        """Start reopening a busy connection, which keeps its request and its deadline. Raises CONNECTION_ERRORS."""
+        self._unregister_socket(slot, self._by_fd)
+        slot.disconnect()
+        slot.fd, slot.connect_started_ns = -1, time.monotonic_ns()
+        slot.start_connect()
+        self._register_socket(slot, self._by_fd, OUT)
 
     def expire_connect_attempts(self, now: int, by_fd: dict[int, ConnectionSlot]) -> bool:
         """Abandon the connection attempts that have timed out, and try the next host for each.
@@ -306,7 +324,7 @@ class NodeConnectionPool:
                 self._poller.modify(fd, mask)
                 return
         self._unregister_socket(slot, by_fd)
-        slot.fd = fd
+        slot.fd, self._by_fd = fd, by_fd
         by_fd[fd] = slot
         self._poller.register(fd, mask)
 
@@ -319,10 +337,11 @@ class NodeConnectionPool:
 
 
 def open_all_connections(pools: Sequence[NodeConnectionPool], poller: Poller, by_fd: dict[int, ConnectionSlot]) -> None:
-    """Open every connection of every pool. Raises LoadError naming each node that cannot be reached, and why."""
+    """Open the connections of every pool. Raises LoadError naming each node that cannot be reached, and why."""
     _raise_open_file_limit(sum(len(pool.slots) for pool in pools))
     deadline = time.monotonic_ns() + int(_OPEN_ALL_TIMEOUT_S * 1e9)
-    while any(pool.down or pool.open_count < len(pool.slots) for pool in pools):
+    now = time.monotonic_ns()
+    while now <= deadline and not all(pool.is_ready_for_load(now) for pool in pools):
         now = time.monotonic_ns()
         for pool in pools:
             pool.open_due_connections(now, by_fd)
@@ -331,9 +350,7 @@ def open_all_connections(pools: Sequence[NodeConnectionPool], poller: Poller, by
                 by_fd[fd].pool.handle_event(by_fd[fd], by_fd)
         for pool in pools:
             pool.expire_connect_attempts(now, by_fd)
-        refused = [pool for pool in pools if pool.connect_error]
-        if refused or now > deadline:
-            failed_pools = refused or pools
+        if failed_pools := [pool for pool in pools if pool.has_failed_to_open(now > deadline)]:
             raise LoadError(
                 "\n".join(map(_describe_connect_failure, failed_pools)),
                 remedy=_suggest_connection_limit_remedies(failed_pools),

@@ -12,8 +12,10 @@ import itertools
 import json
 import os
 import re
+import select
 import socket
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Container
 from errno import EINPROGRESS
 from pathlib import Path
 from typing import Any, ClassVar
@@ -142,12 +144,17 @@ class _ParserCallbacks:
 
 
 class BaseHttpConnection(ConnectionSlot):
-    """A keep-alive HTTP connection and its response parser. A subclass sets `send` and `consume`."""
+    """A keep-alive HTTP connection and its response parser. A subclass sets `send` and `consume`.
+
+    A server may close a keep-alive connection while a request is on its way. If a reused connection ends before any
+    byte of the response, a GET is therefore sent once more, on a new connection (RFC 9112, section 9.3.1).
+    """
 
     __slots__ = (
         "_address",
         "_body_chunks",
         "_body_parser",
+        "_closing_statuses",
         "_family",
         "_feed",
         "_head",
@@ -156,6 +163,7 @@ class BaseHttpConnection(ConnectionSlot):
         "_last_used_ns",
         "_parser",
         "_receive",
+        "_repeated_request",
         "_response",
         "_server_closes",
         "_socket",
@@ -171,6 +179,7 @@ class BaseHttpConnection(ConnectionSlot):
         self._socket: socket.socket | None = None
         self._response = HttpResponse()
         self._body_chunks: list[bytes] = []
+        self._closing_statuses: Container[int] = ()  # After these statuses, the connection is not reused.
         self.busy, self.get = self._is_awaiting_response, self._get_no_further_result
         self.flush = self._send_unsent_bytes
 
@@ -180,15 +189,21 @@ class BaseHttpConnection(ConnectionSlot):
         self._socket = sock = socket.socket(self._family, socket.SOCK_STREAM)
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._receive, self._write = sock.recv, sock.send
+        self._bind_socket_calls()
         self._body_parser = self._parser = self._create_parser()
         self._feed = self._parser.feed_data
         self._headers: dict[bytes, bytes] | None = None
-        self._unsent = b""
+        self._unsent = self._repeated_request = b""
+        self._response.code = 0
         self._head = b""  # the start of a response that has not arrived in one piece
         self._server_closes = False  # This is set if the server will close the connection after the current response.
         self._last_used_ns = self.connect_started_ns
         _check_errno(sock.connect_ex(self._address))
+
+    def _bind_socket_calls(self) -> None:
+        assert self._socket is not None
+        self._receive: Callable[..., bytes] = self._socket.recv
+        self._write: Callable[[bytes], int] = self._socket.send
 
     def poll_connect(self) -> int:
         assert self._socket is not None
@@ -198,6 +213,17 @@ class BaseHttpConnection(ConnectionSlot):
         except OSError:
             return OUT  # not connected yet: the event was for an earlier socket with the same descriptor
         return 0
+
+    def is_syn_unanswered(self) -> bool:
+        """Return whether the TCP handshake has neither succeeded nor failed yet."""
+        poll = select.poll()
+        poll.register(self.fileno(), OUT)
+        return not poll.poll(0)
+
+    @property
+    def last_status(self) -> int:
+        """The status of the latest response on the current socket, or 0 if there was none."""
+        return self._response.code
 
     def fileno(self) -> int:
         assert self._socket is not None
@@ -259,6 +285,33 @@ class BaseHttpConnection(ConnectionSlot):
     def _get_no_further_result(self) -> None:
         """Return None, like PQgetResult after the last result. An HTTP request's one response is in `self.result`."""
 
+    # -- repeating a GET --------------------------------------------------------------------------------------
+
+    def _encode_repeatable_request(self) -> bytes:
+        """Return the bytes of the request in flight, or b"" if it must not be sent again."""
+        return b""
+
+    def _start_repeating_request(self) -> bool:
+        """Reconnect after the connection has ended, if its request may be repeated. Raises CONNECTION_ERRORS."""
+        # A connection that was opened in advance can hit the server's idle timeout before its first request.
+        is_reused = self.last_status or self.sent_ns - self.connect_started_ns > IDLE_CHECK_NS
+        if self._head or not is_reused or not (data := self._encode_repeatable_request()):
+            return False
+        self.pool.replace_socket(self)
+        self._repeated_request = data
+        self._receive = self._continue_repeating_request
+        return True
+
+    def _continue_repeating_request(self, *_: int) -> bytes:
+        """Stand in for `recv` while reconnecting, so that other reads need no check. Raises BlockingIOError."""
+        if events := self.poll_connect():
+            self.pool.set_write_polling(self, events == OUT)
+        else:
+            self._bind_socket_calls()
+            self.pool.set_write_polling(self, bool(self._send_bytes(self._repeated_request)))
+            self._last_used_ns = time.monotonic_ns()
+        raise BlockingIOError
+
     # -- response parsing -------------------------------------------------------------------------------------
 
     def _read_response(self) -> HttpResponse | None:
@@ -267,6 +320,10 @@ class BaseHttpConnection(ConnectionSlot):
             data = self._receive(RECV_BYTES)
         except BlockingIOError:
             return None
+        except OSError:
+            if self._start_repeating_request():
+                return None
+            raise
         known = self._known_heads.get(len(data))
         if known and data[known[0]] == known[1] and not (self._head or self._unsent or self._headers is not None):
             response = self._response
@@ -276,6 +333,8 @@ class BaseHttpConnection(ConnectionSlot):
 
     def _parse(self, data: bytes) -> HttpResponse | None:
         if not data:
+            if self._start_repeating_request():
+                return None
             self._end_response_at_close()
         else:
             try:
@@ -323,7 +382,7 @@ class BaseHttpConnection(ConnectionSlot):
         response.body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
         chunks.clear()
         # A response that precedes the end of its request, such as 413, also leaves the connection unusable.
-        self._server_closes = not parser.should_keep_alive() or self._unsent != b""
+        self._server_closes = not parser.should_keep_alive() or self._unsent != b"" or code in self._closing_statuses
         response.status = SUCCEEDED if code < 300 and self._headers is None else FAILED
         self.result = response
 
@@ -354,6 +413,9 @@ class HttpConnection(BaseHttpConnection):
         self._last_used_ns = self.sent_ns
         data: bytes = self._prefix + request[0] + self._suffix
         return data
+
+    def _encode_repeatable_request(self) -> bytes:
+        return b"".join((self._prefix, self.parameters[0], self._suffix))
 
     def _collect_headers(self) -> None:
         """Switch to a parser that also collects the headers of the next response."""

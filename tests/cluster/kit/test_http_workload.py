@@ -78,11 +78,14 @@ def test_failures_are_grouped_by_status_and_no_write_is_repeated(cluster: Cluste
         api.post("/until-close", json=body): ("ok", ""),
         api.get("/status/503"): ("fail", "LK503"),
         api.get("/status/302"): ("fail", "LK302"),
-        api.get("/drop"): ("fail", "08006"),
+        api.get("/drop?n={n}"): ("fail", "08006"),
     }
     server.received.clear()
     run = labkit.load_test(cluster, list(expected), rate=300, **SHORT)
     received = Counter(f"{request.method} {request.path}" for request in server.received)
+    attempts = Counter(request.path for request in server.received if request.path.startswith("/drop?"))
+    assert set(attempts.values()) <= {1, 2}
+    received["GET /drop"] = len(attempts)
     assert count_outcomes(run) == {(request.name, *end): received[request.name] for request, end in expected.items()}
     bodies = [request.body for request in server.received if request.body]
     assert len(set(bodies)) == len(bodies)
@@ -125,6 +128,9 @@ def test_https_needs_a_trusted_certificate(cluster: Cluster, tmp_path: Path) -> 
         run = labkit.load_test(cluster, requests, rate=40, connections=3, **SHORT)
         received = Counter(f"{request.method} {request.path}" for request in server.received)
         assert count_outcomes(run) == {(request.name, "ok", ""): received[request.name] for request in requests}
+        server.received.clear()
+        run = labkit.load_test(cluster, api.get("/close-after/200"), vus=2, **SHORT)
+        assert run.table("ops")["outcome"].tolist() == ["ok"] * len(server.received)
         assert labkit.http(server.url, verify=False).get("/").send().ok
 
 
@@ -132,6 +138,31 @@ def test_users_continue_on_new_connections_if_the_server_closes_each(cluster: Cl
     with labkit.background_load(cluster, labkit.http(server.url).post("/until-close"), vus=3) as load:
         wait_until(lambda: len(server.received) > 50, 60, "50 requests")
     assert load.run.table("ops")["outcome"].tolist() == ["ok"] * len(server.received)
+
+
+@pytest.mark.parametrize("method", ["get", "post"])
+def test_closing_after_a_500_causes_no_further_error(cluster: Cluster, server: ApiServer, method: str) -> None:
+    request = getattr(labkit.http(server.url), method)
+    workload = [request(path) for path in ("/user", "/close-after/500", "/reset-after/500")]
+    run = labkit.load_test(cluster, workload, vus=4, **SHORT)
+    expected = Counter("" if request.path == "/user" else "LK500" for request in server.received)
+    assert Counter(run.table("ops")["sqlstate"]) == expected
+
+
+def test_a_write_avoids_a_connection_near_its_keep_alive_timeout(cluster: Cluster, server: ApiServer) -> None:
+    with labkit.background_load(cluster, labkit.http(server.url).post("/close-after/200"), vus=1, think_s=2) as load:
+        wait_until(lambda: len(server.received) > 1, 60, "two writes")
+    assert load.run.table("ops")["outcome"].tolist() == ["ok"] * len(server.received)
+
+
+def test_1000_users_load_a_sequential_server_with_a_backlog_of_5(
+    cluster: Cluster, server: ApiServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.socket.listen(5)
+    monkeypatch.setattr(server, "process_request", server.process_request_thread)
+    run = labkit.load_test(cluster, labkit.http(server.url).post("/until-close"), vus=1000, timeout_s=60, **SHORT)
+    assert len(server.received) >= 1000
+    assert run.table("ops")["outcome"].tolist() == ["ok"] * len(server.received)
 
 
 def test_all_bad_arguments_are_reported_before_a_run_is_created(cluster: Cluster) -> None:

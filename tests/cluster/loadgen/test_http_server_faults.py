@@ -56,6 +56,21 @@ def test_connection_closed_between_requests_is_not_an_error(scripted: Start, tmp
     assert server.accepted >= len(load.ops) >= 3
 
 
+def test_the_same_get_is_sent_again_if_a_reused_connection_closes(scripted: Start, tmp_path: Path) -> None:
+    dropped, served = [], []
+
+    def drop_second(connection: socket.socket, path: bytes) -> None:
+        served.append(path)
+        echo(connection, path)
+        dropped.extend(connection.recv(4096).split()[1:2])
+        connection.shutdown(socket.SHUT_RDWR)
+
+    with running_load(echoes(scripted(drop_second), tmp_path, users=1)) as load:
+        load.wait_for(5)
+    assert not load.result.sqlstates, load.result.problems
+    assert dropped[:4] == served[1:5]
+
+
 def test_connection_closed_during_a_response_is_an_error(scripted: Start, tmp_path: Path) -> None:
     def seventh_fails(connection: socket.socket, path: bytes) -> None:
         if int(path[1:]) % 7 == 3:
