@@ -35,6 +35,12 @@ class IterationSummary(GeneratorSummary):
     """
 
 
+class FailedChecksSummary(GeneratorSummary):
+    """The summary of an HTTP test in which k6 checks failed. A failed check does not make its request an error."""
+
+    failed_checks: int
+
+
 def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None) -> GeneratorSummary:
     """Read the request statistics from a k6 summary, or the iteration statistics if the test sent no HTTP requests.
 
@@ -64,7 +70,7 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
     # Report no latency if no request succeeded (k6 writes zeros then), or if only iterations were timed.
     if errors == requests or not counts_requests:
         trend = None
-    return (GeneratorSummary if counts_requests else IterationSummary)(
+    totals = (GeneratorSummary if counts_requests else IterationSummary)(
         measured_s=measured_s,
         requests=requests,
         errors=errors,
@@ -72,6 +78,10 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
         percentiles_ms=_read_percentiles(trend) if trend else {},
         turn_ms=_read_mean(summary.metric("iteration_duration")),
     )
+    checks = summary.metric("checks") if over_http and summary.metric("http_req_failed") else None
+    if checks and checks.values.get("fails"):
+        return FailedChecksSummary(**dict(totals), failed_checks=int(checks.number("fails")))
+    return totals
 
 
 def _count_errors(summary: _K6Summary, requests: int, *, over_http: bool) -> int:

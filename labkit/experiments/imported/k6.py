@@ -8,7 +8,8 @@ from __future__ import annotations
 import itertools
 import json
 import re
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TextIO
 
@@ -18,13 +19,14 @@ from labkit._internal.number_formatting import format_quantity
 from labkit.errors import BadInput
 from labkit.experiments.imported import http_log_recordings, log_parsing
 from labkit.experiments.imported.log_parsing import ArrowColumnBuilder, LogColumns
-from labkit.experiments.imported.parsed_log import ParsedLog
+from labkit.experiments.imported.parsed_log import ParsedLog, sanitize_name
 
-_REQUEST, _DROPPED = "http_req_duration", "dropped_iterations"
+_REQUEST, _DROPPED, _CHECKS = "http_req_duration", "dropped_iterations", "checks"
 _REQUIRED_COLUMNS = ["metric_name", "timestamp", "metric_value"]
 _OTHER_METRICS = "other metrics than a request's duration"
 _JSON_LINE = re.compile(r'^\s*\{(?=.*"metric"\s*:\s*").*"type"\s*:\s*"(Metric|Point)"', re.MULTILINE)
-_WANTED_METRICS = re.compile(f"{_REQUEST}|{_DROPPED}", re.IGNORECASE)
+_WANTED_METRICS = re.compile(f"{_REQUEST}|{_DROPPED}|{_CHECKS}", re.IGNORECASE)
+_MAX_NAMED_CHECKS = 3
 _HEAD_LINES = 40  # On standard output, k6 prints its banner before the data.
 
 
@@ -38,17 +40,20 @@ def read_k6_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> P
     lines = log_parsing.read_lines(file, text)
     head = list(itertools.islice(lines, _HEAD_LINES))
     lines = itertools.chain(head, lines)
-    tags = list(dict.fromkeys(["expected_response", "status", "error", "group", *([by] if by else [])]))
+    tags = list(dict.fromkeys(["expected_response", "status", "error", "group", "check", *([by] if by else [])]))
     if is_json_log("".join(line[:4096] for line in head)):
         columns = _read_json_columns(file, lines, tags)
     else:
-        file_kind, metrics = "what `k6 run --out csv=FILE` or `--out json=FILE` writes", {_REQUEST, _DROPPED}
+        file_kind = "what `k6 run --out csv=FILE` or `--out json=FILE` writes"
+        row_filter = {_REQUEST, _DROPPED, _CHECKS}, _OTHER_METRICS
         columns = log_parsing.read_csv_columns(
-            file, lines, _REQUIRED_COLUMNS, tags, file_kind=file_kind, row_filter=(metrics, _OTHER_METRICS)
+            file, lines, _REQUIRED_COLUMNS, tags, file_kind=file_kind, row_filter=row_filter, skip_row=_is_passed_check
         )
     is_dropped = columns.match_rows("metric_name", f"(?i){_DROPPED}")
     dropped = int(np.nansum(columns.parse_numbers("metric_value")[is_dropped]))
-    columns = columns.drop_rows(is_dropped, _OTHER_METRICS)
+    is_failed_check = columns.match_rows("metric_name", f"(?i){_CHECKS}")
+    failed_checks = Counter(columns.rows["check"][is_failed_check])
+    columns = columns.drop_rows(is_dropped | is_failed_check, _OTHER_METRICS)
     columns.check_not_empty(_REQUEST)
     errors_recorded = bool((columns.rows["expected_response"] != "").any())
     succeeded = columns.parse_booleans("expected_response") if errors_recorded else np.ones(len(columns.rows), bool)
@@ -67,6 +72,8 @@ def read_k6_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> P
         errors_recorded=errors_recorded,
         split=split,
     )
+    if failed_checks:
+        log = log.with_warning(_describe_failed_checks(failed_checks, columns.name))
     if dropped:
         log = log.with_warning(
             f"k6 dropped {format_quantity(dropped, 'iteration')} in {columns.name}: latency and errors exclude them"
@@ -77,6 +84,18 @@ def read_k6_log(file: Path, text: TextIO, by: str = "", split: bool = True) -> P
         )
         log = log.with_warning(warning, unreliable_metrics=("errors",))
     return log
+
+
+def _is_passed_check(row: Sequence[str]) -> bool:
+    """Return whether a row is a check that passed. Such rows may outnumber the requests, so they are not stored."""
+    return row[0].strip().lower() == _CHECKS and not row[2].strip().startswith("0")
+
+
+def _describe_failed_checks(failures: Counter[str], file_name: str) -> str:
+    names = [sanitize_name(log_parsing.strip_url_secrets(name))[:60] for name, _ in failures.most_common() if name]
+    listed = ", ".join(map(repr, names[:_MAX_NAMED_CHECKS])) + (", …" if len(names) > _MAX_NAMED_CHECKS else "")
+    failed = f"{format_quantity(failures.total(), 'k6 check')} failed in {file_name}"
+    return f"{failed}{f' ({listed})' if listed else ''}: errors count only failed requests"
 
 
 def _read_json_columns(file: Path, lines: Iterable[str], tags: list[str]) -> LogColumns:
@@ -106,6 +125,9 @@ def _read_json_columns(file: Path, lines: Iterable[str], tags: list[str]) -> Log
                 row = (entry["metric"], str(point["time"]), str(point["value"]), *tag_values)
             except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
                 broken_line = number
+                continue
+            if _is_passed_check(row):
+                columns.left_out[_OTHER_METRICS] += 1
                 continue
             seen_tags.update(point_tags)
             columns.add(row, number)

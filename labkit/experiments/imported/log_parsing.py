@@ -248,11 +248,13 @@ def read_csv_columns(
     file_kind: str,
     row_filter: tuple[Collection[str], str] | None = None,
     detect_headerless: HeaderlessColumnDetector | None = None,
+    skip_row: Callable[[Sequence[str]], bool] | None = None,
 ) -> LogColumns:
     """Read the `required` and `optional` columns of a CSV file. Raises BadInput.
 
     `file_kind` describes the expected file, for error messages. `row_filter` is a pair (values, reason): a row is kept
     only if its first required column has one of these values, and other rows are counted as skipped for that reason.
+    So are the rows for which `skip_row` is true; it gets a row's values, beginning with the required columns.
     """
     head = list(itertools.islice(text, _HEAD_LINES))
     skipped, separator, header = _find_header(file, head, required, file_kind, detect_headerless)
@@ -265,7 +267,9 @@ def read_csv_columns(
     # editors drop trailing empty fields. A k6 row needs its optional tag columns too. `row_filter` marks a k6 log,
     # because only the k6 reader passes one.
     width = max(positions if row_filter else positions[: len(required)]) + 1
-    reader = csv.reader(itertools.chain(head[skipped:], text), delimiter=separator, skipinitialspace=True)
+    last_line, fewest_fields = "", len(header)
+    lines = (last_line := text_line for text_line in itertools.chain(head[skipped:], text))
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
     columns, short_line = ArrowColumnBuilder(file, names), 0
     try:
         for row in reader:
@@ -273,7 +277,7 @@ def read_csv_columns(
                 continue
             if short_line:
                 raise BadInput(f"{file}, line {short_line}: the row has fewer columns than the header")
-            if len(row) < width:
+            if len(row) < width or (not last_line.endswith("\n") and _is_cut_short(row, header, fewest_fields)):
                 short_line = skipped + reader.line_num
             elif (first := row[positions[0]].strip().lower().lstrip("\ufeff")) == required[0]:
                 if any(
@@ -283,14 +287,26 @@ def read_csv_columns(
                     line = skipped + reader.line_num
                     raise BadInput(f"{file}, line {line}: a test with different columns begins; split the file there")
                 columns.test_start_lines.append(skipped + reader.line_num)
-            elif row_filter is None or first in row_filter[0]:
+            elif row_filter is None or (first in row_filter[0] and not (skip_row and skip_row(pick(row)))):
                 columns.add(pick(row + padding), skipped + reader.line_num)
             else:
                 columns.left_out[row_filter[1]] += 1
+            fewest_fields = min(fewest_fields, len(row))
     except csv.Error as error:
         raise BadInput(f"{file}, line {skipped + reader.line_num}: {error}") from error
     columns.left_out[TRUNCATED_ROW] += bool(short_line)
     return columns.finish(header, missing=[name for name in optional if name not in names])
+
+
+def _is_cut_short(row: Sequence[str], header: Sequence[str], fewest_fields: int) -> bool:
+    """Return whether a last row without a line break is incomplete. An editor may have removed only the line break."""
+    if len(row) < fewest_fields:
+        return True
+    if len(row) > len(header):
+        return False
+    column, value = header[len(row) - 1], row[-1].strip().lower()
+    words = ("true", "false", column) if column in ("success", "expected_response") else ()
+    return any(word.startswith(value) and word != value for word in words)
 
 
 def _find_header(

@@ -180,11 +180,23 @@ def _read_chunks(file: Path, text: TextIO, left_out: Counter[str]) -> Iterator[I
                 raise BadInput(f"{file}, line {line}: {match[0]!r:.60} does not match the format of the first line")
             part = part[: match.start()]
             left_out[log_parsing.TRUNCATED_ROW] += 1
+        elif _ends_within_timestamp(part):
+            part = part[: part.rfind("\n") + 1]
+            left_out[log_parsing.TRUNCATED_ROW] += 1
         check_request_limit(lines_read := lines_read + part.count("\n"), file)
         for code, word in enumerate(_FAILURES, 1):
             part = part.replace(word, f"-{code}")
         if part.strip():
             yield np.loadtxt(io.StringIO(part), np.int64, ndmin=2)
+
+
+def _ends_within_timestamp(text: str) -> bool:
+    """Return whether the last line was cut in its microseconds, which dates it before the preceding line."""
+    lines = [line.split() for line in text[-1000:].split("\n")[-2:]]
+    if [len(fields) for fields in lines] != [6, 6]:
+        return False
+    (*_, previous_second, previous_us), (*_, second, us) = lines
+    return second == previous_second and len(us) < len(previous_us)
 
 
 def _count_columns(file: Path, head: str) -> int:

@@ -14,7 +14,7 @@ from fixtures.command_line import invoke
 
 import labkit
 from labkit._internal import paths, text_decoding
-from labkit.experiments.imported.log_import import import_logs
+from labkit.experiments.imported.log_import import import_logs, read_log
 
 MS = 1_800_000_000_000
 HEADER = "timeStamp,elapsed,label,responseCode,responseMessage,threadName,success,failureMessage,IdleTime"
@@ -308,3 +308,47 @@ def test_confidence_bound_far_beyond_the_slowest_request_is_not_shown():
     run = imported([sample(30 * n, ms, thread=f"t {n}") for n, ms in enumerate(latencies)])
     assert all(row.high is None or row.high <= latencies.max() for row in run.answer.rows if "ms" in row.measure)
     assert labkit.expect(run, "p99 < 20 s").rows[0].high == np.inf
+
+
+K6_HEADER = "metric_name,timestamp,metric_value,check,expected_response,name,status,extra_tags\n"
+
+
+def k6_csv_line(at, metric="http_req_duration", value=15, check=""):
+    return f"{metric},{MS + at},{value},{check},true,get,200,"
+
+
+def k6_json_line(at, metric="http_req_duration", value=15, check=""):
+    tags = {"check": check, "expected_response": "true", "name": "get"}
+    return json.dumps({"metric": metric, "type": "Point", "data": {"time": MS + at, "value": value, "tags": tags}})
+
+
+@pytest.mark.parametrize(
+    ("tool", "by", "head", "make_line"),
+    [
+        ("jmeter", "label", HEADER + "\n", lambda at: sample(at, 15, "вход", ok=False, status=200, failure="no id")),
+        ("jmeter", "label", "timeStamp,elapsed,label,success\n", lambda at: f"{MS + at},15,get,true"),
+        ("jmeter", "label", "", lambda at: f"{MS + at},15,get,200,OK,t 1,text,true,,9"),
+        ("jmeter", "label", "<testResults>\n", lambda at: f'<sample ts="{MS + at}" t="15" lb="вход" s="true"/>'),
+        ("k6", "name", K6_HEADER, k6_csv_line),
+        ("k6", "name", "", k6_json_line),
+        ("pgbench", "script", "", lambda at: f"0 {at // 100} 15000 0 1800000000 {at}123"),
+    ],
+)
+def test_a_last_line_that_is_cut_anywhere_is_skipped_or_read_correctly(tool, by, head, make_line):
+    def read_rows(tail):
+        Path("log").write_bytes(f"{head}{make_line(100)}\n{make_line(200)}\n".encode() + tail)
+        return read_log(tool, Path("log"), by).tests[0].rows.to_numpy().tolist()
+
+    last = make_line(300).encode()
+    rows = read_rows(last)
+    assert len(rows) == 3
+    for size in range(len(last)):
+        assert read_rows(last[:size]) in (rows[:2], rows), last[:size]
+
+
+@pytest.mark.parametrize(("header", "make_line"), [(K6_HEADER, k6_csv_line), ("", k6_json_line)])
+def test_failed_k6_checks_are_shown(header, make_line):
+    lines = [make_line(at) for at in range(0, 1000, 10)] + [make_line(5, "checks", 1, "is fast")]
+    run = imported(lines + [make_line(5, "checks", 0, "has a user")] * 7, "k6", header)
+    assert counts(run) == (100, 0)
+    assert "7 k6 checks failed in log ('has a user')" in " ".join(str(run.answer).split())
