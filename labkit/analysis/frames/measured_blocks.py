@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
@@ -22,6 +22,7 @@ from labkit.analysis.frames.percentile_algorithms import BucketCounts, RankSelec
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.errors import RunUnreadable
+from labkit.results import throughput
 from labkit.results.parquet import RowGroupLocation, RunTables
 from labkit.results.schema import (
     RECORDING,
@@ -55,7 +56,7 @@ class RequestArrays:
     latency_ms: Float32Array
     wait_ms: Float32Array
     ok: BoolArray
-    due: BoolArray  # whether the request's scheduled start is in the measured part
+    due: BoolArray  # whether the request counts towards latencies and errors; see `LoadBlock.counted_mask`
     completed: BoolArray  # whether the request's response arrived in the measured part
     hanging: BoolArray  # see `select_hanging_requests`
 
@@ -159,6 +160,9 @@ class MeasuredBlock:
     longest_hang_ms: float = 0.0
     load_end_ns: int | None = None  # set if `facts` is only a segment of a load
     unknown: int = 0  # the errors whose outcome is unknown: writes that may have committed
+    service_limit_ns: int | None = None  # see `throughput.estimate_service_limits_ns`
+    time_bins: int = 1  # the number of equal time bins in charts over time
+    _responses_per_bin: npt.NDArray[np.float64] | float = 0.0  # filled only if `service_limit_ns` is set
 
     @property
     def measured_s(self) -> float:
@@ -200,7 +204,7 @@ class MeasuredBlock:
         """Yield (bin number, requests) for time bins of `width_s` seconds, starting at the end of the warm-up.
 
         By default a request belongs to the bin in which its response arrived. With `asked`, it belongs to the bin in
-        which it was scheduled, and requests scheduled during the warm-up are omitted.
+        which it was scheduled, and a request of the warm-up that counts in the results belongs to the first bin.
 
         Empty bins are skipped. If `count` is given, there are that many bins and the last one also takes all later
         requests. Raises RunUnreadable.
@@ -224,7 +228,7 @@ class MeasuredBlock:
             parts = []
             for rows in map(self._read_chunk, overlapping_chunks):
                 times_s = rows.scheduled_start_s if asked else rows.done_s
-                # Clip at 0: float32 rounding can give the very first request a slightly negative time.
+                # Clip at 0, because a request of the warm-up has a negative time.
                 number = np.clip(np.floor(times_s / np.float32(width_s)), 0, last_bin)
                 selected = (number >= first) & (number < end) & (rows.due if asked else rows.completed)
                 parts.append((number[selected], rows.select(selected)))
@@ -236,6 +240,15 @@ class MeasuredBlock:
             spans, begins = np.unique(number[order], return_index=True)
             for span, begin, stop in zip(spans, begins, [*begins[1:], len(order)], strict=True):
                 yield int(span), rows.select(order[begin:stop])
+
+    def count_responses_per_bin(self) -> npt.NDArray[np.float64]:
+        """Divide the successful responses among the `time_bins`. Raises RunUnreadable."""
+        counts = np.zeros(self.time_bins)
+        if self.service_limit_ns is not None:
+            return counts + self._responses_per_bin
+        for number, rows in self.iter_time_bins(self.measured_s / self.time_bins, self.time_bins):
+            counts[number] = rows.ok.sum() * self.facts.sample_weight
+        return counts
 
     def _read_chunk(self, chunk: _RequestChunk) -> RequestArrays:
         if chunk.rows is not None:
@@ -280,8 +293,14 @@ class MeasuredBlock:
         Unlike `_select_requests`, this includes a request that began before the measured part and ended after it.
         """
         in_block = batch.block == self.facts.block
-        weights = self.facts.throughput_weights(batch.start_ns[in_block], batch.latency_ns[in_block])
-        self.answers += float(weights[batch.ok[in_block]].sum())
+        start_ns, latency_ns = batch.start_ns[in_block], batch.latency_ns[in_block]
+        weights = throughput.weigh_responses(self.facts, start_ns, latency_ns, self.service_limit_ns)
+        ok = batch.ok[in_block]
+        self.answers += float(weights[ok].sum())
+        if self.service_limit_ns is not None:
+            self._responses_per_bin += throughput.count_responses_per_bin(
+                self.facts, start_ns[ok], latency_ns[ok], self.service_limit_ns, self.time_bins
+            )
         self.ended += float(weights[(batch.states != SQLSTATE_DROPPED)[batch.state_codes[in_block]]].sum())
 
     def _drop_cached_rows(self) -> None:
@@ -299,7 +318,8 @@ def _select_requests(
 ) -> tuple[RequestArrays, BoolArray]:
     """Return one block's measured requests in a row group, and the mask over the row group that selects them."""
     start_ns, latency_ns = batch.start_ns, batch.latency_ns
-    due, completed = load_block.scheduled_mask(start_ns, latency_ns), load_block.completed_mask(start_ns, latency_ns)
+    due = load_block.counted_mask(start_ns, latency_ns, batch.ok, load_end_ns)
+    completed = load_block.completed_mask(start_ns, latency_ns)
     selected = (batch.block == load_block.block) & (due | completed)
     done_ns = start_ns[selected] + latency_ns[selected]
     timed_out = np.isin(batch.states, TIMEOUT_SQLSTATES)[batch.state_codes[selected]]
@@ -346,7 +366,8 @@ def read_measured_blocks(run: Run) -> list[MeasuredBlock]:
     if not load_blocks:
         raise RunUnreadable(f"{run.id} has no finished block: it was interrupted before anything was measured")
     has_requests = any(block.reported is None for block in load_blocks) and not has_only_samples(run)
-    return _read_blocks(load_blocks, run.tables.iter_batches_with_location("ops", _COLUMNS) if has_requests else ())
+    row_groups = run.tables.iter_batches_with_location("ops", _COLUMNS) if has_requests else ()
+    return _read_blocks(load_blocks, throughput.estimate_service_limits_ns(run, load_blocks), row_groups)
 
 
 def has_only_samples(run: Run) -> bool:
@@ -376,7 +397,8 @@ def read_bottleneck_test_blocks(run: Run) -> list[MeasuredBlock]:
     load_blocks = list_bottleneck_test_blocks(run)
     numbers = [block.block for block in load_blocks if block.reported is None]
     row_groups = (run.tables.iter_batches_with_location("ops", _COLUMNS, number) for number in numbers)
-    return _read_blocks(load_blocks, itertools.chain.from_iterable(row_groups))
+    limits_ns = throughput.estimate_service_limits_ns(run, load_blocks)
+    return _read_blocks(load_blocks, limits_ns, itertools.chain.from_iterable(row_groups))
 
 
 def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
@@ -396,16 +418,20 @@ def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
     segments = [
         load_block.with_changes(
             round=number,
+            from_ns=start if number else load_block.from_ns,  # only the first segment has a warm-up
             warm_until_ns=start,
             to_ns=end,
             widened_by=factor,
-            interrupted=load_block.interrupted and end == edges[-1],
+            cut_short=load_block.cut_short if end == edges[-1] else 0,
         )
         for number, (start, end) in enumerate(itertools.pairwise(edges))
     ]
     return [
         _read_blocks(
-            [segment], run.tables.iter_batches_with_location("ops", _COLUMNS, load_block.block), load_block.to_ns
+            [segment],
+            {load_block.block: block.service_limit_ns},
+            run.tables.iter_batches_with_location("ops", _COLUMNS, load_block.block),
+            load_block.to_ns,
         )[0]
         for segment in segments
     ]
@@ -413,6 +439,7 @@ def split_into_segments(run: Run, block: MeasuredBlock) -> list[MeasuredBlock]:
 
 def _read_blocks(
     load_blocks: Sequence[LoadBlock],
+    service_limits_ns: Mapping[int, int | None],
     row_groups: Iterable[tuple[RowGroupLocation, pd.DataFrame]],
     load_end_ns: int | None = None,
 ) -> list[MeasuredBlock]:
@@ -420,7 +447,9 @@ def _read_blocks(
         load_block.block: MeasuredBlock(load_block, begins_s, load_end_ns=load_end_ns)
         for load_block, begins_s in zip(load_blocks, compute_block_offsets(load_blocks), strict=True)
     }
-    for block in blocks.values():
+    for block, width_s in zip(blocks.values(), choose_time_bin_widths(load_blocks), strict=True):
+        block.service_limit_ns = service_limits_ns.get(block.facts.block)
+        block.time_bins = max(1, round(block.measured_s / width_s))
         if block.facts.reported is not None:
             block.set_totals_from_summary(block.facts.reported)
     keep = True

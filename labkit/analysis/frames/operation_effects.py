@@ -95,7 +95,8 @@ def count_explained_errors(run: Run, block: LoadBlock) -> Counter[str]:
         return counts
     tenures = list_tenures(run, block)
     for rows in run.iter_table_batches("ops", ["node", "start_ns", "latency_ns", "outcome", "sqlstate"], block.block):
-        failed = rows[(rows["outcome"] != "ok") & block.scheduled_mask(rows["start_ns"], rows["latency_ns"])]
+        ok = rows["outcome"] == "ok"
+        failed = rows[~ok & block.counted_mask(rows["start_ns"], rows["latency_ns"], ok)]
         if tenures:
             # Clients that search for the primary fail because of the last primary, whichever node they tried last.
             index = np.searchsorted([tenure.from_ns for tenure in tenures[1:]], failed["start_ns"], side="right")

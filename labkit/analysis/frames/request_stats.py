@@ -15,7 +15,6 @@ from labkit.analysis.frames.measured_blocks import (
     LatencyKind,
     MeasuredBlock,
     RequestArrays,
-    choose_time_bin_widths,
     group_blocks_by_workload_and_arm,
     list_result_blocks,
     pooled_percentiles,
@@ -25,6 +24,7 @@ from labkit.analysis.frames.measured_blocks import (
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, Float32Array, RankSelector
 from labkit.analysis.frames.row_helpers import group_by
+from labkit.results import throughput
 from labkit.results.schema import RECORDING, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES
 from labkit.results.store import Run
 
@@ -42,9 +42,10 @@ def headline(run: Run) -> pd.DataFrame:
     """Return one row per workload and arm, with all rounds pooled.
 
     - workload, arm (str). measured_s (float): the measured time.
-    - requests (int): requests that were due in the measured part, regardless of when they ended.
-    - requests_per_s (float): successful responses per second. In a closed workload, a request that only partly overlaps
-      the measured part counts in proportion.
+    - requests (int): requests that were due in the measured part, regardless of when they ended, and those of the
+      warm-up that failed after it or starved.
+    - requests_per_s (float): successful responses per second. In a closed workload, a request that the server worked on
+      partly outside the measured part counts in proportion.
     - mean_ms, p50_ms, p90_ms, p95_ms, p99_ms, max_ms (float): latency of successful requests from the time they were
       due, including the wait for a connection. A request that hung when the load ended counts with its waiting time so
       far. NaN if there are no such requests.
@@ -158,8 +159,8 @@ def per_second(run: Run) -> pd.DataFrame:
 
     - workload, arm (str); round (int).
     - second (float): the middle of the bin on the arm's time axis.
-    - requests_per_s (float): successful responses that arrived in the bin. The other columns cover the requests that
-      were due in it, and their times are NaN if none succeeded or hung when the load ended.
+    - requests_per_s (float): successful responses in the bin, counted as in `headline`. The other columns cover the
+      requests that were due in it, and their times are NaN if none succeeded or hung when the load ended.
     - errors_per_minute (float).
     - p50_ms, p90_ms, p99_ms (float): latency.
     - wait_p50_ms, wait_p99_ms (float): the wait for a connection.
@@ -168,19 +169,18 @@ def per_second(run: Run) -> pd.DataFrame:
     no_requests = RequestArrays.concatenate([])
     rows = []
     for workload, arm, blocks in group_blocks_by_workload_and_arm(run):
-        target_widths_s = choose_time_bin_widths([block.facts for block in blocks])
-        for block, target_width_s in zip(blocks, target_widths_s, strict=True):
+        for block in blocks:
             if block.facts.reported is not None:
                 continue
-            bins = max(1, round(block.measured_s / target_width_s))
+            bins = block.time_bins
             width_s = block.measured_s / bins
             stats_by_bin = {number: _compute_time_bin_stats(no_requests, width_s) for number in range(bins)}
             stats_by_bin |= {
                 number: _compute_time_bin_stats(in_bin, width_s)
                 for number, in_bin in block.iter_time_bins(width_s, bins, asked=True)
             }
-            for number, in_bin in block.iter_time_bins(width_s, bins):
-                stats_by_bin[number]["requests_per_s"] = int(in_bin.ok.sum()) * block.facts.sample_weight / width_s
+            for number, responses in enumerate(block.count_responses_per_bin()):
+                stats_by_bin[number]["requests_per_s"] = responses / width_s
             for stats in stats_by_bin.values():
                 stats["errors_per_minute"] *= block.facts.sample_weight if block.facts.has_error_data else np.nan
             rows += [
@@ -310,16 +310,16 @@ def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, int, float,
     - responses: the number of successful responses that count towards throughput.
     - latencies: the latency in ms of each successful or hanging request that was due in the measured part.
     """
-    blocks = {block.block: block for block in list_result_blocks(run)}
-    for batch in run.iter_table_batches("scripts", _SCRIPT_COLUMNS) if run.has_table("scripts") else ():
+    if not (run.has_table("scripts") and list_result_blocks(run)):
+        return
+    blocks = {block.facts.block: block for block in read_measured_blocks(run)}
+    for batch in run.iter_table_batches("scripts", _SCRIPT_COLUMNS):
         for (number, script), rows in batch.groupby(["block", "script"], observed=True):
             if number in blocks:
-                facts, ok = blocks[number], (rows["outcome"] == "ok").to_numpy()
+                facts, ok = blocks[number].facts, (rows["outcome"] == "ok").to_numpy()
                 start_ns, latency_ns = rows["start_ns"].to_numpy(), rows["latency_ns"].to_numpy()
-                due, weights = (
-                    facts.scheduled_mask(start_ns, latency_ns),
-                    facts.throughput_weights(start_ns, latency_ns),
-                )
+                due = facts.counted_mask(start_ns, latency_ns, ok)
+                weights = throughput.weigh_responses(facts, start_ns, latency_ns, blocks[number].service_limit_ns)
                 # This table has no SQLSTATEs, so take those of the block.
                 timed_out = ~ok & any(state in facts.sqlstates for state in TIMEOUT_SQLSTATES)
                 hanging = select_hanging_requests(timed_out, start_ns + latency_ns, facts.to_ns)

@@ -119,11 +119,12 @@ def _read_load_requests(run: Run) -> pd.DataFrame:
             ops["workload"] = names.cat.rename_categories({"": NOT_SENT}).array
     start_ns = ops["start_ns"].to_numpy()
     latency_ns = ops["latency_ns"].to_numpy()
+    ok = (ops["outcome"] == "ok").to_numpy()
     indexes_by_block = ops.groupby("block").indices
     due = np.zeros(len(ops), bool)
     for block in list_result_blocks(run):
         if (indexes := indexes_by_block.get(block.block)) is not None:
-            due[indexes] = block.scheduled_mask(start_ns[indexes], latency_ns[indexes])
+            due[indexes] = block.counted_mask(start_ns[indexes], latency_ns[indexes], ok[indexes])
     return ops[due]
 
 

@@ -252,24 +252,29 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         done_ns = start_ns + latency_ns
         return (done_ns >= self.warm_until_ns) & (done_ns < self.to_ns)
 
+    @property
+    def counts_fractions(self) -> bool:
+        """Whether a request can count in part towards the throughput; see `throughput_weights`."""
+        return self.vus is not None and not self.interrupted and self.batch is None
+
     def throughput_weights(self, start_ns: Any, latency_ns: Any) -> Any:
         """Return how much of each request, from 0 to 1, counts towards the throughput of the measured part.
 
         In a closed loop, the users start together, so their responses come in waves. Whether two or three waves fall
         into a short measurement is a matter of chance. Each request therefore counts for the fraction of its duration
-        that is inside the measured part.
+        that is inside the measured part. `throughput.weigh_responses` first removes its wait in a queue.
 
         In an open loop, a request counts fully if it completed in the measured part, and otherwise not at all: there
         are no waves, and a request that is still queued has not been served. An interrupted block is counted like an
         open loop, because its last responses are unknown. So is a turn, whose queued requests complete in the next one.
         """
-        if self.vus is None or self.interrupted or self.batch is not None:
+        if not self.counts_fractions:
             return self.completed_mask(start_ns, latency_ns) * 1.0
         first_ns, end_ns = start_ns.clip(min=self.warm_until_ns), (start_ns + latency_ns).clip(max=self.to_ns)
         return (end_ns - first_ns).clip(min=0) / latency_ns.clip(min=1)
 
     def scheduled_mask(self, start_ns: Any, latency_ns: Any) -> Any:
-        """Return a mask of the requests scheduled in the measured part. Latencies and errors are based on these.
+        """Return a mask of the requests scheduled in the measured part; see also `counted_mask`.
 
         Selecting the requests by completion time instead would leave out the slowest requests, and those that hang.
         That is done only for an interrupted block without `cut_short`, whose last timeouts may be healthy requests.
@@ -283,6 +288,26 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
             )
         due = (start_ns >= self.warm_until_ns) & (start_ns < self.to_ns)
         return due & self.completed_mask(start_ns, latency_ns) if self.interrupted and self.cut_short is None else due
+
+    def counted_mask(self, start_ns: Any, latency_ns: Any, ok: Any, load_end_ns: int | None = None) -> Any:
+        """Return a mask of the requests that latencies and errors are based on. `ok` marks the successful ones.
+
+        These are the requests of `scheduled_mask`, and two kinds of request from the warm-up, whose users would
+        otherwise be missing from the results: one that failed after the warm-up, and one that starved, which means
+        that it waited throughout the measured part although there were more responses than users.
+
+        If this block is only a segment of a load, `load_end_ns` is the end of that load.
+        """
+        scheduled = self.scheduled_mask(start_ns, latency_ns)
+        if self.batch is not None:
+            return scheduled
+        done_ns = start_ns + latency_ns
+        is_carried_over = ~ok & (done_ns >= self.warm_until_ns)
+        if self.interrupted and self.cut_short is None:
+            is_carried_over &= done_ns < self.to_ns
+        elif self.vus is not None and self.measured > self.vus:
+            is_carried_over |= done_ns >= (load_end_ns or self.to_ns)
+        return scheduled | (is_carried_over & (start_ns >= self.from_ns) & (start_ns < self.warm_until_ns))
 
     @property
     def counts_in_results(self) -> bool:
