@@ -74,7 +74,8 @@ def load_test(
             with confidence intervals. Omit `on` for HTTP requests: the backend chooses the nodes.
         vus: virtual users, each of which waits for its response before it sends the next request; 10 by default.
         rate: requests per second, sent whether or not earlier ones were served; in place of `vus`.
-        duration_s: the measured seconds, which follow a warm-up of `warmup_s` (0.5 s by default).
+        duration_s: the measured seconds, which follow a warm-up of `warmup_s`. By default, the warm-up takes 0.5 s, or
+            until every virtual user has had a response, but at most `duration_s`.
         connections: the total, divided among the nodes; by default as many as the users can keep busy, at most 32.
             HTTP requests get one per user, or one per request per second of `rate` (32 to 1,000).
         sample: your own queries by name, for `run.samples(name)` and `run.plot(name)`. Each runs on the current primary
@@ -141,7 +142,8 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[Pr
         with connection_reuse.reuse_connections():  # from here on, the sampler writes the run's table `samples`
             load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, loads, extra))
         stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
-        yield dataclasses.replace(load, live=None)  # Only the experiments show live charts.
+        # Only the experiments show live charts. A given `warmup_s` is fixed, even if it equals the default.
+        yield dataclasses.replace(load, live=None, prolongs_warmup="warmup_s" not in p.model_fields_set)
 
 
 def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: DatasetSpec) -> Workload:
@@ -235,7 +237,7 @@ def _run_load_in_thread(load: PreparedLoad, p: LoadTestOptions) -> Iterator[None
     """Direct the load from a background thread. Yield once its warm-up has ended, and stop the load on exit."""
     measured_from_ns = Future[int]()
     stop_file = layout.make_stop_file_path(load.run.path)
-    load = dataclasses.replace(load, stop_file=stop_file, on_start=measured_from_ns.set_result)
+    load = dataclasses.replace(load, stop_file=stop_file, on_start=measured_from_ns.set_result, prolongs_warmup=False)
     job = BackgroundJob(None, functools.partial(_measure_load, p=p), load, drain_timeout_s=None)
     with contextlib.ExitStack() as stack:
         stack.push(interrupts.defer_sigterm()(job.__exit__))  # SIGTERM must not interrupt the storing of the results

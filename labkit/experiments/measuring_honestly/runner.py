@@ -6,7 +6,6 @@ import contextlib
 import threading
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.clusters import fault_injection
@@ -48,7 +47,7 @@ def measuring_honestly(parameters: MeasuringHonestly) -> Run:
         ) -> None:
             cell = BlockSchedulePosition(workload=name, arm=arm, round=round_number)
             primary_only = reads.serving[PRIMARY_ONLY]
-            replace(reads, warmup_s=warmup_s).run_block(ScheduledBlock(cell, load, primary_only, arrivals, duration_s))
+            reads.with_fixed_warmup(warmup_s).run_block(ScheduledBlock(cell, load, primary_only, arrivals, duration_s))
 
         single_block_arms = (
             "cold start",

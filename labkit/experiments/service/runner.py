@@ -74,7 +74,7 @@ def through_a_service(parameters: ThroughAService, executor: Executor | None = N
                 measure_rounds(reads, list(itertools.chain(*plans)), p.repeat_disturbed)
                 main_blocks = [planned for plan in plans for planned in plan if planned.cell.arm in ARMS]
                 compare_throughput_separately(reads, main_blocks, p)
-            short_warmup = dataclasses.replace(reads, warmup_s=min(p.warmup_s, _STEP_WARMUP_S))
+            short_warmup = reads.with_fixed_warmup(min(p.warmup_s, _STEP_WARMUP_S))
             sweeps = _plan_pool_size_and_policy_sweeps(p, reads.serving[REPLICAS]) if p.step_s else {}
             for phase, arms in sweeps.items():
                 with contextlib.ExitStack() as stack:

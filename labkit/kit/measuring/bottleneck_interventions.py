@@ -144,7 +144,8 @@ def _run_intervention_rounds(
             )
             # If this measurement fails, skip it. Failing the whole run would lose the results of its main rounds.
             with contextlib.suppress(LoadError), block_context as block:
-                run_block(dataclasses.replace(reads, generators=generators, warmup_s=_WARMUP_SHARE * slot_s), block)
+                runner = dataclasses.replace(reads, generators=generators).with_fixed_warmup(_WARMUP_SHARE * slot_s)
+                run_block(runner, block)
 
 
 def _plan_applicable_interventions(

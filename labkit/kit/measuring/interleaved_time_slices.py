@@ -124,7 +124,7 @@ def _measure_in_turns(
         shortest_s = max(MIN_TURN_S, _MIN_REQUESTS_PER_TURN * service_s, *spans_s)
         rounds, turn_s = _divide_into_turns(duration_s, shortest_s, has_quota=node_cpus is not None)
         # An idle server has its full CPU quota left, so under a quota the lead-in lasts a whole quota period.
-        runner = dataclasses.replace(reads, warmup_s=_LEAD_IN_S if node_cpus is None else max(_LEAD_IN_S, PERIOD_S))
+        runner = reads.with_fixed_warmup(_LEAD_IN_S if node_cpus is None else max(_LEAD_IN_S, PERIOD_S))
         blocks = _run_turns(runner, _plan_turns(arms, rounds, turn_s, p.seed))
     record_host_cpu(reads.run, reads.sampler)
     by_arm = group_by(blocks, lambda block: block.arm)

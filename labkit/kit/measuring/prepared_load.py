@@ -134,6 +134,7 @@ def start_measurement(
                 generators,
                 bar,
                 warmup_s=p.warmup_s,
+                prolongs_warmup=p.warmup_s == type(p).model_fields["warmup_s"].default,
                 timeout_s=p.timeout_s,
                 seed=p.seed,
                 live=live,

@@ -135,7 +135,9 @@ class ReadLoadParameters(ClusterParameters):
     seed: int = param(20230604, "seed of the dataset and of every random choice", low=0, high=2**31 - 1)
     connections: int = param(32, "total database connections of an arm, divided among its nodes", low=1, high=1000)
     timeout_s: float = param(30.0, "timeout of one request, including the wait for a connection", low=0.1, high=600)
-    warmup_s: float = param(0.5, "seconds at the start of every block that are not counted", low=0, high=600)
+    warmup_s: float = param(
+        0.5, "uncounted seconds at the start of every block; the default grows if responses are slow", low=0, high=600
+    )
     sample_interval_s: float = param(1.0, "seconds between two samples of servers and host", low=0.1, high=60)
 
     @property

@@ -20,6 +20,7 @@ from labkit.errors import BadInput
 from labkit.loadgen.generator.targets import compute_even_share
 
 ArrivalKind = Literal["poisson", "constant"]
+_GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 
 
 class Stage(NamedTuple):
@@ -101,15 +102,25 @@ class ClosedLoop:
     """A closed-loop load: each of `users` virtual users sends a request, awaits the response and sleeps `think_s`.
 
     By Little's law, the throughput is the number of users divided by the mean duration of that cycle. `stages` change
-    the number of users over time.
+    the number of users over time. `phase` (0 to 1) shifts the users' first requests by that share of the think time, so
+    that parallel generators do not send at the same moments.
     """
 
     users: int
     think_s: float = 0.0
     stages: tuple[Stage, ...] = ()
+    phase: float = 0.0
 
     def build_ramp_schedule(self) -> RampSchedule:
         return RampSchedule(self.users, self.stages)
+
+    def compute_start_delay_s(self, user: int) -> float:
+        """Return how long the user with this number pauses before its first request.
+
+        Users that started together would stay in lockstep. Multiples of the golden ratio spread any number of users
+        evenly over the think time, including those that a stage adds later.
+        """
+        return (user * _GOLDEN_RATIO + self.phase) % 1 * self.think_s
 
     def split(self, n: int) -> list[ClosedLoop]:
         """Divide the users evenly among n loads. The target user count of each stage is divided in the same way."""
@@ -118,6 +129,7 @@ class ClosedLoop:
                 compute_even_share(self.users, i, n),
                 self.think_s,
                 tuple(Stage(compute_even_share(round(v), i, n), s) for v, s in self.stages),
+                phase=i / n if self.think_s else 0.0,
             )
             for i in range(n)
         ]

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar, runtime_checkable
+from typing import Any, Generic, Protocol, Self, TypeVar, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -25,13 +25,14 @@ from labkit.loadgen.generator.targets import Target, uses_http
 from labkit.loadgen.http_api.workload import ApiWorkload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
-from labkit.results import client_write_log, layout
+from labkit.results import client_write_log, layout, throughput
 from labkit.results.layout import Table
 from labkit.results.schema import BLOCK_CLASSES, BlockSchedulePosition, LoadBlock, LoadStats, OfferedLoad
 from labkit.results.store import Run
 
 _KEYS_PER_BLOCK = 10**12
 _TURN_START_DELAY_NS = 15_000_000  # the time allowed for the load generator to receive a turn
+_MAX_WARMUP_SHARE_OF_TIMEOUT = 0.9  # a longer warm-up would hide the timeouts of the first requests
 
 
 class TargetProvider(Protocol):
@@ -83,10 +84,12 @@ def read_latencies_ms(run: Run, block: LoadBlock) -> npt.NDArray[np.float64]:
 
 
 def count_responses(run: Run, block: LoadBlock) -> float:
-    """Count a block's correct responses as its throughput does; see `LoadBlock.throughput_weights`."""
-    responses = 0.0
+    """Count a block's correct responses as its throughput does; see `results/throughput.py`."""
+    responses, limit_ns = 0.0, throughput.estimate_service_limits_ns(run, [block], block.block).get(block.block)
     for batch in run.iter_table_batches("ops", ["start_ns", "latency_ns", "outcome"], block.block):
-        shares = block.throughput_weights(batch["start_ns"].to_numpy(), batch["latency_ns"].to_numpy())
+        shares = throughput.weigh_responses(
+            block, batch["start_ns"].to_numpy(), batch["latency_ns"].to_numpy(), limit_ns
+        )
         responses += float(shares[(batch["outcome"] == "ok").to_numpy()].sum())
     return responses
 
@@ -126,9 +129,20 @@ class BlockRunner:
     """
     stop_file: Path | None = field(default=None, kw_only=True)
     """A block ends early when this file appears. By default, each block gets its own stop file."""
+    prolongs_warmup: bool = field(default=False, kw_only=True)
+    """Whether a constant number of users warms up for longer than `warmup_s`, until each has had a response."""
+
+    def with_fixed_warmup(self, warmup_s: float) -> Self:
+        """Return a copy whose blocks warm up for exactly this time."""
+        return replace(self, warmup_s=warmup_s, prolongs_warmup=False)
+
+    def _choose_max_warmup_s(self, planned: ScheduledBlock[TargetProvider]) -> float:
+        if not self.prolongs_warmup or isinstance(planned.arrivals, OpenLoop) or planned.arrivals.stages:
+            return 0.0
+        return min(planned.duration_s, _MAX_WARMUP_SHARE_OF_TIMEOUT * self.timeout_s)
 
     def on_block_start(self, from_ns: int, to_ns: int) -> None:
-        """Called when the load starts, with its measurement window in monotonic ns. Subclasses override this hook."""
+        """Called with the measurement window in monotonic ns when the load starts, and again if the window moves."""
 
     def on_turn_start(self, from_ns: int, to_ns: int) -> None:
         """Called like `on_block_start` for a turn, with the start of its lead-in and the end of its measured part."""
@@ -154,6 +168,7 @@ class BlockRunner:
                 run, block_number, load, serving.targets, planned.arrivals, planned.duration_s, self.timeout_s, seed
             ),
             warmup_s=self.warmup_s,
+            max_warmup_s=self._choose_max_warmup_s(planned),
             live_file=live.get_stats_path(block_number) if live else None,
             checked_share=planned.checked_share,
             extra_table_file=run.tables.reserve_file_path(extra_table, block_number) if extra_table else None,
@@ -170,6 +185,7 @@ class BlockRunner:
             live.begin_block(cell, planned.arrivals, files)
         length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.completed_units
         extra = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
+        planned_from_ns = 0
 
         def show_progress() -> None:
             self.bar.update(progress_before_s + min(time.monotonic() - began, length_s))
@@ -177,11 +193,20 @@ class BlockRunner:
                 live.update()
 
         def on_start(start_ns: int) -> None:
-            self.on_block_start(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
+            nonlocal planned_from_ns
+            planned_from_ns = start_ns + int(spec.warmup_s * 1e9)
+            self.on_block_start(planned_from_ns, start_ns + int(length_s * 1e9))
+
+        def on_warmup_end(from_ns: int) -> None:
+            nonlocal length_s
+            added_s = (from_ns - planned_from_ns) / 1e9
+            length_s += added_s
+            self.bar.add_to_total(added_s)
+            self.on_block_start(from_ns, from_ns + int(spec.duration_s * 1e9))
 
         try:
             if cell.batch is None:
-                shards = self.generators.run_sharded_load(spec, show_progress, on_start)
+                shards = self.generators.run_sharded_load(spec, show_progress, on_start, on_warmup_end)
             else:
                 start_ns = time.monotonic_ns() + _TURN_START_DELAY_NS
                 self.on_turn_start(start_ns, start_ns + int(length_s * 1e9))

@@ -44,6 +44,7 @@ from labkit.loadgen.generator.target_selection import (
     build_node_picker_factory,
 )
 from labkit.loadgen.generator.transports import create_transport
+from labkit.loadgen.generator.warmup import WARMUP_NOTICE_NS, SharedWarmupEnd
 from labkit.loadgen.generator.wire_protocol import LEFT_TO_LIBPQ, NO_KNOWN_RESPONSE
 from labkit.loadgen.generator.write_log_writer import open_write_log
 from labkit.results.schema import TIMEOUT_SQLSTATES, LoadStats
@@ -61,15 +62,18 @@ _MAX_REFUSALS_WITHOUT_BACKOFF = 100
 _TUPLES_OK = int(pq.ExecStatus.TUPLES_OK)
 
 
-def run_load(spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0) -> LoadStats:
+def run_load(
+    spec: LoadSpec, wait_for_start: Callable[[], int] = lambda: 0, warmup_end: SharedWarmupEnd | None = None
+) -> LoadStats:
     """Run one load in this thread and return its result. Raises LoadError.
 
     `wait_for_start` is called once all connections are open, and returns the earliest start time in monotonic ns.
+    `spec.max_warmup_s` applies only if `warmup_end` is given.
     """
     should_stop = make_stop_check(spec.stop_file)
     with (
         open_recorder(spec) as recorder,
-        contextlib.closing(LoadEngine(spec, recorder)) as engine,
+        contextlib.closing(LoadEngine(spec, recorder, warmup_end)) as engine,
         records.disable_garbage_collection(),
     ):
         return engine.run(wait_for_start, should_stop)
@@ -84,8 +88,8 @@ def make_stop_check(stop_file: Path | None) -> Callable[[], bool]:
 class LoadEngine:
     """The event loop of one load, with its connection pools, virtual users and timers."""
 
-    def __init__(self, spec: LoadSpec, recorder: RequestRecorder) -> None:
-        self._spec = spec
+    def __init__(self, spec: LoadSpec, recorder: RequestRecorder, warmup_end: SharedWarmupEnd | None = None) -> None:
+        self._spec, self._shared_warmup_end = spec, warmup_end
         self._by_fd: dict[int, ConnectionSlot] = {}
         self._transport = create_transport(spec)
         self._poller = self._transport.provide_poller()
@@ -136,17 +140,16 @@ class LoadEngine:
         while (remaining_ns := start_ns - time.monotonic_ns()) > 0:
             time.sleep(remaining_ns / 1e9)
         self._start_ns = time.monotonic_ns()
-        warmup_end_ns = self._start_ns + int(spec.warmup_s * 1e9)
-        self._to = warmup_end_ns + int(spec.duration_s * 1e9)
-        epoch = spec.epoch_ns
-        self._recorder.window = (warmup_end_ns - epoch, self._to - epoch)
+        self._set_measured_part(self._start_ns + int(spec.warmup_s * 1e9))
         self._start_arrivals()
+        if self._shared_warmup_end is not None and spec.max_warmup_s > spec.warmup_s:
+            self._wait_for_first_responses(self._shared_warmup_end)
+        warmup_end_ns, epoch = self._warmup_end_ns, spec.epoch_ns
         self._run_warmup(warmup_end_ns)
         cpu_start_ns, wall_start_ns = time.process_time_ns(), time.monotonic_ns()
         self._loop(until=self._to)
         if self._stopped:
-            self._to = time.monotonic_ns()
-            self._recorder.window = (warmup_end_ns - epoch, self._to - epoch)
+            self._set_measured_part(warmup_end_ns, time.monotonic_ns())
         elapsed_ns = max(time.monotonic_ns() - wall_start_ns, 1)
         cpu_percent = 100 * (time.process_time_ns() - cpu_start_ns) / elapsed_ns
         self._end_arrivals()
@@ -192,6 +195,33 @@ class LoadEngine:
         self._recorder, self._live_stats = recorder, LiveStatsWriter(self._spec.live_file, recorder)
         if self._spec.policy == "latency-weighted":
             recorder.pack_into = add_latency_tracking(recorder.pack_into, self._pools)
+
+    def _set_measured_part(self, from_ns: int, to_ns: int | None = None) -> None:
+        self._warmup_end_ns, self._to = from_ns, to_ns or from_ns + int(self._spec.duration_s * 1e9)
+        self._recorder.window = (from_ns - self._spec.epoch_ns, self._to - self._spec.epoch_ns)
+
+    def _wait_for_first_responses(self, shared: SharedWarmupEnd) -> None:
+        """Run the load until every user of every shard has had a response, and postpone the measured part if needed."""
+        earliest_ns, latest_ns = self._warmup_end_ns, self._start_ns + int(self._spec.max_warmup_s * 1e9)
+        all_started_ns = max(self._timers, default=self._start_ns) + 1
+
+        def run_while(condition: Callable[[], bool], until: int) -> None:
+            while not self._stopped and (now := time.monotonic_ns()) < until and condition():
+                self._loop(until=min(now + 2 * _TICK_NS, until))  # long enough to include a tick
+
+        self._set_measured_part(latest_ns)
+        self._loop(until=min(all_started_ns, latest_ns - WARMUP_NOTICE_NS))
+        run_while(lambda: self._has_requests_older_than(all_started_ns), latest_ns - WARMUP_NOTICE_NS)
+        shared.propose(max(earliest_ns, min(time.monotonic_ns() + WARMUP_NOTICE_NS, latest_ns)))
+        run_while(lambda: shared.agreed_ns is None, latest_ns)
+        self._set_measured_part(shared.agreed_ns or latest_ns)
+
+    def _has_requests_older_than(self, time_ns: int) -> bool:
+        return any(
+            (pool.waiting and pool.waiting[0] < time_ns)
+            or any(slot.state == BUSY and slot.start_ns < time_ns for slot in pool.slots)
+            for pool in self._pools
+        )
 
     def _run_warmup(self, until: int) -> None:
         self._loop(until=until)
@@ -456,9 +486,14 @@ class LoadEngine:
         return round(self._schedule.value_at((now - self._start_ns) / 1e9))
 
     def _add_users_up_to(self, user_count: int, now: int) -> None:
+        assert isinstance(self._spec.arrivals, ClosedLoop)
         while self._users < user_count:
+            delay_ns = int(self._spec.arrivals.compute_start_delay_s(self._users) * 1e9)
             self._users += 1
-            self._issue_request(now, now)
+            if delay_ns:
+                heapq.heappush(self._timers, now + delay_ns)
+            else:
+                self._issue_request(now, now)
 
     def _schedule_next_arrival(self) -> None:
         arrival_s = next(self._arrivals, None)

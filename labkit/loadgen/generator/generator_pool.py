@@ -40,6 +40,7 @@ from labkit.loadgen.generator.records import list_mixed_names
 from labkit.loadgen.generator.single_execution import get_start_delay_ns, list_worker_death_errors, submit_once
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.loadgen.generator.targets import uses_http
+from labkit.loadgen.generator.warmup import SharedWarmupEnd
 from labkit.loadgen.workloads.base import HttpWorkload, Workload
 from labkit.results.schema import LoadStats
 
@@ -126,7 +127,10 @@ class GeneratorPool:
         self._initialised: list[tuple[Workload, bool]] = []
         self._barrier = MULTIPROCESSING_CONTEXT.Barrier(processes, _set_start_time)
         self._start_ns = MULTIPROCESSING_CONTEXT.Value("q")
-        self._executor = executor or WorkerPool(processes, _init_worker, self._barrier, self._start_ns)
+        self._warmup_end = SharedWarmupEnd(MULTIPROCESSING_CONTEXT, processes)
+        self._executor = executor or WorkerPool(
+            processes, _init_worker, self._barrier, self._start_ns, self._warmup_end
+        )
         if self.is_local:
             with _block_sigint():
                 self._starting = [self._executor.submit(_wait_for_workers_and_get_pid) for _ in range(processes)]
@@ -152,6 +156,7 @@ class GeneratorPool:
         spec: LoadSpec,
         while_waiting: Callable[[], None] = lambda: None,
         on_start: Callable[[int], None] | None = None,
+        on_warmup_end: Callable[[int], None] | None = None,
     ) -> list[LoadStats]:
         """Run an equal share of a load on each worker, and return the results. Raises the errors of `run_shards`."""
         if self.shards > 1 or not self.is_local:
@@ -161,7 +166,7 @@ class GeneratorPool:
             lead_ns = _REMOTE_START_DELAY_NS + _DELAY_PER_CONNECTION_NS * spec.total_connections
             lead_ns += get_start_delay_ns(self._executor)
             spec = replace(spec, start_ns=max(spec.start_ns, time.monotonic_ns() + lead_ns))
-        return self.run_shards(spec.split(self.shards), while_waiting, on_start)
+        return self.run_shards(spec.split(self.shards), while_waiting, on_start, on_warmup_end)
 
     def _initialise_on_workers(self, spec: LoadSpec) -> None:
         """Make every worker prepare the workload's data before the load, which takes about 1 s per million users."""
@@ -178,11 +183,12 @@ class GeneratorPool:
         specs: Sequence[LoadSpec],
         while_waiting: Callable[[], None] = lambda: None,
         on_start: Callable[[int], None] | None = None,
+        on_warmup_end: Callable[[int], None] | None = None,
     ) -> list[LoadStats]:
         """Run all specs at the same time; `while_waiting` is called about four times a second.
 
         `on_start` gets the monotonic time at which the load starts, as soon as that is known. It is not called if
-        another program generates the load.
+        another program generates the load. `on_warmup_end` likewise gets the end of a warm-up that has no fixed length.
 
         Raises LoadError if a node cannot be reached or a generator dies. On Ctrl-C or SIGTERM, lets the generators stop
         and write their records, and then raises LoadInterrupted.
@@ -197,6 +203,7 @@ class GeneratorPool:
         )
         if self.is_local:
             self._start_ns.value = 0
+            self._warmup_end.reset()
             run_shard = _run_local_shard if uses_barrier else self._run_load
             futures = [self._executor.submit(run_shard, spec) for spec in specs]
         else:
@@ -215,6 +222,8 @@ class GeneratorPool:
                     pass  # wait until all workers have connected and set the start time
                 if start_ns := max(self._start_ns.value, specs[0].start_ns):
                     on_start(start_ns)
+            if on_warmup_end and uses_barrier and specs[0].max_warmup_s > specs[0].warmup_s:
+                self._wait_for_warmup_end(futures, while_waiting, on_warmup_end)
             while concurrent.futures.wait(futures, timeout=0.25).not_done:
                 while_waiting()
                 if time.monotonic() > deadline:
@@ -237,6 +246,18 @@ class GeneratorPool:
         finally:
             if self._barrier.broken:
                 self._barrier.reset()
+
+    def _wait_for_warmup_end(
+        self, futures: Sequence[Future[Any]], while_waiting: Callable[[], None], on_warmup_end: Callable[[int], None]
+    ) -> None:
+        """Wait until the shards have agreed on the end of the warm-up, and report it, unless the load ends first."""
+        polls = 0
+        while (end_ns := self._warmup_end.agreed_ns) is None:
+            if not concurrent.futures.wait(futures, timeout=0.025).not_done:
+                return
+            if (polls := polls + 1) % 10 == 0:
+                while_waiting()
+        on_warmup_end(end_ns)
 
     def submit_job(self, run: Callable[[S], T], spec: S) -> Future[T]:
         """Start `run(spec)` on a worker in the background. The spec's stop file or `close` ends it."""
@@ -334,7 +355,7 @@ def _run_local_shard(spec: LoadSpec) -> LoadStats:
     """Run one worker's share of a load on this machine. All workers start once the last one has connected."""
     assert _barrier is not None
     try:
-        return run_load(spec, _wait_at_barrier)
+        return run_load(spec, _wait_at_barrier, _warmup_end)
     except threading.BrokenBarrierError:
         raise _OtherShardFailed("another shard of the load could not start") from None
     except BaseException:
@@ -404,9 +425,10 @@ def _store_shard_result(outcome: LoadStats | tuple[LoadStats, bytes, bytes], spe
     return result
 
 
-# Set in each local worker: the pool's barrier, and the start time that all workers share.
+# Set in each local worker: the pool's barrier, and the times that all workers share.
 _barrier: Barrier | None = None
 _start_ns: Synchronized[int] | None = None
+_warmup_end: SharedWarmupEnd | None = None
 _BARRIER_TIMEOUT_S = 60.0
 _START_DELAY_NS = 20_000_000  # the time allowed for all workers to wake up from the barrier
 
@@ -424,10 +446,10 @@ def _block_sigint() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def _init_worker(barrier: Barrier, start: Synchronized[int]) -> None:
+def _init_worker(barrier: Barrier, start: Synchronized[int], warmup_end: SharedWarmupEnd) -> None:
     """Set up a worker process: leave SIGINT and SIGTERM to the parent, and exit when the parent does."""
-    global _barrier, _start_ns
-    _barrier, _start_ns = barrier, start
+    global _barrier, _start_ns, _warmup_end
+    _barrier, _start_ns, _warmup_end = barrier, start, warmup_end
     gc.freeze()  # Exclude imported objects from the garbage collections that run before each load and at exit.
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signal_number, signal.SIG_IGN)

@@ -141,22 +141,13 @@ class _ResumableEngine(LoadEngine):
 
     def _extend_measured_part(self, withdrawn_starts: list[list[int]]) -> None:
         """Resume the load until every request that has waited for a stalled node has completed or timed out."""
-        resumed_ns, window_start_ns = time.monotonic_ns(), self._recorder.window[0]
+        resumed_ns = time.monotonic_ns()
         self._waited_ns = [[resumed_ns - start for start in starts] for starts in withdrawn_starts]
-        self._to = resumed_ns + self._timeout_ns + _STALL_NS
-        self._recorder.window = (window_start_ns, self._to - self._spec.epoch_ns)
+        self._set_measured_part(self._warmup_end_ns, resumed_ns + self._timeout_ns + _STALL_NS)
         self._restore_queues()
         while not self._stopped and time.monotonic_ns() < self._to and self._has_requests_older_than(resumed_ns):
             self._loop(until=time.monotonic_ns() + _STALL_POLL_NS)
-        self._to = time.monotonic_ns()
-        self._recorder.window = (window_start_ns, self._to - self._spec.epoch_ns)
-
-    def _has_requests_older_than(self, time_ns: int) -> bool:
-        return any(
-            (pool.waiting and pool.waiting[0] < time_ns)
-            or any(slot.state == BUSY and slot.start_ns < time_ns for slot in pool.slots)
-            for pool in self._pools
-        )
+        self._set_measured_part(self._warmup_end_ns, time.monotonic_ns())
 
 
 _engines: dict[str, _ResumableEngine] = {}

@@ -67,6 +67,8 @@ class LoadSpec:
         policy: the routing policy that picks each request's target.
         route: a file that lists the targets to use. Rewrite it to reroute the running load. If None, all are used.
         clients: clients that choose their own nodes. If set, the targets have no connections of their own.
+        max_warmup_s: if above `warmup_s`, local workers prolong the warm-up up to this length, until every user has had
+            a response.
     """
 
     workload: Workload
@@ -89,6 +91,7 @@ class LoadSpec:
     checked_share: float = 0.05
     extra_table_file: Path | None = None
     write_log_transactions: int | None = None
+    max_warmup_s: float = 0.0
 
     @property
     def fails_fast_if_node_down(self) -> bool:
