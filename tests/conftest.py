@@ -20,6 +20,7 @@ nbformat_import_speedup.import_jsonschema_without_rfc3987()
 pytest_plugins = [
     "fixtures.attached_servers",
     "fixtures.browser",
+    "fixtures.calibration",
     "fixtures.cluster_repair",
     "fixtures.clusters",
     "fixtures.loads",  # before the modules that import it, so that pytest can rewrite its assertions
