@@ -62,7 +62,7 @@ def compare_node_queues(run: Run, workload: str, arm: str) -> tuple[float, float
             parts.append(due.groupby(["block", "bin", "node"], observed=True)["wait_ns"].agg(["sum", "count"]))
     if not any(map(len, parts)):
         return None
-    totals = pd.concat(filter(len, parts)).groupby(["block", "bin", "node"], observed=True).sum()
+    totals = pd.concat(part for part in parts if len(part)).groupby(["block", "bin", "node"], observed=True).sum()
     waits_ms = (totals["sum"] / totals["count"] / 1e6).groupby(["block", "bin"])
     requests = totals["count"].groupby(["block", "bin"]).sum()
     return float(np.average(waits_ms.min(), weights=requests)), float(np.average(waits_ms.max(), weights=requests))
