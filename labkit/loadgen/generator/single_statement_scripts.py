@@ -58,7 +58,7 @@ class PresampledLookupConnection(ScriptConnection):
 
     def classify_failure(self, result: Any, now: int) -> RequestFailure | None:
         del now
-        if result is self._script_result and (failure := self._script_result.failure):
+        if (failure := self._script_result.failure) and result is self._script_result:
             return failure._replace(connection_lost=not self._is_usable)
         step: StatementStep = self.parameters[0]
         if result is None or result.status > TUPLES_OK:
