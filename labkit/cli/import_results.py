@@ -13,6 +13,7 @@ from click.core import ParameterSource
 from labkit._internal import paths, text_decoding
 from labkit._internal.error_text import escape_control_characters
 from labkit._internal.names import GET_USER
+from labkit._internal.number_formatting import format_quantity
 from labkit.analysis.report import k6_comparison
 from labkit.analysis.report.run_summary import to_json_records
 from labkit.cli import summary_output, threshold_options
@@ -166,3 +167,7 @@ def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence
     for name in (name for name, test in tests.items() if isinstance(test, k6_summary.IterationSummary)):
         remark = "its figures count iterations. Latency is omitted, because an iteration includes the script's sleep"
         click.echo(f"{name} has no HTTP requests: {remark}.", err=True)
+    for name, test in tests.items():
+        if isinstance(test, k6_summary.FailedChecksSummary):
+            failed = format_quantity(test.failed_checks, "k6 check")
+            click.echo(f"Warning: {failed} failed in {name}: errors count only failed requests.", err=True)

@@ -42,7 +42,8 @@ programs do.
 def add_cpu_warnings(run: Run, warnings: Sequence[Caveat]) -> list[Caveat]:
     """Return `warnings`, extended with warnings about a CPU quota and about other programs that used the CPU.
 
-    The warning about other programs comes first if they affected at least half of the measurements.
+    The warning about other programs comes first if they affected at least half of the measurements, unless the run
+    was manual or its log has a warning, such as failed k6 checks.
     """
     warnings = [*warnings, *_warn_about_cpu_quota(run)]
     if (interference := summarize_cpu_interference(run)) is None:
@@ -52,7 +53,9 @@ def add_cpu_warnings(run: Run, warnings: Sequence[Caveat]) -> list[Caveat]:
     when = "" if blocks == total else f" in {blocks} of {total} measurements"
     usage = f"{culprit} used {format_percent(mean.external_cores / mean.cores)} of the CPU{when}"
     cpu_warning = Caveat(phrase=f"{usage}: times and rates may be off", tag="shared CPU")
-    comes_first = 2 * blocks >= total and all(warning.tag != MANUAL_RUN_TAG for warning in warnings)
+    comes_first = 2 * blocks >= total and all(
+        warning.tag not in (MANUAL_RUN_TAG, "see the log") for warning in warnings
+    )
     return [cpu_warning, *warnings] if comes_first else [*warnings, cpu_warning]
 
 

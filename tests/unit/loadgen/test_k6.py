@@ -200,3 +200,9 @@ def test_import_command_shows_a_k6_summary_beside_a_run_and_the_reference_report
     refused = invoke("import", "k6", str(tmp_path / "missing.json"))
     assert refused.exit_code == 2
     assert "missing.json" in refused.output
+
+
+@pytest.mark.parametrize("write_summary", [write_summary_export, write_handle_summary, write_machine_readable])
+def test_failed_checks_of_a_summary_are_shown(tmp_path: Path, write_summary: Callable[..., Path]) -> None:
+    file = write_summary(tmp_path / "summary.json", METRICS | {"checks": {"passes": 2993, "fails": 7}})
+    assert "7 k6 checks failed" in invoke("import", "k6", str(file)).stderr
