@@ -85,7 +85,8 @@ def load_test(
             `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
             `comparison`, `turns_s`, `repeat_disturbed`; for "insert", `rows_per_tx` and `payload_bytes`. Also `label`
             and `note` for the run, and an `executor` whose workers generate the load. `stages="100:10,500:30"`
-            ramps the users or the rate to 100 in 10 s, and then to 500 in 30 s.
+            ramps the users or the rate to 100 in 10 s, and then to 500 in 30 s. Without `seed`, each load samples
+            new random values; `seed=run.parameters["seed"]` repeats those of a run.
 
     A request that fails is recorded, not raised. Raises BadInput listing all invalid arguments before anything
     starts, and LoadError if the load cannot connect. On attached servers, a load that writes raises ClusterError if

@@ -34,7 +34,7 @@ from labkit.metrics.host_probes import (
     find_docker_proxies,
     is_local_host,
 )
-from labkit.metrics.lag_tracker import LagTracker
+from labkit.metrics.lag_tracker import InitialLag, LagTracker
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 from labkit.metrics.server_probe import (
     DiskUsageProbe,
@@ -115,6 +115,7 @@ class Sampler:
     group's name appears in the table's `node` column. The CPU time of this process and its children, apart from those
     groups and the servers, appears under the name `lab`. `probes` are extra probes to read at every tick, such as a
     ServicePoolProbe. `published_ports` are those of other containers, whose docker-proxy processes are also sampled.
+    `initial_lags` has the nodes that are already behind.
 
     A sample is due every `interval_s`. One that cannot be taken in time is skipped and counted. `align_to_block`
     schedules samples at the start and end of a block, so that even a short block has the two samples needed to compute
@@ -137,6 +138,7 @@ class Sampler:
         probes: Sequence[Probe] = (),
         cpu_only: bool = False,
         published_ports: Collection[int] = (),
+        initial_lags: Mapping[str, InitialLag] | None = None,
     ) -> None:
         self.interval_s, self._run, self._cpu_only = interval_s, run, cpu_only
         self.ticks = self.rows = 0
@@ -160,7 +162,7 @@ class Sampler:
             not isinstance(n.control, SupportsUsageMetrics) and is_local_host(n.host) for n in nodes
         )
         self._disk_probes: list[Probe] = []
-        self._lags = lags = LagTracker()
+        self._lags = lags = LagTracker(initial_lags)
         for node in nodes:
             if not cpu_only:
                 others = [other for other in nodes if other is not node]

@@ -361,7 +361,7 @@ def disturbances(a: RunGroup, b: RunGroup) -> list[str]:
     ]
 
 
-_IGNORED_PARAMETERS = ("run_id", "cluster", "keep_cluster")
+_IGNORED_PARAMETERS = ("run_id", "cluster", "keep_cluster", "seed_is_random")
 _LEGACY_DEFAULTS = {"within_percent": 0.0, "time_limit_s": 0.0, "comparison": "auto", "turns_s": 0.0, "quota_cpus": 0.0}
 """The effective value of each parameter in runs recorded before the parameter existed."""
 
@@ -376,10 +376,12 @@ def parameters(a: RunGroup, b: RunGroup) -> pd.DataFrame:
 
     A holds the baseline's value and B the candidate's. If runs within a group disagree, the cell lists all values.
     """
-    rows = []
+    rows, ignored = [], set(_IGNORED_PARAMETERS)
+    if any(run.parameters.get("seed_is_random") for run in (*a, *b)):
+        ignored.add("seed")
     for name in dict.fromkeys(name for run in (*a, *b) for name in run.parameters):
         values = [list(dict.fromkeys(_parameter_value(run, name) for run in group)) for group in (a, b)]
-        if name not in _IGNORED_PARAMETERS and len({*values[0], *values[1]}) > 1:
+        if name not in ignored and len({*values[0], *values[1]}) > 1:
             shown = [entry[0] if len(entry) == 1 else " or ".join(map(str, entry)) for entry in values]
             rows.append({"parameter": name, "A": shown[0], "B": shown[1]})
     rows += [

@@ -12,6 +12,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.network import read_delays_ms
 from labkit.errors import ClusterError
 from labkit.metrics.container_probe import ContainerProbe
+from labkit.metrics.lag_tracker import read_initial_lags
 from labkit.metrics.log_recorder import record_server_logs
 from labkit.metrics.probe import Probe
 from labkit.metrics.sampler import FLUSH_INTERVAL_S, Sampler
@@ -48,7 +49,10 @@ def sample_all_metrics(
     probes, ports = _create_container_probes(cluster)
     if probes:
         run.update(containers=[probe.node for probe in probes])
-    sampler = Sampler(cluster.nodes, run, interval_s, pids, probes=[*extra.probes, *probes], published_ports=ports)
+    lags = read_initial_lags(cluster)
+    sampler = Sampler(
+        cluster.nodes, run, interval_s, pids, probes=[*extra.probes, *probes], published_ports=ports, initial_lags=lags
+    )
     active_nodes = [node for node in cluster.nodes if not node.is_standalone or node.control.running()]
     waits = WaitEventSampler(active_nodes, run, flush_interval_s=FLUSH_INTERVAL_S)
     logs = record_server_logs(run, cluster, extra.mask_log)

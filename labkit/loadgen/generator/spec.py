@@ -69,6 +69,7 @@ class LoadSpec:
         clients: clients that choose their own nodes. If set, the targets have no connections of their own.
         max_warmup_s: if above `warmup_s`, local workers prolong the warm-up up to this length, until every user has had
             a response.
+        first_client_id: the `:client_id` of a script's first connection. Each shard continues the previous one's.
     """
 
     workload: Workload
@@ -92,6 +93,7 @@ class LoadSpec:
     extra_table_file: Path | None = None
     write_log_transactions: int | None = None
     max_warmup_s: float = 0.0
+    first_client_id: int = 0
 
     @property
     def fails_fast_if_node_down(self) -> bool:
@@ -114,7 +116,7 @@ class LoadSpec:
             return [self]
         shards: Sequence[Arrivals] = self.arrivals.split(n)
         seeds = np.random.SeedSequence(self.seed).generate_state(n)
-        return [
+        specs = [
             replace(
                 self,
                 targets=self._build_shard_targets(i, n),
@@ -129,6 +131,8 @@ class LoadSpec:
             )
             for i, arrivals in enumerate(shards)
         ]
+        first_ids = itertools.accumulate((spec.total_connections for spec in specs), initial=self.first_client_id)
+        return [replace(spec, first_client_id=first_id) for spec, first_id in zip(specs, first_ids, strict=False)]
 
     def _build_shard_targets(self, i: int, n: int) -> tuple[Target, ...]:
         """Return the targets with the connection counts for the i-th of n shards.

@@ -57,7 +57,7 @@ def create_transport(spec: LoadSpec) -> Transport:
         return ApiTransport(spec, spec.workload)
     if not uses_http(spec.targets):
         if isinstance(spec.workload, ScriptWorkload):
-            return ScriptTransport(spec.workload)
+            return ScriptTransport(spec.workload, spec.first_client_id)
         return PostgresTransport(spec.workload)
     if not isinstance(spec.workload, HttpWorkload):
         raise BadInput(f"workload {spec.workload.name} is not available over HTTP")

@@ -5,6 +5,7 @@ import pytest
 from fixtures.api_server import serve_api
 
 import labkit
+from labkit.analysis.statistics import compare
 from labkit.clusters.waiting import wait_until
 from labkit.kit import arguments
 from labkit.kit.arguments import choose_random_seed
@@ -27,10 +28,11 @@ def test_a_script_samples_new_values_unless_it_gets_the_recorded_seed(make_clust
         run = labkit.load_test(cluster, script, **BRIEF, **options)
         return run, set(cluster.primary().sql("DELETE FROM sampled RETURNING id").id)
 
-    (first, first_ids), (_, second_ids) = insert_values(), insert_values()
-    _, repeated_ids = insert_values(seed=first.parameters["seed"])
+    (first, first_ids), (second, second_ids) = insert_values(), insert_values()
+    repeated, repeated_ids = insert_values(seed=first.parameters["seed"])
     assert not first_ids & second_ids
     assert len(first_ids & repeated_ids) == min(len(first_ids), len(repeated_ids)) > 0
+    assert compare.parameters([first, second], [repeated]).empty
 
 
 def test_background_http_loads_send_different_rows(cluster):
@@ -42,3 +44,12 @@ def test_background_http_loads_send_different_rows(cluster):
             return [received.path for received in server.received[:10]]
 
     assert request_paths() != request_paths()
+
+
+def test_client_ids_are_consecutive_across_processes(make_cluster):
+    cluster = make_cluster(replicas=0)
+    cluster.primary().sql("CREATE TABLE clients (id int, pid int)")
+    labkit.load_test(
+        cluster, "INSERT INTO clients VALUES (:client_id, pg_backend_pid())", vus=5, processes=2, duration_s=2
+    )
+    assert sorted(cluster.primary().sql("SELECT DISTINCT id, pid FROM clients").id) == [0, 1, 2, 3, 4]

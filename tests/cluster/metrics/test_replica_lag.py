@@ -43,6 +43,11 @@ def test_lag_rises_while_replicas_are_partitioned_or_stopped_and_is_zero_once_th
     status = read_cluster_status(own_cluster)["nodes"][1:]
     assert all(node["lag_s"] > lag.lag_s for node, lag in zip(status, lags, strict=True))
 
+    later_run = labkit.load_test(own_cluster, "SELECT 1", rate=20, duration_s=0.5, warmup_s=0)
+    for before, after in zip(lags, own_cluster.lag(), strict=True):
+        samples = frames.resources(later_run).query(f"node == '{before.name}' and metric == 'lag_s'")
+        assert before.lag_s <= samples.value.min() <= samples.value.max() <= after.lag_s
+
     primary.configure({"wal_sender_timeout": None})
     own_cluster.heal()
     stopped.start()
