@@ -282,7 +282,7 @@ def _identify_bottleneck(
     if down := node_outages.describe_down_nodes(run, [node for block in measured for node in block.nodes]):
         return UNKNOWN, down
     if offered_load.has_too_many_errors(measured):
-        return UNKNOWN, "too many requests failed"
+        return UNKNOWN, "too many requests were errors"
     if reason := offered_load.explain_why_limited_by_offered_load(measured):
         return "offered", reason
     usage = pooled_cpu_usage(run, measured)

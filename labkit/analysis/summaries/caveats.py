@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from labkit._internal.number_formatting import (
     finite_or_none,
+    format_duration,
     format_number,
     format_percent,
     format_quantity,
@@ -19,7 +21,11 @@ from labkit.analysis.frames.host_cpu import (
     compute_slowest_relative_cpu_speed,
     summarize_cpu_interference,
 )
-from labkit.analysis.frames.measured_blocks import list_result_blocks, read_measured_blocks
+from labkit.analysis.frames.measured_blocks import (
+    group_blocks_by_workload_and_arm,
+    list_result_blocks,
+    read_measured_blocks,
+)
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import describe_most_common_error
 from labkit.analysis.statistics import compare
@@ -31,6 +37,7 @@ from labkit.results.schema.answer import NO_FSYNC_TAG, Caveat
 from labkit.results.store import Run
 
 _MAX_PHRASE_CHARS = 140  # length limit for a warning that quotes a server's error message
+LOG_WARNING_TAG = "see the log"
 MANUAL_RUN_TAG = "by hand"
 """The tag of the warning that a person stepped through the run manually.
 
@@ -54,7 +61,7 @@ def add_cpu_warnings(run: Run, warnings: Sequence[Caveat]) -> list[Caveat]:
     usage = f"{culprit} used {format_percent(mean.external_cores / mean.cores)} of the CPU{when}"
     cpu_warning = Caveat(phrase=f"{usage}: times and rates may be off", tag="shared CPU")
     comes_first = 2 * blocks >= total and all(
-        warning.tag not in (MANUAL_RUN_TAG, "see the log") for warning in warnings
+        warning.tag not in (MANUAL_RUN_TAG, LOG_WARNING_TAG) for warning in warnings
     )
     return [cpu_warning, *warnings] if comes_first else [*warnings, cpu_warning]
 
@@ -122,7 +129,7 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
         )
         for row in iter_rows(frames.piled_up(run))
     ]
-    warnings += [
+    law_violations = [
         Caveat(
             phrase=f"Little's law is off by {format_relative_change(row.deviation_percent / 100)} "
             f"for {row.workload} on {format_arm_with_article(row.arm)}: rounds may be too short",
@@ -130,8 +137,29 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
         )
         for row in iter_rows(frames.littles_law(run))
         if not row.ok and finite_or_none(row.deviation_percent) is not None
-    ][:1]
+    ]
+    warnings += _warn_about_too_short_test(run) or law_violations[:1]
     return warnings + warn_about_failed_requests(run) + warn_about_busy_generator(run)
+
+
+def _warn_about_too_short_test(run: Run) -> list[Caveat]:
+    """Warn if serving every user once takes longer than both the warm-up and the measured part.
+
+    That time comes from Little's law, because the recorded latencies of such a test can miss most of the queue.
+    """
+    for _, _, blocks in group_blocks_by_workload_and_arm(run):
+        block = max(blocks, key=lambda block: (block.facts.vus or 0, block.measured_s))
+        facts = block.facts
+        if not facts.vus or not block.answers or facts.batch is not None:
+            continue
+        latency_s = facts.vus * block.measured_s / block.ended - facts.think_s
+        if facts.think_s and not facts.cut_short:  # After a long think time, the estimate is mostly rounding error.
+            latency_s = min(latency_s, block.slowest_ms / 1e3)
+        if latency_s > max(block.measured_s, (facts.warm_until_ns - facts.from_ns) / 1e9):
+            cause = f"The test was too short for its latency of about {format_duration(1e3 * latency_s)}"
+            advice = f"measure for {math.ceil(2 * latency_s)} s{' per round' if len(blocks) > 1 else ''}"
+            return [Caveat(phrase=f"{cause}: {advice}, or use fewer virtual users", tag="too short")]
+    return []
 
 
 def describe_errors(errors: int, unknown: int, requests: int, target: str = "") -> str:

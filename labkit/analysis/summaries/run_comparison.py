@@ -17,6 +17,7 @@ from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart, SideBySideCharts
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.host_cpu import summarize_cpu_interference
+from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.statistics.compare import MIN_SAMPLES_FOR_INTERVAL, RunGroup
@@ -96,7 +97,7 @@ def summarize_comparison(a: RunGroup, b: RunGroup, metrics: Sequence[str] = ()) 
         needed = f"At least {MIN_SAMPLES_FOR_INTERVAL} runs of each are needed."
         result = _Conclusion(f"Inconclusive with {_describe_run_counts(a, b)}.", needed, "cannot tell")
     elif errors and problems:
-        result = _Conclusion("Inconclusive.", "Too many requests failed.", "cannot tell")
+        result = _Conclusion("Inconclusive.", "Too many requests were errors.", "cannot tell")
     else:
         deciding = {
             measure: [r for r in rows if r not in offered.client_limited] for measure, rows in by_measure.items()
@@ -248,7 +249,9 @@ def _warn_about_failed_requests(a: RunGroup, b: RunGroup) -> list[Caveat]:
         loads = [load for run in runs for load in iter_rows(frames.headline(run)) if load.requests]
         if (worst := max((load.errors / load.requests for load in loads), default=0.0)) > MAX_ERROR_SHARE:
             share = format_percent(worst, math.ceil)
-            phrase = f"Up to {share} of the requests of {name} failed: latency excludes them"
+            has_unknown = any(block.unknown for run in runs for block in read_measured_blocks(run))
+            verb = "failed or had an unknown outcome" if has_unknown else "failed"
+            phrase = f"Up to {share} of the requests of {name} {verb}: latency excludes them"
             warnings.append(Caveat(phrase=phrase, tag="errors"))
     return warnings
 

@@ -22,6 +22,7 @@ from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import caveats, client_bound_throughput, paired_changes, read_load_summary
+from labkit.analysis.summaries.caveats import LOG_WARNING_TAG
 from labkit.analysis.thresholds import measurements, parser
 from labkit.experiments.imported.findings import list_imported_blocks
 from labkit.experiments.imported.parsed_log import DEFAULT_WORKLOAD
@@ -278,7 +279,7 @@ def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) 
     if different_load_rows and not frames.validity(run):
         yield client_bound_throughput.DIFFERENT_LOADS_WARNING
     for phrase in dict.fromkeys(phrase for block in all_blocks for phrase in block.doubts):
-        yield Caveat(phrase=phrase, tag="see the log")
+        yield Caveat(phrase=phrase, tag=LOG_WARNING_TAG)
     sides = group_by(all_blocks, lambda block: block.arm).values()
     spans = sorted((min(block.from_ns for block in side), max(block.to_ns for block in side)) for side in sides)
     if any(earlier[1] <= later[0] for earlier, later in itertools.pairwise(spans)):

@@ -48,6 +48,8 @@ def _summarize_single_target(run: Run) -> Answer:
     says = f"{rate}, with a median latency of {format_duration(load.p50_ms)} and a p99 of {p99}."
     if load.requests <= load.errors:
         says = _describe_load_without_successes(rate, load.requests) if load.requests_per_s else "No request succeeded."
+    if not (load.requests or load.requests_per_s):
+        says = "No response arrived during the measurement."
     blocks = read_measured_blocks(run)
     unknown = sum(block.unknown for block in blocks)
     errors_text = f"{caveats.describe_errors(int(load.errors), unknown, load.requests)}." if load.errors else ""

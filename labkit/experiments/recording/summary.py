@@ -7,6 +7,7 @@ from labkit.analysis import frames
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries import caveats, paired_changes
+from labkit.analysis.summaries.caveats import LOG_WARNING_TAG
 from labkit.results.schema import ImportedBlock
 from labkit.results.schema.answer import Answer, Caveat, KeyFigure
 from labkit.results.schema.events import UserOperation
@@ -32,7 +33,7 @@ def summarize_run(run: Run) -> Answer:
     rate, p99 = f"{format_number(load.requests_per_s)} requests/s", format_duration(load.p99_ms)
     says = f"{rate}, with a median latency of {format_duration(load.p50_ms)} and a p99 of {p99}."
     failed = f" {load.errors:,} of {load.requests:,} requests failed." if load.errors > 0 else ""
-    warnings = [Caveat(phrase=phrase, tag="see the log") for phrase in block.doubts]
+    warnings = [Caveat(phrase=phrase, tag=LOG_WARNING_TAG) for phrase in block.doubts]
     return answer.with_changes(
         says="No request succeeded." if load.errors == load.requests else says,
         adds=f"{answer.adds}{failed}".strip(),

@@ -1,5 +1,7 @@
 """The figures of simulated loads against the log of a server with a known capacity, delay and error rate."""
 
+import re
+
 import pandas as pd
 import pytest
 from fixtures.calibration import ServerModel, check_figures_agree
@@ -93,6 +95,20 @@ def test_a_user_that_is_served_only_after_the_load_counts_in_the_latency(tmp_pat
     starved = pd.DataFrame([(1, 0.0, 0.0, 3.7, OK)], columns=rows.columns)
     run = store_load(tmp_path, pd.concat([rows, starved]), 0.5, 3.5, vus=2)
     assert run.table()[["requests_per_s", "max_ms"]].iloc[0].tolist() == pytest.approx([10, 3700], rel=0.01)
+
+
+@pytest.mark.parametrize("mode", ["plain", "background"])
+def test_a_test_too_short_for_its_latency_advises_a_duration_that_is_enough(tmp_path, mode):
+    def measure(duration_s):
+        rows = simulate_requests(ServerModel(1, 0.02), duration_s, vus=1000)
+        run = store_load(tmp_path, rows, 0, duration_s, mode, vus=1000)
+        return run, [warning.phrase for warning in run.answer.doubts if warning.tag == "too short"]
+
+    _, (warning,) = measure(5)
+    latency_s, advised_s = map(float, re.findall(r"([\d.]+)\ss\b", warning))
+    run, warnings = measure(advised_s)
+    assert not warnings
+    assert latency_s == pytest.approx(20, rel=0.03) == run.table().p50_ms.item() / 1e3
 
 
 def test_a_threshold_counts_each_timeout_once(tmp_path):
