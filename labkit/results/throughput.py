@@ -25,6 +25,8 @@ _MANY_RESPONSES_PER_USER = 200
 _MAX_SPREAD_WITHOUT_QUEUE = 1.5
 """The highest p90 ÷ p10 of latencies without a queue. A request that waits for one other takes twice as long."""
 _EXAMINED_REQUESTS_PER_USER = 5
+_MIN_LATER_TIME_SHARE = 0.1  # If the later requests together took less of the load's time, they are only cache hits.
+_GAP_BETWEEN_WAVES = (1.4, 1.7)  # in multiples of the fastest request's latency
 
 
 def estimate_service_limits_ns(run: Run, blocks: Iterable[LoadBlock], part: int | None = None) -> dict[int, int]:
@@ -32,22 +34,18 @@ def estimate_service_limits_ns(run: Run, blocks: Iterable[LoadBlock], part: int 
 
     A block is left out if its throughput does not depend on that time. With `part`, read only that block's files.
     """
-    users = {block.block: math.ceil(block.vus) for block in blocks if block.vus and _has_few_responses(block)}
-    if not users:
+    by_number = {block.block: block for block in blocks if block.vus and _has_few_responses(block)}
+    if not by_number:
         return {}
     earliest = defaultdict[int, Times](lambda: np.empty((0, 2), np.int64))  # rows of (start, latency), by start
-    fastest_ns = dict[int, int]()
     for batch in run.iter_table_batches("ops", ["block", "start_ns", "latency_ns", "outcome"], part):
         ok = (batch["outcome"] == "ok").to_numpy()
         numbers, times = batch["block"].to_numpy()[ok], np.column_stack([batch["start_ns"], batch["latency_ns"]])[ok]
-        for number in users.keys() & set(np.unique(numbers).tolist()):
+        for number in by_number.keys() & set(np.unique(numbers).tolist()):
             rows = np.concatenate([earliest[number], times[numbers == number]])
-            earliest[number] = rows[np.argsort(rows[:, 0])[: _EXAMINED_REQUESTS_PER_USER * users[number]]]
-            fastest_ns[number] = int(rows[:, 1].min(initial=fastest_ns.get(number, rows[0, 1])))
-    return {
-        number: max(1, _choose_service_limit_ns(rows[:, 1], users[number], fastest_ns[number]))
-        for number, rows in earliest.items()
-    }
+            count = _EXAMINED_REQUESTS_PER_USER * _count_users(by_number[number])
+            earliest[number] = rows[np.argsort(rows[:, 0])[:count]]
+    return {number: max(1, _choose_service_limit_ns(by_number[number], *rows.T)) for number, rows in earliest.items()}
 
 
 def _has_few_responses(block: LoadBlock) -> bool:
@@ -55,15 +53,34 @@ def _has_few_responses(block: LoadBlock) -> bool:
     return block.counts_fractions and block.reported is None and successes < _MANY_RESPONSES_PER_USER * (block.vus or 0)
 
 
-def _choose_service_limit_ns(early_latency_ns: Times, users: int, fastest_ns: int) -> int:
-    """Return the fastest request's latency if the users queued, and else a limit that only stalled requests exceed.
+def _choose_service_limit_ns(block: LoadBlock, start_ns: Times, latency_ns: Times) -> int:
+    """Choose the limit from a block's earliest requests, because a queue inside the server shows only in latencies.
 
-    A queue inside the server shows only in the latencies: the users' first requests, which found the server empty,
-    differ from each other or from the next ones.
+    Without a queue, the users' first requests take about as long as each other and as the next ones. The limit then
+    shortens only stalled requests. If a queue is served in waves, the fastest request gives the length of a wave.
+    Otherwise the limit is 1 ns, which counts whole responses.
     """
-    deciles_ns = np.array([np.percentile(values, [10, 90]) for values in (early_latency_ns[:users], early_latency_ns)])
-    has_queue = deciles_ns.max() > _MAX_SPREAD_WITHOUT_QUEUE * deciles_ns.min()
-    return fastest_ns if has_queue else int(_MAX_SPREAD_WITHOUT_QUEUE * np.median(early_latency_ns))
+    users = _count_users(block)
+    # Leave out requests that ended after the load, because the server was emptying.
+    first_ns, later_ns = latency_ns[:users], latency_ns[users:][(start_ns + latency_ns)[users:] < block.to_ns]
+    deciles_ns = _compute_time_weighted_deciles(first_ns)
+    if later_ns.sum() > _MIN_LATER_TIME_SHARE * (block.to_ns - block.from_ns):
+        deciles_ns += _compute_time_weighted_deciles(later_ns)
+    if max(deciles_ns) <= _MAX_SPREAD_WITHOUT_QUEUE * min(deciles_ns):
+        return int(_MAX_SPREAD_WITHOUT_QUEUE * np.mean(deciles_ns))
+    fastest_ns = int(later_ns.min(initial=first_ns.min()))
+    is_between_waves = (first_ns > _GAP_BETWEEN_WAVES[0] * fastest_ns) & (first_ns < _GAP_BETWEEN_WAVES[1] * fastest_ns)
+    return 1 if is_between_waves.any() else fastest_ns
+
+
+def _compute_time_weighted_deciles(latency_ns: Times) -> list[int]:
+    """Return the p10 and p90 of latencies, each weighted by itself, so that cache hits among slow requests drop out."""
+    ordered = np.sort(latency_ns)
+    return [int(ordered[np.searchsorted(ordered.cumsum(), share * ordered.sum())]) for share in (0.1, 0.9)]
+
+
+def _count_users(block: LoadBlock) -> int:
+    return math.ceil(block.vus or 0)
 
 
 def weigh_responses(

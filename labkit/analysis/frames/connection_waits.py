@@ -57,7 +57,7 @@ def compare_node_queues(run: Run, workload: str, arm: str) -> tuple[float, float
         for number in by_number.keys() & set(batch["block"].unique().tolist()):
             block = by_number[number]
             selected = (batch["block"] == number) & (batch["outcome"] == "ok") & ~batch["node"].isin(writers)
-            due = batch[selected & block.scheduled_mask(batch["start_ns"].to_numpy(), batch["latency_ns"].to_numpy())]
+            due = batch[selected & block.counted_mask(batch["start_ns"], batch["latency_ns"], selected)]
             due = due.assign(bin=(due["start_ns"] - block.warm_until_ns).clip(lower=0) // width_ns)
             parts.append(due.groupby(["block", "bin", "node"], observed=True)["wait_ns"].agg(["sum", "count"]))
     if not any(map(len, parts)):

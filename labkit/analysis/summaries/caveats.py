@@ -138,6 +138,8 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
         for row in iter_rows(frames.littles_law(run))
         if not row.ok and finite_or_none(row.deviation_percent) is not None
     ]
+    if any(block.hanging for block in read_measured_blocks(run)):
+        law_violations = []  # The law needs a steady state, and longer rounds would not end the hang.
     warnings += _warn_about_too_short_test(run) or law_violations[:1]
     return warnings + warn_about_failed_requests(run) + warn_about_busy_generator(run)
 

@@ -70,9 +70,10 @@ def _describe_change(run: Run, change: _LatencyChange) -> list[str]:
     if any(block.facts.reported or not block.facts.has_queue_wait_data for block in (*change.before, *change.after)):
         return [f"{start}."]
     wait_ms, server_ms = _split_change(change)
+    server_time = f"{_format_signed_ms(server_ms)} server time" if server_ms else "server time unchanged"
     split = (
         f"{start} ({_format_signed_ms(wait_ms + server_ms)}): {_format_signed_ms(wait_ms)} waiting for one of "
-        f"labkit's connections, {_format_signed_ms(server_ms)} server time."
+        f"labkit's connections, {server_time}."
     )
     if abs(wait_ms) <= abs(server_ms):
         return [split]

@@ -294,7 +294,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
 
         These are the requests of `scheduled_mask`, and two kinds of request from the warm-up, whose users would
         otherwise be missing from the results: one that failed after the warm-up, and one that starved, which means
-        that it waited throughout the measured part although there were more responses than users.
+        that it waited throughout the measured part while other users got responses.
 
         If this block is only a segment of a load, `load_end_ns` is the end of that load.
         """
@@ -305,7 +305,7 @@ class LoadBlock(Block, BlockSchedulePosition, OfferedLoad, LoadStats):
         is_carried_over = ~ok & (done_ns >= self.warm_until_ns)
         if self.interrupted and self.cut_short is None:
             is_carried_over &= done_ns < self.to_ns
-        elif self.vus is not None and self.measured > self.vus:
+        elif self.vus is not None and self.measured:
             is_carried_over |= done_ns >= (load_end_ns or self.to_ns)
         return scheduled | (is_carried_over & (start_ns >= self.from_ns) & (start_ns < self.warm_until_ns))
 

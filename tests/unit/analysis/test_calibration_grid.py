@@ -2,10 +2,11 @@
 
 import re
 
+import numpy as np
 import pandas as pd
 import pytest
 from fixtures.calibration import ServerModel, check_figures_agree
-from fixtures.simulated_loads import OK, TIMEOUT, simulate_requests, store_load
+from fixtures.simulated_loads import OK, TIMEOUT, simulate_processor_sharing, simulate_requests, store_load
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
@@ -80,6 +81,24 @@ def test_waves_give_the_capacity_with_and_without_a_queue(tmp_path, vus, workers
     assert run.per_second().requests_per_s.to_numpy() == pytest.approx(model.capacity, rel=0.05)
 
 
+@pytest.mark.parametrize("variation", [0.01, 0.05, 0.3, 1])
+def test_a_server_that_shares_its_cpu_among_all_requests(tmp_path, variation):
+    rows = simulate_processor_sharing(1000, 0.02, variation, until_s=20)
+    rate = store_load(tmp_path, rows, 10, 20, vus=1000).table().requests_per_s.item()
+    if variation < 0.1:  # Half a wave is measured. Its last requests get faster as the server empties after the load.
+        assert rate == pytest.approx(50, rel=0.05)
+    else:
+        assert rate == pytest.approx(rows.done_s.between(10, 20).sum() / 10, rel=0.03)
+
+
+@pytest.mark.parametrize("duration_s", [5, 9])
+def test_cache_hits_among_slow_requests_are_not_mistaken_for_a_queue(tmp_path, duration_s):
+    rng, model = np.random.default_rng(1), ServerModel(1000, 0.15 * 0.005 + 0.85 * 2)
+    model.admit = lambda now_s, _: (now_s + (0.005 if rng.random() < 0.15 else 2), True)
+    run = store_load(tmp_path, simulate_requests(model, 1 + duration_s, vus=1000), 1, 1 + duration_s, vus=1000)
+    assert run.table().requests_per_s.item() == pytest.approx(model.capacity, rel=0.03)
+
+
 def test_compare_shows_the_capacities_of_two_overloaded_servers(tmp_path):
     before, after = (
         store_load(tmp_path, simulate_requests(ServerModel(workers, 0.02), 10.5, vus=1000), 0.5, 10.5, vus=1000)
@@ -87,13 +106,13 @@ def test_compare_shows_the_capacities_of_two_overloaded_servers(tmp_path):
     )
     with pytest.warns(UserWarning, match="fewer than three runs"):
         change = labkit.compare(before, after).query("metric == 'requests_per_s'").iloc[0]
-    assert (change.baseline, change.other, change.relative) == pytest.approx((50, 200, 3), rel=0.01)
+    assert (change.before, change.after, change.change) == pytest.approx((50, 200, 3), rel=0.01)
 
 
 def test_a_user_that_is_served_only_after_the_load_counts_in_the_latency(tmp_path):
     rows = simulate_requests(ServerModel(1, 0.1), 3.5, vus=1)
-    starved = pd.DataFrame([(1, 0.0, 0.0, 3.7, OK)], columns=rows.columns)
-    run = store_load(tmp_path, pd.concat([rows, starved]), 0.5, 3.5, vus=2)
+    starved = pd.DataFrame([(user, 0.0, 0.0, 3.7, OK) for user in range(1, 100)], columns=rows.columns)
+    run = store_load(tmp_path, pd.concat([rows, starved]), 0.5, 3.5, vus=100)
     assert run.table()[["requests_per_s", "max_ms"]].iloc[0].tolist() == pytest.approx([10, 3700], rel=0.01)
 
 
@@ -118,3 +137,4 @@ def test_a_threshold_counts_each_timeout_once(tmp_path):
     assert row.errors == 3 * 45
     assert decision.value == pytest.approx(row.errors / row.requests)
     assert not run.passed
+    assert "short rounds" not in [warning.tag for warning in run.answer.doubts]
