@@ -106,7 +106,7 @@ def test_compare_shows_the_capacities_of_two_overloaded_servers(tmp_path):
     )
     with pytest.warns(UserWarning, match="fewer than three runs"):
         change = labkit.compare(before, after).query("metric == 'requests_per_s'").iloc[0]
-    assert (change.before, change.after, change.change) == pytest.approx((50, 200, 3), rel=0.01)
+    assert (change.before, change.after, change.relative) == pytest.approx((50, 200, 3), rel=0.01)
 
 
 def test_a_user_that_is_served_only_after_the_load_counts_in_the_latency(tmp_path):
