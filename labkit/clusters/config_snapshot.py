@@ -17,13 +17,15 @@ _SAFE_STRING_SETTINGS = [
     "shared_preload_libraries",
     "session_preload_libraries",
     "synchronous_standby_names",
-    "search_path",
 ]
-"""The only string settings that are recorded: others, such as primary_conninfo, may contain a password."""
+"""With search_path, the only string settings recorded: others, such as primary_conninfo, may contain a password."""
 _SETTINGS_QUERY = """
     SELECT name, setting, boot_val, unit FROM pg_catalog.pg_settings
     WHERE source NOT IN ('default', 'override', 'session') AND context <> 'internal' AND name <> 'port'
       AND (vartype <> 'string' OR name = ANY(%s)) AND setting IS DISTINCT FROM boot_val
+    UNION ALL  -- This session has pinned search_path.
+    SELECT name, reset_val, boot_val, unit FROM pg_catalog.pg_settings
+    WHERE name = 'search_path' AND reset_val <> boot_val
 """
 # This query describes each index without pg_get_indexdef(), which would wait for a lock on the table and reveal the
 # values in a partial index's WHERE clause.
@@ -53,7 +55,7 @@ def read_configurations(nodes: Iterable[Node]) -> dict[str, ServerConfiguration]
     configurations = {}
     for node in nodes:
         try:
-            with node.session() as connection:
+            with node.own_session() as connection:
                 configurations[node.name] = _read_configuration(connection)
         except ClusterError as error:
             print_notice(f"{node.name}: its settings are not recorded: {error.reason}")

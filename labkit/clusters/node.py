@@ -67,7 +67,7 @@ class Node(UserFacing):
     _UNLISTED = (
         *("addresses", "application_name", "build_replication_settings", "cluster_nodes", "own_conninfo", "passfile"),
         *("peer", "relay", "replication_address", "repoint_without_waiting", "session", "source", "wait_following"),
-        *("identity", "list_client_addresses", "update_membership", "wait_ready"),
+        *("identity", "list_client_addresses", "own_connection", "own_session", "update_membership", "wait_ready"),
     )
     _honours_pgservice = False
 
@@ -179,7 +179,13 @@ class Node(UserFacing):
         from labkit.clusters.query_results import query_to_frame  # imported late, because it loads pandas
 
         with contextlib.closing(self.connect()) as connection:
-            return query_to_frame(connection, query, params, self.name)
+            return query_to_frame(connection, query, params, self.name, self._list_replicas_on_same_disk())
+
+    def _list_replicas_on_same_disk(self) -> list[str]:
+        from labkit.clusters.providers.embedded.server import EmbeddedServer
+
+        nodes = self.cluster_nodes if isinstance(self.control, EmbeddedServer) and not self.is_standalone else ()
+        return [node.name for node in nodes if node.name != self.name and not node.is_standalone]
 
     def log(self, pattern: str | None = None) -> pd.DataFrame:
         """Return the entries of the server's log that match a regular expression: `node.log("checkpoint")`.
@@ -357,16 +363,34 @@ class Node(UserFacing):
             return sql.connect_with_timeout(conninfo, timeout_s, hide_service=hide_service)
         return psycopg.connect(conninfo, **({"autocommit": True} | kwargs))
 
-    @contextlib.contextmanager
-    def session(self, **kwargs: Any) -> Iterator[Connection]:
+    def own_connection(self, **kwargs: Any) -> Connection:
+        """Connect for labkit's own queries: as `connect` does, but with search_path pinned to pg_catalog."""
+        connection = self.connect(**kwargs)
+        if not sql.is_responsive(
+            connection, max(2, kwargs.get("connect_timeout", _CONNECT_TIMEOUT_S)), sql.PIN_SEARCH_PATH
+        ):
+            raise ClusterError(
+                f"no connection to port {self.port}: the first query after the login failed", node=self.name
+            )
+        return connection
+
+    def session(self, **kwargs: Any) -> contextlib.AbstractContextManager[Connection]:
         """Open a superuser connection for a with-block, and close it afterwards.
 
         An SQL error or a broken connection in the block is raised as a ClusterError that names this node.
         """
-        is_reusable, connect = kwargs.keys() <= {"connect_timeout"}, partial(self.connect, **kwargs)
+        return self._open_session(partial(self.connect, **kwargs), sql.RESET_SEARCH_PATH)
+
+    def own_session(self, **kwargs: Any) -> contextlib.AbstractContextManager[Connection]:
+        """Open a `session` with search_path pinned to pg_catalog, for queries that touch none of the user's tables."""
+        return self._open_session(partial(self.own_connection, **kwargs), sql.PIN_SEARCH_PATH)
+
+    @contextlib.contextmanager
+    def _open_session(self, connect: partial[Connection], query_on_reuse: bytes) -> Iterator[Connection]:
+        is_reusable = connect.keywords.keys() <= {"connect_timeout"}
         try:
             with (
-                connection_reuse.borrow_connection(self, connect, sql.is_responsive)
+                connection_reuse.borrow_connection(self, connect, partial(sql.is_responsive, query=query_on_reuse))
                 if is_reusable
                 else connect() as connection
             ):
@@ -379,17 +403,17 @@ class Node(UserFacing):
 
     def role(self) -> Role:
         """Return the node's role, from pg_is_in_recovery(). Raises ClusterError if the server is unreachable."""
-        with self.session() as connection:
+        with self.own_session() as connection:
             return sql.read_role(connection)
 
     def lsn(self) -> WalPosition:
         """Return the server's WAL position. Raises ClusterError if the server is unreachable."""
-        with self.session() as connection:
+        with self.own_session() as connection:
             return sql.read_wal_position(connection)
 
     def settings(self, names: Iterable[str]) -> dict[str, str]:
         """Return the current values of settings, as SHOW formats them. Raises ClusterError for an unknown name."""
-        with self.session() as connection:
+        with self.own_session() as connection:
             return sql.read_settings(connection, names)
 
     def configure(self, settings: Mapping[str, reconfiguration.SettingValue], *, restart: bool = False) -> None:
@@ -417,7 +441,7 @@ class Node(UserFacing):
 
     def reload(self) -> None:
         """Reload the server's configuration files, with pg_reload_conf()."""
-        with self.session() as connection:
+        with self.own_session() as connection:
             sql.reload_configuration(connection)
 
     def wait_ready(self, deadline_s: float = 60.0, database: str = DATABASE) -> None:
@@ -443,7 +467,7 @@ class Node(UserFacing):
 
         Raises ClusterError, without promoting, if the preflight checks find a problem; also raises WaitTimeout.
         """
-        with self.session() as connection:
+        with self.own_session() as connection:
             if problems := promotion.find_preflight_problems(connection):
                 raise ClusterError("; ".join(problems), node=self.name)
             if required := replay_blockers.find_settings_too_low_for_pending_wal(self.control, connection):
@@ -462,7 +486,11 @@ class Node(UserFacing):
         Raises ClusterError if this node is not a replica or would be part of a cycle, and WaitTimeout if it does not
         stream in time.
         """
-        with announce_operation(self, f"repoint {self.name}"), to.session() as source, self.session() as connection:
+        with (
+            announce_operation(self, f"repoint {self.name}"),
+            to.own_session() as source,
+            self.own_session() as connection,
+        ):
             if sql.read_role(connection) == "primary":
                 if self.is_standalone:
                     reason = "the node is a writable server with its own WAL, so it cannot become a replica"
@@ -513,7 +541,7 @@ class Node(UserFacing):
         never had, or needs WAL that `to` has removed.
         """
         if source is None:
-            with to.session() as upstream:
+            with to.own_session() as upstream:
                 self.wait_following(to, connection, deadline_s, upstream)
             return
         check = StreamingCheck(self.name, connection, source, to.addresses)
@@ -557,7 +585,7 @@ def _resolve_role_name(user: str) -> str:
 
 def is_node_replay_paused(node: Node) -> bool:
     """Return whether `node` is a reachable replica whose WAL replay is paused."""
-    with contextlib.suppress(ClusterError), node.session() as connection:
+    with contextlib.suppress(ClusterError), node.own_session() as connection:
         return sql.read_role(connection) == "replica" and sql.is_replay_paused(connection)
     return False
 
@@ -594,9 +622,9 @@ def _would_start_as_primary(node: Node) -> bool:
 def find_streaming_failures(primary: Node, replicas: Iterable[Node]) -> dict[str, str]:
     """Map the name of each replica that can never stream from `primary` to the reason. Raises ClusterError."""
     reasons = {}
-    with primary.session() as source:
+    with primary.own_session() as source:
         for node in replicas:
-            with contextlib.suppress(ClusterError), node.session() as connection:
+            with contextlib.suppress(ClusterError), node.own_session() as connection:
                 check = StreamingCheck(node.name, connection, source, primary.addresses)
                 if problem := check.explain_failure_after_recheck(primary.name):
                     reasons[node.name] = problem
@@ -606,7 +634,7 @@ def find_streaming_failures(primary: Node, replicas: Iterable[Node]) -> dict[str
 def query_role_or_none(node: Node) -> Role | None:
     """Return the role that the server reports; None if it accepts no connection within two seconds."""
     try:
-        with node.session(connect_timeout=2) as connection:  # short, because a hung server never responds
+        with node.own_session(connect_timeout=2) as connection:  # short, because a hung server never responds
             return sql.read_role(connection)
     except ClusterError:
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -28,18 +29,27 @@ HINT:  End the SQL with COMMIT, or keep a session open:
     session.execute("BEGIN")
     session.execute("...")
     session.execute("COMMIT")"""
+_TABLESPACE_IN_FOLDER = re.compile(r"create tablespace .* location (?!''(?: |$))")
+_SHARED_TABLESPACE = """\
+WARNING:  {replicas} will use the same folder for this tablespace, so the servers will overwrite each other's files
+HINT:  Drop the tablespace while it is empty, and create one inside each server's data directory:
+    SET allow_in_place_tablespaces = on; CREATE TABLESPACE name LOCATION ''"""
 _LARGEST_EXACT_FLOAT = 2**53
 _LSN_OID = psycopg.postgres.types["pg_lsn"].oid
 _INT64 = range(-(2**63), 2**63)
 
 
 def query_to_frame(
-    connection: Connection, query: str | bytes | Composable, params: Params, node: str
+    connection: Connection,
+    query: str | bytes | Composable,
+    params: Params,
+    node: str,
+    local_replicas: Sequence[str] = (),
 ) -> pd.DataFrame | None:
     """Execute `query`, and return its last result set; None if no statement produces one.
 
     The server's notices are printed to stderr as they arrive. `connection` must be new, and is of no use afterwards.
-    Raises ClusterError.
+    `local_replicas` names the replicas that share the node's file system. Raises ClusterError.
     """
     if isinstance(query, Composable):
         query = query.as_string(connection)
@@ -47,6 +57,8 @@ def query_to_frame(
     statements = query_text.split_statements(text)
     if problems := query_text.find_unsupported_statements(statements, node):
         raise ClusterError("nothing was run: " + "\n  ".join(problems), node=node)
+    if local_replicas and any(_TABLESPACE_IN_FOLDER.match(statement.tokens) for statement in statements):
+        _print_message(node, _SHARED_TABLESPACE.format(replicas=", ".join(local_replicas)))
 
     query_values.register_loaders(connection)
     connection.add_notice_handler(lambda notice: _print_message(node, _format_notice(notice)))

@@ -33,6 +33,9 @@ from labkit.errors import ClusterError
 Role = Literal["primary", "replica"]
 Connection = psycopg.Connection[Any]
 
+PIN_SEARCH_PATH = b"SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', false)"
+"""Otherwise a superuser's query could call a function or operator that the application has created in `public`."""
+RESET_SEARCH_PATH = b"SELECT pg_catalog.set_config('search_path', NULL, false)"
 SERVICE_VARIABLE = "PGSERVICE"
 _UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "max_protocol_version": "3.0"}
 """Defaults of libpq keywords that PQconndefaults() does not report, and that an empty value does not restore."""
@@ -135,7 +138,9 @@ def flush_wal(connection: Connection) -> int:
 def read_settings(connection: Connection, names: Iterable[str]) -> dict[str, str]:
     """Return current settings as SHOW formats them (`256MB`, `off`). Raises ClusterError for an unknown name."""
     wanted = list(names)
-    query = "SELECT lower(name), current_setting(name) FROM pg_settings WHERE lower(name) = ANY(%s)"
+    query = """
+        SELECT lower(name), CASE name WHEN 'search_path' THEN reset_val ELSE current_setting(name) END
+        FROM pg_settings WHERE lower(name) = ANY(%s)"""  # reset_val is the value before PIN_SEARCH_PATH
     values = {str(name): str(value) for name, value in connection.execute(query, ([name.lower() for name in wanted],))}
     if unknown := [name for name in wanted if name.lower() not in values]:
         raise ClusterError(f"no such setting: {', '.join(unknown)}")
@@ -420,11 +425,11 @@ def query_with_timeout(connection: Connection, query: bytes, timeout_s: float) -
     raise ClusterError(f"timed out after {timeout_s:g} s waiting for a response")
 
 
-def is_responsive(connection: Connection, timeout_s: float = 2.0) -> bool:
+def is_responsive(connection: Connection, timeout_s: float = 2.0, query: bytes = b"SELECT 1") -> bool:
     """Return whether an existing connection still responds to a query; if it does not, close it."""
     with contextlib.suppress(psycopg.Error, ClusterError), contextlib.ExitStack() as on_failure:
         on_failure.callback(connection.close)
-        query_with_timeout(connection, b"SELECT 1", timeout_s)
+        query_with_timeout(connection, query, timeout_s)
         on_failure.pop_all()
     return not connection.closed
 

@@ -16,6 +16,7 @@ from labkit._internal.names import EXTERNAL_SUBSCRIBER_PREFIX
 from labkit.clusters import topology
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
+from labkit.clusters.sql import Connection
 from labkit.errors import ClusterError
 
 Kind = Literal["subscriber", "standalone"]
@@ -53,6 +54,13 @@ def select_cluster_slots(subscriptions: Iterable[Sequence[str]], nodes: Collecti
     """Return the slot of each row of SUBSCRIPTIONS_QUERY whose publisher is a member among `nodes`."""
     members = [node for node in nodes if not node.is_standalone]
     return {slot for slot, conninfo in subscriptions if topology.find_upstream(conninfo, members)}
+
+
+def subscribes_to_cluster(node: Node, connection: Connection) -> bool:
+    """Return whether a node, queried through `connection`, has a subscription to a member of its cluster."""
+    return node.is_standalone and bool(
+        select_cluster_slots(connection.execute(SUBSCRIPTIONS_QUERY), node.cluster_nodes)
+    )
 
 
 class StoredSlotNames:

@@ -15,7 +15,7 @@ from typing import Any
 
 import psycopg
 
-from labkit.clusters import subscriptions
+from labkit.clusters import sql, subscriptions
 from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
 from labkit.clusters.replica_lag import match_replication_rows
@@ -241,6 +241,7 @@ class ServerStatisticsProbe(Probe):
                 connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True, prepare_threshold=0)
                 self._replica_by_pid = {}  # A restarted server may reuse process IDs.
                 self._connection = connection
+                await connection.execute(sql.PIN_SEARCH_PATH)
                 await connection.execute(_SET_TIMEOUT)
             await self._refresh_wal_size(connection)
             return await (await connection.execute(_QUERY)).fetchone()

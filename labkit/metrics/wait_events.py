@@ -18,6 +18,7 @@ from typing import Self
 import psycopg
 
 from labkit._internal.error_text import escape_control_characters
+from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 from labkit.metrics.server_probe import APPLICATION_NAME
@@ -140,7 +141,7 @@ class _NodePoller(threading.Thread):
             contextlib.closing(psycopg.connect(conninfo, autocommit=True)) as connection,
             socket.socket(fileno=os.dup(connection.fileno())) as self._socket,
         ):
-            cursor = connection.cursor()
+            cursor = connection.execute(sql.PIN_SEARCH_PATH)
             ((is_tracking, sees_all_roles),) = cursor.execute(_VISIBILITY_QUERY).fetchall()
             if not is_tracking:
                 self.limitation = "track_activities is off"

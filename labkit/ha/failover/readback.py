@@ -81,7 +81,7 @@ class ReplicaSnapshot:
 
         wait_until(has_replayed_received_wal, deadline_s, "the replay of all received WAL", node, interval_s=0.002)
         self._connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        self._connection.execute("SELECT 1")  # the snapshot is taken with the first query
+        self._connection.execute(sql.RESET_SEARCH_PATH)  # The first query takes the snapshot.
 
     def read_rows_and_close(self) -> tuple[Int64Array, Int64Array]:
         """Return the keys and transaction ids that the snapshot sees, and close the connection."""
