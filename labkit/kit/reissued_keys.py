@@ -15,9 +15,10 @@ from collections.abc import Iterable, Mapping, Sequence
 import psycopg
 
 from labkit._internal.number_formatting import format_quantity
-from labkit.clusters import sql, timeline_history
+from labkit.clusters import sql, subscriptions, timeline_history
 from labkit.clusters.node import Node
 from labkit.kit.key_lookup import FoundRows
+from labkit.kit.rows_in_transit import find_live_primary
 from labkit.results.key_log import LoggedWrite
 from labkit.results.schema.events import KeyedWritesTarget, UserOperation
 from labkit.results.store import Run
@@ -53,6 +54,12 @@ def check_rows(
     rows: Mapping[str, FoundRows],
 ) -> tuple[bool, list[str]]:
     """Return whether a failover or a crash may have reissued ids, and why `rows` may not be the acknowledged rows."""
+    if subscriptions.subscribes_to_cluster(node, connection):  # a subscriber has its own transaction IDs
+        if primary := find_live_primary(node):
+            with primary.own_session() as publisher:
+                if target.started.get(primary.name) == read_start_time(publisher):
+                    return False, []
+        return True, [f"the publisher of {node.name} has stopped or changed since the load began, {_CONSEQUENCE}"]
 
     def count_xids_since_start(xid: int) -> int:
         return (xid - target.oldest_xid + 2**31) % 2**32 - 2**31  # transaction IDs wrap around

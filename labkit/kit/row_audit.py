@@ -2,34 +2,26 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
-from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import sql
+from labkit.clusters import sql, subscriptions
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.waiting import wait_until
-from labkit.errors import BadInput, ClusterError, WaitTimeout
+from labkit.errors import BadInput
 from labkit.ha.failover import readback
-from labkit.kit import key_lookup, reissued_keys
+from labkit.kit import key_lookup, reissued_keys, rows_in_transit
 from labkit.results import client_write_log, key_log
 from labkit.results.checkers.audit import Keys, audit_writes
 from labkit.results.run_selection import RunReference, open_run
 from labkit.results.schema.events import InsertWorkloadTarget, KeyedWritesTarget
 from labkit.results.store import Run
-
-_REPLAY_TIMEOUT_S, _TORN_RECORD_WAIT_S = 10.0, 1.0
-_REPLAY_WAITS_FOR_WAL_SQL = """
-SELECT FROM pg_stat_activity
-WHERE backend_type = 'startup' AND wait_event IN ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -90,6 +82,7 @@ def audit(
         run: a finished run of `load_test` or `background_load`, or its name. Its workload is "insert", or HTTP requests
             with a `key` or a `sent_key`.
         on: the node to query, or a cluster for its primary. A replica first replays the WAL that it has received.
+            If the primary is up, a streaming replica or a logical subscriber also gets up to 10 s to catch up.
         table: for HTTP requests, the name of the table that the API writes to, such as "users" or "app.Users".
         column: for HTTP requests, the column that holds the key.
         request: the name of the HTTP request to audit, if several have a key.
@@ -116,16 +109,37 @@ def audit(
     if problems or target is None:
         raise BadInput(problems, subject="arguments")
     with node.session() as connection:
-        if sql.read_system_identifier(connection) != target.system_identifier:
+        if not _belongs_to_cluster(node, connection, target.system_identifier):
             raise BadInput(f"on: {node.name} does not belong to the cluster that {run.id} has written to")
-        _wait_for_replay(node, connection)
+        lag_warning = rows_in_transit.wait_for_arrival(node, connection)
+        rows_in_transit.wait_for_replay(node, connection)
         if isinstance(target, KeyedWritesTarget):
             key_column = key_lookup.find_key_column(connection, str(table), str(column))
-            request = request or target.requests[0]
-            return _audit_http_writes(run, target, request, node, connection, key_column)
-        present: Keys = np.empty(0, np.int64)
-        if connection.execute("SELECT to_regclass(%s)", [target.table]).fetchone() != (None,):
-            present, _ = readback.read_rows(connection, target.table, target.load)
+            result = _audit_http_writes(run, target, request or target.requests[0], node, connection, key_column)
+        else:
+            result = _audit_inserts(run, target, node, connection)
+    if result.lost and lag_warning:
+        result = replace(result, reason=f"{result.reason}; {lag_warning}", warnings=(*result.warnings, lag_warning))
+    for warning in result.warnings:  # A program that reads only the counts must not miss these.
+        log.warning("%s: %s", run.id, warning)
+    return result
+
+
+def _belongs_to_cluster(node: Node, connection: sql.Connection, system_identifier: object) -> bool:
+    """Return whether `node` is a member, a copy or a subscriber of the cluster that the run has written to."""
+    if not subscriptions.subscribes_to_cluster(node, connection):
+        return sql.read_system_identifier(connection) == system_identifier
+    if (primary := rows_in_transit.find_live_primary(node)) is None:
+        return True  # Only the publisher knows its system identifier.
+    with primary.own_session() as publisher:
+        return sql.read_system_identifier(publisher) == system_identifier
+
+
+def _audit_inserts(run: Run, target: InsertWorkloadTarget, node: Node, connection: sql.Connection) -> RowAudit:
+    """Compare the write log of the workload "insert" with the rows in its table."""
+    present: Keys = np.empty(0, np.int64)
+    if connection.execute("SELECT to_regclass(%s)", [target.table]).fetchone() != (None,):
+        present, _ = readback.read_rows(connection, target.table, target.load)
     result = audit_writes(client_write_log.read_writes(run), present)
     acknowledged, unknown = np.union1d(result.kept, result.lost), np.union1d(result.recovered, result.gone)
     keys = (acknowledged, result.lost, unknown, result.recovered)
@@ -193,30 +207,4 @@ def _audit_http_writes(
     unknown = without_key + sum(write.outcome == "unknown" for write in writes)
     counts = (acknowledged.total(), len(lost), unknown, len(recovered))
     key_arrays = (sort_keys(acknowledged.elements()), sort_keys(lost), sort_keys(unknown_keys), sort_keys(recovered))
-    for warning in warnings:  # A program that reads only the counts must not miss these.
-        log.warning("%s: %s", run.id, warning)
     return RowAudit(node.name, *counts, not findings, reason, *key_arrays, warnings=tuple(warnings))
-
-
-def _wait_for_replay(node: Node, connection: sql.Connection) -> None:
-    """Wait until a replica has replayed all received WAL: rows in that WAL survive a promotion, so are not lost."""
-    if sql.read_role(connection) != "replica":
-        return
-    received = sql.read_wal_position(connection).received or 0
-    torn_record_deadline = time.monotonic() + _TORN_RECORD_WAIT_S
-
-    def has_replay_finished() -> bool:
-        if (sql.read_wal_position(connection).replayed or 0) >= received:
-            return True
-        # If the primary was killed, the received WAL may end in the middle of a record, and replay never reaches that
-        # LSN. Replay has then finished once the startup process waits for more WAL.
-        is_overdue = time.monotonic() > torn_record_deadline
-        return is_overdue and connection.execute(_REPLAY_WAITS_FOR_WAL_SQL).fetchone() is not None
-
-    try:
-        wait_until(has_replay_finished, _REPLAY_TIMEOUT_S, "replay", node)
-    except WaitTimeout as error:
-        reason = "the node has received WAL that it has not replayed, so rows would wrongly count as lost"
-        raise ClusterError(
-            reason, remedy=make_text_remedy("promote the node, or resume its WAL replay and remove any replay delay")
-        ) from error
