@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, overload
 
 from labkit._internal import names
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
@@ -25,6 +25,7 @@ from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover import logical_slots
 from labkit.ha.managers.fault_types import ManagedFault
 from labkit.ha.managers.manager_metadata import MANAGER_DECLARATIONS
+from labkit.ha.managers.named_node import NamedNode
 
 if TYPE_CHECKING:
     from labkit.clusters.relays.control import Relays
@@ -152,9 +153,10 @@ class ManagedCluster(Cluster):
         """Raise ClusterError: the manager itself promotes a replica when the primary fails."""
         raise self.build_role_change_error("failed over")
 
-    def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> str:  # type: ignore[override]
-        """Have the manager switch over to `to`, or to a node of its choice. Return the new primary's name.
+    def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> NamedNode:
+        """Have the manager switch over to `to`, or to a node of its choice. Return the new primary.
 
+        The result also works as a string, the node's name.
         Raises ClusterError with the manager's message if it refuses, and WaitTimeout if it takes too long.
         """
         with self._operation("switchover"):
@@ -164,7 +166,7 @@ class ManagedCluster(Cluster):
             new = self._switch_over(self.node(to).name if isinstance(to, Node) else to or "", deadline_s)
         for old, old_slots in slots.items():
             logical_slots.warn_about_lost_slots(old_slots, old, self.node(new))
-        return new
+        return NamedNode(self.node(new))
 
     @abstractmethod
     def _switch_over(self, to: str, deadline_s: float) -> str: ...
@@ -211,14 +213,16 @@ class ManagedCluster(Cluster):
         """Return the last lines of the logs that may explain why the cluster is not healthy."""
         return ""
 
-    def rejoin(self, node: Node | str, deadline_s: float = 120.0) -> None:  # type: ignore[override]
+    def rejoin(self, node: Node | str, deadline_s: float = 120.0) -> str:
         """Make a node a replica again after a failover. Does nothing if the manager rejoins nodes automatically.
 
+        Returns a description, as `Cluster.rejoin` does.
         Raises ClusterError with the manager's message if it refuses, and WaitTimeout if it takes too long.
         """
         name = self.node(node).name
         with self._operation(f"rejoin {name}"):
             self._rejoin(name, deadline_s)
+        return f"the rejoin was left to {self.title}"
 
     def _rejoin(self, node: str, deadline_s: float) -> None:
         """Run the manager's own command for a rejoin, if it needs one."""
@@ -276,11 +280,20 @@ class ManagedCluster(Cluster):
                 links.drop_connections(node.name, fault.amount / 100)
         return signalled or SignalTiming(effect.at_ns)
 
-    def heal(self, fault: ManagedFault | Node | str | None = None, node: Node | str | None = None) -> None:  # type: ignore[override]
+    @overload
+    def heal(self, node: Node | str | None = None) -> None: ...
+
+    @overload
+    def heal(self, fault: ManagedFault, node: Node | str) -> None: ...
+
+    def heal(self, *args: Any, **kwargs: Any) -> None:
         """Undo an injected fault on `node`: resume processes, heal the network, or restart the manager's programs.
 
         If `fault` is not a ManagedFault, this only heals the network, like `Cluster.heal`. Raises ClusterError.
         """
+        self._heal(*args, **kwargs)
+
+    def _heal(self, fault: ManagedFault | Node | str | None = None, node: Node | str | None = None) -> None:
         if not isinstance(fault, ManagedFault):
             super().heal(fault or node)
             return
