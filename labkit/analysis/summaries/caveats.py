@@ -28,6 +28,7 @@ from labkit.analysis.frames.measured_blocks import (
 )
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.utilisation_and_validity import describe_most_common_error
+from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import paired_changes
 from labkit.analysis.summaries.line_wrapping import truncate
@@ -214,6 +215,6 @@ def warn_about_unflushed_commits(run: Run) -> list[Caveat]:
     if {node.settings.get("wal_sync_method") for node in record.nodes if node.settings} == {"fsync_writethrough"}:
         return []
     cause = "Commit times on macOS exclude flushing the drive's cache: wal_sync_method was not fsync_writethrough"
-    if record.provider == "docker":
+    if record.provider in CONTAINER_PROVIDERS:
         cause = "Commit times on macOS may exclude flushing the drive's cache: Docker's virtual machine decides that"
     return [Caveat(phrase=cause, tag="no cache flush")]
