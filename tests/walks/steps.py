@@ -97,12 +97,16 @@ def _of_each(names: Sequence[str]) -> Iterator[Step]:
     yield from each("{} replays a minute late", _is_replica, configured(recovery_min_apply_delay="1min"))
     yield from each("{} replays at once", _is_replica, configured(recovery_min_apply_delay=None))
     yield from each("{} pauses its replay", _is_replica, asked(b"SELECT pg_wal_replay_pause()"))
-    yield from each("{} resumes its replay", _is_replica, asked(b"SELECT pg_wal_replay_resume()"))
+    yield from each("{} resumes its replay", _can_resume, asked(b"SELECT pg_wal_replay_resume()"))
     yield from each("{} receives nothing more", _can_follow, lambda w, node: w.deafen(node), 2)
     yield from each("{} receives again", _can_follow, lambda w, node: w.hear(node))
     yield from each("a reader blocks the replay of {}", _can_follow, lambda w, node: w.block_replay(node), 2)
     yield from each("{} cannot create a WAL segment", _is_replica, _break_segment_creation, 2)
     yield from each("{} is promoted by hand", _can_take_over, _promote_by_hand, 6)
+    yield from each("{} takes over without labkit", _can_replace_primary, World.switch_over_by_hand, 3)
+    yield from each("{} has a recovery target ahead", _can_follow, World.set_recovery_target, 3)
+    for zone in ("GMT", "Europe/Moscow", "Asia/Kathmandu", "America/Sao_Paulo"):
+        yield from each(f"{{}} logs in {zone}", _is_primary, configured(log_timezone=zone))
     # Never sampled: if the node resumes before a failover has fenced it, the second primary is not labkit's fault.
     yield from each("{} hangs, and is told to promote", _can_take_over, _hang_and_promote, 0)
 
@@ -223,6 +227,11 @@ def _is_replica(world: World, node: Node) -> bool:
     return world.roles[node.name] == "replica"
 
 
+def _can_resume(world: World, node: Node) -> bool:
+    """At a recovery target, pg_wal_replay_resume() promotes the node, which would not be labkit's fault."""
+    return _is_replica(world, node) and not world.has_recovery_targets
+
+
 def _can_follow(world: World, node: Node) -> bool:
     return _has_primary(world) and _is_replica(world, node)
 
@@ -231,6 +240,13 @@ def _can_take_over(world: World, node: Node) -> bool:
     return (
         _is_replica(world, node) and not world.runs(world.leader) and not world.primaries() and not world.unfinished()
     )
+
+
+def _can_replace_primary(world: World, node: Node) -> bool:
+    """Return whether the cluster is healthy and asynchronous, so that a switchover by hand needs no further step."""
+    others = world.roles.keys() - {world.leader.name}
+    is_plain = world.asked.mode == "off" and not (world.crowded or world.unfinished() or _has_silent(world))
+    return _can_follow(world, node) and is_plain and world.streaming_from(world.leader) == others
 
 
 def _promote_by_hand(world: World, node: Node) -> None:

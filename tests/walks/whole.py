@@ -52,6 +52,7 @@ def _advice(world: World) -> list[tuple[str, ...]]:
 def _undo(world: World) -> None:
     """Resume replay and reset recovery_min_apply_delay, also on the primary, whose base backups would inherit it."""
     world.enlarge_others()
+    world.remove_recovery_targets()
     for node in (*world.replicas(), *world.primaries()):
         with contextlib.suppress(ClusterError), node.session() as connection:
             sql.alter_system_and_reload(connection, {"recovery_min_apply_delay": None})

@@ -6,6 +6,7 @@ import contextlib
 import re
 import time
 from collections.abc import Callable, Collection, Iterator
+from functools import partial
 
 import psutil
 import psycopg
@@ -63,7 +64,7 @@ class World:
         self.last: Ended | None = None
         """The result of this step's labkit command; None if the step ran none."""
         self.said: list[str] = []
-        self._enlarged = False
+        self._enlarged = self.has_recovery_targets = False
         self._crowd: list[sql.Connection] = []
         self._readers: list[sql.Connection] = []
         self.look()
@@ -243,6 +244,32 @@ class World:
         """Make the replica stream again, from the current primary."""
         with self.leader.session() as source, node.session() as connection:
             node.repoint_without_waiting(self.leader, connection, source)
+
+    def switch_over_by_hand(self, new: Node) -> None:
+        """Stop the primary, promote a replica and repoint the others, and use labkit's command only for the rejoin."""
+        old = self.leader
+        self.cluster.wait_for_catchup(2.0)
+        old.stop()
+        self.try_to(lambda: new.promote(20.0))
+        if self._role(new) == "primary":
+            for node in set(self.replicas()) - {new}:
+                self.try_to(partial(node.repoint, new, 5.0))
+            self.labkit("rejoin", old.name)
+
+    def set_recovery_target(self, node: Node) -> None:
+        """Give a replica a recovery target in WAL that it receives, but does not replay before a promotion."""
+        name = f"point {len(self.said)}"
+        self.has_recovery_targets = True
+        node.configure({"recovery_target_name": name}, restart=True)
+        wait_until(lambda: node.name in self.streaming(), SOON_S, "streaming", node)
+        with node.session() as replica, self.leader.session() as primary:
+            replica.execute("SELECT pg_wal_replay_pause()")
+            primary.execute("SELECT pg_create_restore_point(%s)", [name])
+
+    def remove_recovery_targets(self) -> None:
+        for node in (*self.replicas(), *self.primaries()) if self.has_recovery_targets else ():
+            if any(node.settings(["recovery_target_name"]).values()):
+                node.configure({"recovery_target_name": None}, restart=True)
 
     def commit_alone(self) -> None:
         """Clear synchronous_standby_names while the writers commit, then restore it, as an operator might."""

@@ -43,6 +43,10 @@ KNOWN = {
         "3 nodes; commits wait for ANY 2, on; stop pg1; labkit failover, ended before its side effect 4; labkit up; "
         "kill pg2"
     ),
+    "the candidate has a recovery target, and the log another time zone": (
+        "2 nodes; pg1 logs in Asia/Kathmandu; commits wait for ANY 1, on; pg2 has a recovery target ahead; "
+        "kill the primary; labkit failover"
+    ),
     "only a subscriber has acknowledged the last commits": (
         "2 nodes; a subscriber is added; the subscriber alone acknowledges commits; kill the primary; labkit failover"
     ),
