@@ -53,8 +53,10 @@ def _try_start_replica(cluster: Cluster, node: Node, primary: Node) -> bool:
     """
     if not _has_data_directory(node) or _is_detached_from_primary(cluster, node, primary):
         return False
-    if cascades.read_upstream(cluster, node)[0] not in (None, primary) and _has_wal_beyond_fork(node, primary):
-        return False  # a cascaded replica that missed a failover, and whose upstream has been rewound since
+    # primary_conninfo can be right although the WAL has diverged: a manual promotion leaves the setting in place, and
+    # the upstream of a cascaded replica that missed a failover may have been rewound since.
+    if _has_wal_beyond_fork(node, primary):
+        return False
     node.control.start()
     try:
         node.wait_ready(_READY_TIMEOUT_S)
@@ -84,7 +86,12 @@ def _has_data_directory(node: Node) -> bool:
 
 def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bool:
     """Return whether the node is set to follow neither the primary nor a replica that can serve it."""
-    if cascades.read_upstream(cluster, node)[0] not in (None, primary):
+    upstream, slot = cascades.read_upstream(cluster, node)
+    if upstream is primary:
+        with primary.session() as connection:
+            if not cascades.has_slot(connection, slot):  # the setting dates from an earlier term of this primary
+                return True
+    elif upstream is not None:
         return cascades.find_healthy_upstream(cluster, node, primary) is None
     return explain_why_not_following_primary(node, ()) is not None
 
