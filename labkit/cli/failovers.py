@@ -19,15 +19,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
-from labkit.ha.failover import (
-    FailoverSteps,
-    Policy,
-    cascades,
-    logical_slots,
-    progress_journal,
-    rejoining,
-    standalone_nodes,
-)
+from labkit.ha.failover import FailoverSteps, Policy, cascades, progress_journal, rejoining
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.results.event_types import build_event
 
@@ -72,7 +64,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
             for line in lines[1:]:
                 click.echo(f"{'':<24}{line}")
 
-    with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=report_step_duration)) as steps:
+    with contextlib.closing(FailoverSteps(cluster, old or None, policy, log=report_step_duration, quiet=True)) as steps:
         old_primary = steps.old
         if steps.is_old_primary_serving_again():
             steps.abort()
@@ -87,15 +79,13 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
             print_result(as_json, aborted, *messages, indent=None)
             return
         new = steps.run()
-    decision = steps.decision
+    decision, outcome = steps.decision, steps.outcome
+    assert outcome is not None
     assert decision is not None
     left_behind = {
         node: f"{e.reason}; {error_text.format_remedies(e.remedies)}" for node, e in steps.left_behind.items()
     }
-    lost_slots = logical_slots.warn_about_lost_slots(
-        logical_slots.read_logical_slot_names(old_primary), old_primary, new
-    )
-    standalone_nodes.warn_about_subscriptions(cluster, old_primary, new)
+    lost_slots = steps.warn_about_logical_replication()
     if as_json:
         content = {"primary": new.name, "given_up": False, "old": old_primary.name, "took_ms": elapsed_ms}
         content |= {
@@ -106,6 +96,8 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
             "overridden": decision.refusals,
             "left_behind": left_behind,
             "lost": decision.loss and decision.loss.as_json(),
+            "lost_commits": outcome.lost_commits,
+            "unreplicated_commits": outcome.unreplicated_commits,
             "unproven": decision.unproven or None,
             "unconfirmed": decision.unconfirmed and decision.unconfirmed.as_json(),
             "unresponsive": [survivor.name for survivor in decision.survivors if not survivor.answers],
@@ -121,15 +113,10 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
         click.echo(f"{node} does not follow {new.name}: {reason}")
     if decision.loss:
         click.echo(f"lost: {decision.loss}; only {decision.loss.node or old_primary.name} has them, until it rejoins")
-    if decision.unproven:
-        click.echo(decision.describe_unproven_quorum())
-    if unacknowledged := decision.unconfirmed:
-        click.echo(
-            f"only {unacknowledged.node} has {unacknowledged}: none was acknowledged, "
-            "unless its session had a lower synchronous_commit or its wait was cancelled"
-        )
-    if steps.weakened:
-        click.echo(steps.weakened)
+    elif outcome.loss_message:
+        click.echo(outcome.loss_message)
+    for warning in filter(None, (*outcome.warnings, steps.weakened)):
+        click.echo(warning)
     rejoin_remedy = cluster.make_remedy("rejoin", f"makes {old_primary.name} its replica", node=old_primary.name)
     click.echo(f"{new.name} is the primary; {error_text.format_remedies([rejoin_remedy])}")
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from labkit._internal.listed_members import UserFacing
 from labkit._internal.lsn import format_lsn, parse_lsn
@@ -41,6 +41,9 @@ from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, P
 from labkit.clusters.sql import Connection, Role
 from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
+
+if TYPE_CHECKING:
+    from labkit.ha.failover.steps import FailoverSteps
 
 
 @dataclass(frozen=True)
@@ -76,6 +79,8 @@ class Cluster(UserFacing):
         version: the PostgreSQL version.
         binaries: the folder or Docker image that has PostgreSQL's programs.
         lost_commits: how many commits the last `failover` lost; None if they could not be counted.
+        unreplicated_commits: all commits of the old primary that the new one lacks, including those that should still
+            have been waiting for a synchronous replica; None if they were not counted.
     """
 
     _UNLISTED: tuple[str, ...] = (
@@ -98,6 +103,7 @@ class Cluster(UserFacing):
         self.name, self.provider, self.nodes = name, provider, nodes
         self.binaries, self.version, self.network = binaries, version, network
         self.lost_commits: int | None = 0
+        self.unreplicated_commits: int | None = 0
         for node in nodes:
             if len(nodes) > len(node.cluster_nodes):  # A view from `without` shares its nodes with the full cluster.
                 node.cluster_nodes = nodes
@@ -659,6 +665,16 @@ class Cluster(UserFacing):
         with self._operation(f"rejoin {target.name}"):
             mark_effect()
             return entry_points.rejoin(self, target)
+
+    def _select_failover_steps(self) -> type[FailoverSteps]:
+        """Return the class that implements the steps of a failover for this cluster's provider."""
+        if self.provider == "compose":
+            from labkit.ha.failover import compose_steps  # loads the Docker SDK
+
+            return compose_steps.ComposeFailoverSteps
+        from labkit.ha.failover import steps
+
+        return steps.FailoverSteps
 
     def _resolve_node_name(self, node: Node | str | None) -> str:
         return "" if node is None or node == "" else self.node(node).name

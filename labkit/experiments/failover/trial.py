@@ -139,7 +139,12 @@ class FailoverTrialSteps:
                 self._recorder.record_step(happened.FailureDetected, node=self.old_primary.name, reason=reason)
                 last_known_state = detector.take_last_state()
         self._failover = FailoverSteps(
-            self.cluster, self.old_primary, self.settings.policy, log=self._recorder.record_event, **last_known_state
+            self.cluster,
+            self.old_primary,
+            self.settings.policy,
+            log=self._recorder.record_event,
+            quiet=True,
+            **last_known_state,
         )
 
     def decide(self, *, to: str | None = None, accept_data_loss: bool = False) -> None:

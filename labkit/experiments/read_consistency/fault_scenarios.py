@@ -141,7 +141,7 @@ class FaultScenario:
             fault_injection.inject_fault(old_primary, fault)
             detector.wait_for_failure(DEADLINE_S)
             steps = FailoverSteps(
-                self.cluster, old_primary, Policy(accept_data_loss=True), **detector.take_last_state()
+                self.cluster, old_primary, Policy(accept_data_loss=True), quiet=True, **detector.take_last_state()
             )
             with contextlib.closing(steps):
                 self.promoted = steps.run(self._redirect_sessions)

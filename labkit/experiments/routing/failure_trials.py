@@ -236,5 +236,5 @@ def _await_new_primary(cluster: Cluster, old: Node) -> Node:
         new = wait_until(find_primary, _RECOVERY_TIMEOUT_S, f"{cluster.title} to promote a replica", interval_s=0.05)
         assert new is not None
         return new
-    with contextlib.closing(FailoverSteps(cluster, old)) as steps:
+    with contextlib.closing(FailoverSteps(cluster, old, quiet=True)) as steps:
         return steps.run()

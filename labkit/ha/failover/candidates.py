@@ -68,6 +68,13 @@ class PromotionDecision:
     unconfirmed: UnreplicatedWal | None = None
     unproven: str = ""
 
+    @property
+    def lost_commits(self) -> int | None:
+        """The number of commits in `loss`, or None if the loss is unknown."""
+        if self.loss:
+            return self.loss.commits
+        return None if self.refusals or self.unproven else 0
+
     def describe_unproven_quorum(self) -> str:
         """Return the warning that goes with `unproven`."""
         if self.loss is None:
@@ -250,15 +257,15 @@ def _explain_no_candidate(survivors: Sequence[SurveyedReplica]) -> tuple[tuple[s
         reason = FailoverSafetyRule.ELIGIBILITY.format_refusal("no replica responds: there is nothing to promote")
         return (reason,), (make_text_remedy("start a replica"), make_text_remedy("start the primary again"))
     reasons = "; ".join(
-        f"{s.name}: {s.replay_pause_reason if s.replay_paused else 'its priority is 0'}" for s in responsive
+        f"{s.name}: {s.replay_pause_reason if s.is_replay_limited else 'its priority is 0'}" for s in responsive
     )
-    suggestions = [s.build_resume_replay_remedy("makes it eligible") for s in responsive if s.replay_paused]
+    suggestions = [s.build_resume_replay_remedy("makes it eligible") for s in responsive if s.is_replay_limited]
     suggestions += [make_text_remedy(f"raise the priority of {s.name}") for s in responsive if s.priority <= 0]
     return (FailoverSafetyRule.ELIGIBILITY.format_refusal(f"no replica is eligible ({reasons})"),), tuple(suggestions)
 
 
 def _explain_ineligible_replica(name: str, best: SurveyedReplica) -> tuple[tuple[str, ...], tuple[Remedy, ...]]:
-    reason = f"{name} is not eligible: it does not respond, its replay is paused, or its priority is 0"
+    reason = f"{name} is not eligible: it does not respond, its replay is paused or has a target, or its priority is 0"
     return (FailoverSafetyRule.ELIGIBILITY.format_refusal(reason),), (make_text_remedy(f"choose {best.name}"),)
 
 

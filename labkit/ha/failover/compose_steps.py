@@ -11,7 +11,7 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting, li
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.compose import primaries, replication
+from labkit.clusters.providers.compose import managers, primaries, replication
 from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.clusters.waiting import becomes_true_within
 from labkit.ha.failover import progress_journal
@@ -30,13 +30,25 @@ class ComposeFailoverSteps(FailoverSteps):
     def repoint(self) -> list[str]:
         """Point the other replicas at the new primary, and explain how to keep the old primary down."""
         followers = super().repoint()
-        new = self._get_session(self._require_chosen_replica())
-        if replication.is_set_on_command_line(new, "synchronous_standby_names"):
-            self.weakened = ""  # the command line overrides the lowered value
-        elif self.weakened:
-            self.weakened = f"{self.weakened.partition(';')[0]}; `synchronous()` raises it again"
         primaries.warn_about_return(self.old.name, is_fenced=replication.get_control(self.old).starts_as_replica())
         return followers
+
+    def _prepare_nodes(self) -> None:
+        if error := primaries.describe_several_primaries(self.cluster.nodes):
+            raise error
+        managers.check_unmanaged(self.cluster.nodes, "promotion")
+        for node in self.cluster.nodes:
+            node.conninfo()  # forgets a stopped container's address, which another server may have by now
+            self._resources.enter_context(replication.get_control(node).reuse_sidecar())
+        discard_outdated_journal(self.cluster)
+        super()._prepare_nodes()
+
+    def _describe_weakened_sync(self, quorum: SyncReplicationSetting) -> str:
+        warning, new = super()._describe_weakened_sync(quorum), self._get_session(self._require_chosen_replica())
+        # The command line overrides the lowered value.
+        if not warning or replication.is_set_on_command_line(new, "synchronous_standby_names"):
+            return ""
+        return f"{warning.partition(';')[0]}; `synchronous()` raises it again"
 
     def _survey_nodes(self) -> None:
         earlier_names = [node.application_name for node in self.cluster.nodes]

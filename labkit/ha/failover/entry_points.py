@@ -24,8 +24,7 @@ from labkit.ha.failover import (
     standalone_nodes,
     switchover,
 )
-from labkit.ha.failover.partitioned_nodes import freeze_partitioned_nodes, hide_partitioned_nodes
-from labkit.ha.failover.rules import format_commit_count
+from labkit.ha.failover.partitioned_nodes import hide_partitioned_nodes
 from labkit.ha.managers.builtin.node_recovery import recover_node
 from labkit.results.event_types import build_event
 
@@ -33,7 +32,7 @@ from labkit.results.event_types import build_event
 def fail_over(
     cluster: Cluster, successor: str, failed: str, policy: Policy, on_promoted: Callable[[Node], None] | None
 ) -> Node:
-    """Promote `successor`, or else the replica with the most WAL, and set the cluster's `lost_commits`.
+    """Promote `successor`, or else the replica with the most WAL.
 
     `failed` names the failed primary; if it is empty, that node is identified automatically.
     """
@@ -42,63 +41,13 @@ def fail_over(
         policy = replace(policy, priorities=switchover.build_successor_priorities(cluster, successor))
     standalone_nodes.check_is_member(cluster, successor, "it cannot be promoted")
     standalone_nodes.check_is_member(cluster, failed, "it was not the primary")
-    steps_class = FailoverSteps
-    if cluster.provider == "compose":
-        from labkit.ha.failover import compose_steps  # imported late, because it loads the Docker SDK
-
-        compose_steps.discard_outdated_journal(cluster)
-        steps_class = compose_steps.ComposeFailoverSteps
-    with contextlib.ExitStack() as frozen:
-
-        def handle_promotion(new: Node) -> None:
-            # Unfreeze the partitioned nodes now. The failover will not contact them, because its remaining steps use
-            # only the nodes that responded before the promotion.
-            frozen.close()
-            if on_promoted is not None:
-                on_promoted(new)
-
-        if policy.fences:
-            frozen.enter_context(freeze_partitioned_nodes(cluster))
-        reachable = cluster if policy.fences else hide_partitioned_nodes(cluster)
-        if not failed and progress_journal.read_failover_progress(cluster) is None:
-            _check_no_primary_responds(reachable)
-        if successor:
-            cluster.check_not_partitioned(cluster.node(successor), "no replica could follow it")
-            cluster.node(successor).role()  # raises if it does not respond
-        with contextlib.closing(steps_class(reachable, failed or None, policy, log=_log_step)) as steps:
-            if steps.is_old_primary_serving_again():
-                steps.abort()
-                unresponsive = [cluster.node(name) for name, role in reachable.roles().items() if role is None]
-                reason = "the node is running as primary again: the failover is aborted"
-                reason += "".join(f"; {node.name} does not respond" for node in unresponsive)
-                raise ClusterError(
-                    reason, node=steps.old.name, remedy=[build_rejoin_remedy(cluster, n) for n in unresponsive]
-                )
-            new = steps.run(handle_promotion)
-    assert steps.decision is not None
-    decision = steps.decision
-    cluster.lost_commits = (
-        decision.loss.commits if decision.loss else None if decision.refusals or decision.unproven else 0
-    )
-    if not policy.fences and steps.old.control.running():
-        cluster.lost_commits = None
-        so_far = f" (so far {decision.loss})" if decision.loss else ""
-        log.warning(
-            "%s is not fenced and can still commit, so %s may lack an unknown number of commits%s",
-            steps.old.name,
-            new.name,
-            so_far,
-        )
-    elif cluster.lost_commits != 0:
-        verb = "has lost" if decision.loss else "may have lost"
-        log.warning("the failover to %s %s %s", new.name, verb, format_commit_count(cluster.lost_commits))
-    if decision.unproven:
-        log.warning("%s", decision.describe_unproven_quorum())
-    for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
-        log.warning("%s", warning)
-    logical_slots.warn_about_lost_slots(logical_slots.read_logical_slot_names(steps.old), steps.old, new)
-    standalone_nodes.warn_about_subscriptions(cluster, steps.old, new)
-    return new
+    if not failed and progress_journal.read_failover_progress(cluster) is None:
+        _check_no_primary_responds(hide_partitioned_nodes(cluster))
+    if successor:
+        cluster.check_not_partitioned(cluster.node(successor), "no replica could follow it")
+        cluster.node(successor).role()  # raises if it does not respond
+    with contextlib.closing(FailoverSteps(cluster, failed or None, policy, log=_log_step)) as steps:
+        return steps.run(on_promoted)
 
 
 def switch_over(cluster: Cluster, successor: str) -> Node:

@@ -301,6 +301,11 @@ class OldPrimary:
                 names = ["any subscriber that uses a replica's name"]
         return f"{join_with_and(names)}, outside this cluster's replicas, could acknowledge commits" if names else ""
 
+    @property
+    def is_wal_end_known(self) -> bool:
+        """Whether `gather_evidence` has read the old primary's WAL to its end."""
+        return self._evidence.is_wal_end_known
+
     def has_restarted(self) -> bool:
         """Return whether the old primary may have run again since `gather_evidence`."""
         return _read_signs_of_activity(self.node) != self._last_activity
@@ -347,7 +352,7 @@ class OldPrimary:
             )
         unproven = why_unproven(loss) if quorum_holds and why_unproven else ""
         if quorum_holds and not unproven:
-            return decision
+            return replace(decision, unconfirmed=loss if loss and loss.commits and not decision.loss else None)
         return replace(decision, loss=loss, unconfirmed=None, unproven=unproven)
 
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from labkit._internal.number_formatting import format_quantity
-from labkit._internal.remedies import Remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import replay_blockers
 from labkit.clusters.sql import Role
@@ -69,6 +69,13 @@ class SurveyedReplica:
     """
     stray: bool = False
     """Whether its WAL history has diverged from the primary's, so that its timeline and LSNs are not comparable."""
+    recovery_target: str = ""
+    """The name of its recovery target setting, if any. A promotion would stop at the target, or crash short of it."""
+
+    @property
+    def is_replay_limited(self) -> bool:
+        """Return whether a pause or a recovery target keeps the replica from replaying all of its WAL."""
+        return self.replay_paused or bool(self.recovery_target)
 
     @property
     def highest_lsn(self) -> int:
@@ -77,10 +84,15 @@ class SurveyedReplica:
 
     @property
     def replay_pause_reason(self) -> str:
+        if self.recovery_target:
+            effect = "is paused at" if self.replay_paused else "can end only at"
+            return f"its WAL replay {effect} its recovery target ({self.recovery_target})"
         return replay_blockers.describe_replay_pause(self.lacks)
 
     def build_resume_replay_remedy(self, effect: str) -> Remedy:
         """Build the hint, for an error message, that tells the user how to resume this replica's paused replay."""
+        if self.recovery_target:  # At a recovery target, pg_wal_replay_resume() would promote the replica.
+            return make_text_remedy(f"reset {self.recovery_target} on {self.name} and restart it, which {effect}")
         return replay_blockers.make_resume_remedy(self.lacks, effect, self.name)
 
 
@@ -114,7 +126,7 @@ def format_commit_count(number: int | None) -> str:
 
 
 def may_be_promoted(survivor: SurveyedReplica) -> bool:
-    return survivor.answers and not survivor.replay_paused and survivor.priority > 0
+    return survivor.answers and not survivor.is_replay_limited and survivor.priority > 0
 
 
 def pick_best_candidate(survivors: Iterable[SurveyedReplica]) -> SurveyedReplica | None:
@@ -230,7 +242,7 @@ def find_data_loss_refusals(
         shortfall = format_quantity(better.highest_lsn - chosen.highest_lsn, "byte")
         reasons.append(f"{chosen.name} has {shortfall} of WAL less than {better.name}")
     elif ahead:
-        paused = [s.replay_pause_reason for s in ahead if s.replay_paused]
+        paused = [s.replay_pause_reason for s in ahead if s.is_replay_limited]
         reasons.append(
             f"{chosen.name} is the best eligible replica, but {', '.join(s.name for s in ahead)} has "
             f"{max(s.highest_lsn for s in ahead) - chosen.highest_lsn:,} bytes of WAL more and is not eligible"

@@ -32,6 +32,7 @@ from labkit.ha.failover import (
     cascades,
     divergence,
     fencing,
+    logical_slots,
     offline_state,
     old_primary,
     progress_journal,
@@ -44,6 +45,8 @@ from labkit.ha.failover.followers import FollowingReplicas
 from labkit.ha.failover.liveness import enforce_timeout
 from labkit.ha.failover.log_completeness import ReportedLogging
 from labkit.ha.failover.old_primary import OldPrimary
+from labkit.ha.failover.outcome import FailoverOutcome, add_unplanned_loss, measure_discarded_wal, summarize_outcome
+from labkit.ha.failover.partitioned_nodes import freeze_partitioned_nodes, hide_partitioned_nodes
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.progress_journal import FailoverProgress
 from labkit.ha.failover.rules import FailoverSafetyRule
@@ -87,6 +90,9 @@ class FailoverSteps(UserFacing):
     replication setting, timeline and logging settings. `sessions` are open connections to the other nodes, which this
     object will close. A FailureDetector that has monitored the primary provides these five arguments.
 
+    The last step sets `outcome`, and the cluster's `lost_commits` and `unreplicated_commits`. It also logs the warnings
+    about the outcome, unless `quiet` is set. Partitioned nodes are frozen until the promotion, or until `close`.
+
     Raises ClusterError if another failover of this cluster is in progress, or if the failed node cannot be identified.
     """
 
@@ -102,14 +108,27 @@ class FailoverSteps(UserFacing):
         sessions: Mapping[str, sql.Connection] | None = None,
         log: Log | None = None,
         logging: ReportedLogging | None = None,
+        quiet: bool = False,
     ) -> None:
+        # Switch to the provider's steps here: a __new__ method would hide this signature from help().
+        own_class, provider_class = type(self), cluster._select_failover_steps()
+        if own_class is FailoverSteps:
+            self.__class__ = provider_class
+        elif provider_class not in own_class.__mro__:  # a user's subclass keeps its overrides
+            self.__class__ = type(own_class.__name__, (own_class, provider_class), {})
         standalone_nodes.reload_nodes(cluster)
         old = cluster.node(old) if isinstance(old, str) else old
         cluster.check_may_be_changed("failed over")
         self.policy = policy or Policy()
         standalone_nodes.check_is_member(cluster, old.name if old else None, "it was not the primary")
         standalone_nodes.check_is_member(cluster, self.policy.to, "it cannot be promoted")
-        self.cluster = cluster = cluster.without_standalone_nodes()
+        self._full_cluster, self._is_quiet = cluster, quiet
+        cluster = cluster.without_standalone_nodes()
+        if not self.policy.fences:
+            cluster = hide_partitioned_nodes(cluster)
+            old = cluster.node(old.name) if old else None
+        self.cluster = cluster
+        self.outcome: FailoverOutcome | None = None
         self.primary_lsn, self.replication = primary_lsn, replication
         self.decision: PromotionDecision | None = None
         self.new: Node | None = None
@@ -126,14 +145,15 @@ class FailoverSteps(UserFacing):
         self.weakened = ""
         """A warning if commits wait for fewer replicas after the failover than before, otherwise empty."""
         self._log = log
-        self._lock = contextlib.ExitStack()
+        self._resources, self._frozen_nodes = contextlib.ExitStack(), contextlib.ExitStack()
         try:
-            self._lock.enter_context(progress_journal.hold_failover_lock(cluster))
+            self._resources.enter_context(progress_journal.hold_failover_lock(cluster))
+            self._prepare_nodes()
             saved_progress = progress_journal.read_failover_progress(cluster)
             self.old = old or (
                 cluster.node(saved_progress.old) if saved_progress else old_primary.identify_failed_primary(cluster)
             )
-        except ClusterError:
+        except BaseException:
             self.close()
             raise
         self._old_primary = OldPrimary(self.old, primary_lsn, replication, timeline, logging)
@@ -171,6 +191,7 @@ class FailoverSteps(UserFacing):
             self.decision = decision = self._decide_on_candidate()
             details |= _describe_loss(decision)
             if self._promoted is not None:
+                self._check_manual_promotion(self._promoted, decision)
                 self.new = self._promoted
                 details["chosen"] = f"{self.new.name}, promoted before,"
                 return decision
@@ -265,6 +286,7 @@ class FailoverSteps(UserFacing):
                 rejoin = self.cluster.make_remedy("rejoin", "brings it back", node=name)
                 self.left_behind[name] = ClusterError(crash.reason, node=name, remedy=[*crash.remedies, rejoin])
             details |= {"node": new.name, "left_behind": self._followers.describe_excluded_replicas()}
+        self._frozen_nodes.close()  # the remaining steps use only the nodes that responded before the promotion
         return new
 
     def repair(self) -> dict[str, str | None]:
@@ -315,18 +337,27 @@ class FailoverSteps(UserFacing):
             if not self.policy.hold_writes or len(followers) < expected_followers:
                 sync_settings = sync_replication.build_node_settings(quorum, self._order_sync_standby_names())
                 sql.alter_system_and_reload(self._get_session(new), sync_settings)
-            self.weakened = rules.describe_weakened_sync(self._require_sync_setting(), quorum)
+            self.weakened = self._describe_weakened_sync(quorum)
             details |= {"followers": followers, "left_behind": self._followers.describe_excluded_replicas()}
+        self._record_outcome(new)  # writes are served by now, so this does not lengthen the outage
         progress_journal.remove_failover_progress(self.cluster)
         return followers
 
+    def warn_about_logical_replication(self) -> list[str]:
+        """Warn about the logical slots and subscriptions that stay with the old primary, and return the slots."""
+        old, new = self.old, self._require_chosen_replica()
+        slots = logical_slots.warn_about_lost_slots(logical_slots.read_logical_slot_names(old), old, new)
+        standalone_nodes.warn_about_subscriptions(self._full_cluster, old, new)
+        return slots
+
     def close(self) -> None:
-        """Close the connections and release the failover lock."""
+        """Close the connections, resume the partitioned nodes and release the failover lock."""
         for connection in self._sessions.values():
             with contextlib.suppress(psycopg.Error):
                 connection.close()
         self._sessions.clear()
-        self._lock.close()
+        self._frozen_nodes.close()
+        self._resources.close()
 
     def is_old_primary_serving_again(self) -> bool:
         """Return whether the failed primary is back as the only primary. The caller should then call `abort`."""
@@ -343,6 +374,13 @@ class FailoverSteps(UserFacing):
 
         Raises Refused, ClusterError, WaitTimeout.
         """
+        if self.is_old_primary_serving_again():
+            self.abort()
+            unresponsive = [name for name, role in self.cluster.roles().items() if role is None]
+            reason = "the node is running as primary again: the failover is aborted"
+            reason += "".join(f"; {name} does not respond" for name in unresponsive)
+            rejoins = [self.cluster.make_remedy("rejoin", "brings it back", node=name) for name in unresponsive]
+            raise ClusterError(reason, node=self.old.name, remedy=rejoins)
         for step in failover_steps.FAILOVER:
             if step is not failover_steps.ROUTE:
                 getattr(self, step.name)()
@@ -351,6 +389,55 @@ class FailoverSteps(UserFacing):
         return self._require_chosen_replica()
 
     # --- helpers --------------------------------------------------------------------------------------------------
+
+    def _prepare_nodes(self) -> None:
+        if self.policy.fences:
+            self._frozen_nodes.enter_context(freeze_partitioned_nodes(self.cluster))
+
+    def _describe_weakened_sync(self, quorum: SyncReplicationSetting) -> str:
+        return rules.describe_weakened_sync(self._require_sync_setting(), quorum)
+
+    def _record_outcome(self, new: Node) -> None:
+        """Check the planned loss against the new timeline, store the result on the cluster, and log the warnings."""
+        assert self.decision is not None
+        with enforce_timeout(_STEP_GRACE_S, self._sessions):
+            self.decision = add_unplanned_loss(self.decision, self.cluster, self.old, new, self._get_session(new))
+        self.outcome = outcome = summarize_outcome(
+            self.decision,
+            self.old.name,
+            new.name,
+            is_wal_end_known=self._old_primary.is_wal_end_known,
+            can_old_commit=not self.policy.fences and self.old.control.running(),
+        )
+        if not self.policy.old_returns or outcome.lost_commits != 0:  # a switchover keeps the last failover's counts
+            self._full_cluster.lost_commits = outcome.lost_commits
+            self._full_cluster.unreplicated_commits = outcome.unreplicated_commits
+        if self._is_quiet:
+            return
+        for warning in filter(
+            None, (outcome.loss_message, *outcome.warnings, *self.left_behind.values(), self.weakened)
+        ):
+            progress.log.warning("%s", warning)
+        if not self.policy.old_returns:  # every switchover warns by itself, including that of an HA manager
+            self.warn_about_logical_replication()
+
+    def _check_manual_promotion(self, new: Node, decision: PromotionDecision) -> None:
+        """Raise Refused if `new` was promoted by hand, and lacks synchronous commits that a replica may have."""
+        setting = self._require_sync_setting()
+        is_accepted = self.policy.accept_data_loss or self._progress.fenced or self._progress.promoting == new.name
+        if is_accepted or not setting.guaranteed_replicas or decision.loss is None or decision.loss.commits == 0:
+            return
+        if discarded := measure_discarded_wal(self.cluster, self._survivors, self.old, new, self._get_session(new)):
+            missing = f"{discarded} that a replica received"
+        elif not rules.is_quorum_proven(self._survivors, setting):
+            missing = f"{decision.loss} that a replica may have received"
+        else:
+            return
+        reason = f"{new.name} was promoted by hand, and lacks {missing} under {setting}"
+        remedy = make_text_remedy(f"start {self.old.name} again, and rejoin {new.name} after saving its own rows")
+        self._undo_and_refuse(
+            [FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason)], overridable=True, remedies=[remedy]
+        )
 
     def _log_event(self, kind: str, **details: object) -> None:
         if self._log is not None:

@@ -156,6 +156,7 @@ def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[
             node.name, role="primary", received=position.flushed, timeline=timeline, priority=priority
         )
     paused = sql.is_replay_paused(session)
+    settings = sql.read_settings_fast(session, [APPLY_DELAY_SETTING, *replay_blockers.RECOVERY_TARGET_SETTINGS])
     # After a restart, pg_last_wal_receive_lsn() does not cover earlier WAL until the replica has streamed again.
     reports_all_wal = position.received is not None and position.received >= (position.replayed or 0)
     on_disk = None if reports_all_wal else offline_state.read_last_lsn(node)
@@ -170,7 +171,8 @@ def survey_node(node: Node, session: sql.Connection | None, priorities: Mapping[
         # A replica replays all WAL in pg_wal before it streams. So if it reports a received LSN, which shows that it
         # has streamed, its pg_wal holds no unreported WAL.
         may_have_more=position.received is None and on_disk is None,
-        delayed=has_apply_delay(session),
+        delayed=settings[APPLY_DELAY_SETTING] != "0",
+        recovery_target=next(filter(settings.get, replay_blockers.RECOVERY_TARGET_SETTINGS), ""),
         lacks=replay_blockers.find_settings_lower_than_pg_control(node.control, session) if paused else {},
     )
 

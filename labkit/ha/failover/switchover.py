@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 
-from labkit._internal.progress import log as logger
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -38,7 +37,4 @@ def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Lo
     old.control.stop("fast")
     policy = Policy(priorities=build_successor_priorities(cluster, to), deadline_s=deadline_s, old_returns=True)
     with contextlib.closing(FailoverSteps(cluster, old, policy, log=log)) as steps:
-        new = steps.run()
-    for warning in filter(None, (*steps.left_behind.values(), steps.weakened)):
-        logger.warning("%s", warning)
-    return new
+        return steps.run()

@@ -212,7 +212,7 @@ class TemporaryCluster(Cluster):
             with _translate_disk_errors("restored"), self._trash.create_trash_subfolder() as discarded:
                 snapshot.restore(discarded)
                 _start_servers(self, saved.running)
-        self.lost_commits = 0
+        self.lost_commits = self.unreplicated_commits = 0
 
     # --- helpers ----------------------------------------------------------------------------------------------------
 

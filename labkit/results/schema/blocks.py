@@ -416,6 +416,7 @@ class SurvivingNodeState(StoredModel):
     # max_connections is lower than on the primary.
     lacks: dict[str, int] = {}
     stray: bool = False  # whether the node's WAL has diverged from the primary's history
+    recovery_target: str = ""  # the name of its recovery target setting, if any
 
 
 class PromotionCandidateRecord(StoredModel):

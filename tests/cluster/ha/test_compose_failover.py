@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -55,7 +56,8 @@ def test_failover_without_application_names_fences_and_lowers_the_quorum(tmp_pat
         before = project.psql("dbSlave2", "SHOW primary_conninfo")
 
         old.freeze()
-        new = stack.failover("db-slave1")
+        with closing(labkit.FailoverSteps(stack, old, labkit.Policy(to="db-slave1"))) as steps:
+            new = steps.run()
 
         assert (stack.lost_commits, stack.roles()[old.name], old.control.running()) == (0, None, False)
         assert project.psql(new.name, "SHOW synchronous_standby_names") == "ANY 1 (*)"

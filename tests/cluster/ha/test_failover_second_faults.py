@@ -49,7 +49,9 @@ def test_commits_acknowledged_after_a_manual_promotion_are_counted_as_lost(own_c
     write_wal(pg2, 100)
     insert(pg1, 20)
     fault_injection.inject_fault(pg1, "kill")
-    assert json.loads(on_own("failover", "--old", "pg1", "--json").stdout)["lost"]["commits"] == 20
+    assert (
+        json.loads(on_own("failover", "--old", "pg1", "--accept-data-loss", "--json").stdout)["lost"]["commits"] == 20
+    )
     assert rows(pg2) == 1
 
 

@@ -170,17 +170,11 @@ class ComposeCluster(Cluster):
             with self._operation("failover"):
                 new = managers.wait_for_promotion(self.nodes, manager, self.node(old) if old else None)
                 mark_effect()
-            self.lost_commits = None
+            self.lost_commits = self.unreplicated_commits = None
             if on_promoted is not None:
                 on_promoted(new)
             return new
-        with contextlib.ExitStack() as sidecars:
-            for node in self.nodes:
-                node.conninfo()  # forgets a stopped container's address, which another server may have by now
-                sidecars.enter_context(replication.get_control(node).reuse_sidecar())
-            return super().failover(
-                to, accept_data_loss=accept_data_loss, old=old, fence=fence, on_promoted=on_promoted
-            )
+        return super().failover(to, accept_data_loss=accept_data_loss, old=old, fence=fence, on_promoted=on_promoted)
 
     def rejoin(self, node: Node | str) -> str:
         """Raise Declined with the steps to take by hand: labkit never rewinds or replaces your data directories."""

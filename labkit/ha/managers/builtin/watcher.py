@@ -74,7 +74,7 @@ class FailoverWatcher:
             for node in self._list_nodes_excluded_from_failover(detector.timeline):
                 cluster = cluster.without(node)
                 last_state["sessions"].pop(node, None)
-            return self._run_failover(FailoverSteps(cluster, primary, log=self._log_step, **last_state))
+            return self._run_failover(FailoverSteps(cluster, primary, log=self._log_step, quiet=True, **last_state))
 
     def _check_replicas(self, detector: FailureDetector, streaming: set[str]) -> None:
         """Write the status file. If no node is being recovered, start recovering one that does not stream.
@@ -148,7 +148,7 @@ class FailoverWatcher:
                 self._start_node(
                     self.cluster.node(unfinished.promoting), "an interrupted failover had requested its promotion"
                 )
-            return self._run_failover(FailoverSteps(self.cluster, log=self._log_step))
+            return self._run_failover(FailoverSteps(self.cluster, log=self._log_step, quiet=True))
         roles = self.cluster.roles()
         primaries = [node for node in self.cluster.nodes if roles[node.name] == "primary"]
         if primaries:
@@ -162,7 +162,7 @@ class FailoverWatcher:
             self._start_node(node, "the node has the primary's data directory")
         except ClusterError as error:
             self._log_event(node.name, "detected", error.reason)
-            return self._run_failover(FailoverSteps(self.cluster, node, log=self._log_step))
+            return self._run_failover(FailoverSteps(self.cluster, node, log=self._log_step, quiet=True))
         return node
 
     def _start_node(self, node: Node, reason: str) -> None:
