@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import warnings
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from labkit._internal.log_entries import LogEntry, parse_entries
 from labkit._internal.remedies import make_text_remedy
+from labkit._internal.secret_masking import mask_known_secrets
 from labkit.clusters.waiting import NodeWithLog
 from labkit.errors import BadInput, ClusterError
 
@@ -28,8 +30,32 @@ class SupportsTimestampedLog(Protocol):
     """A node whose log Docker keeps, with a timestamp for each line."""
 
     def read_timestamped_log(self, lines: int, since_s: float | None = None) -> list[tuple[float, str]]:
-        """Return the last lines, each with its time in epoch seconds. Raises ClusterError."""
+        """Return the last lines, unmasked, each with its time in epoch seconds. Raises ClusterError."""
         ...
+
+
+@runtime_checkable
+class HasKnownSecrets(Protocol):
+    """A node with passwords that the user chose, which its entrypoint or its clients may write to the log."""
+
+    def list_secrets(self) -> set[str]: ...
+
+
+def mask_node_secrets(node: NodeWithLog | None, messages: Sequence[str]) -> Sequence[str]:
+    """Mask the node's known secrets in messages from its log. Raises ClusterError."""
+    if not (messages and node and isinstance(node.control, HasKnownSecrets)):
+        return messages
+    joined = "\0".join(message.replace("\0", "") for message in messages)  # one call is much faster than many
+    return mask_known_secrets(joined, node.control.list_secrets(), "********").split("\0")
+
+
+def read_raw_tail(node: NodeWithLog, lines: int = 20, since_s: float | None = None) -> str:
+    """Return the unmasked end of a log, for parsing; "" if it is unreadable. `since_s` applies only to a container."""
+    if not isinstance(node.control, SupportsTimestampedLog):
+        return node.control.log_tail(lines)
+    with contextlib.suppress(ClusterError):  # for example, under the logging driver "none"
+        return "\n".join(line for _, line in node.control.read_timestamped_log(lines, since_s))
+    return ""
 
 
 def find_log_file(node: NodeWithLog) -> Path | None:
@@ -42,7 +68,7 @@ def find_log_file(node: NodeWithLog) -> Path | None:
 
 def explain_redirected_log(node: NodeWithLog) -> str:
     """Explain that the server has stopped logging to stderr, if the end of its log says so; otherwise return ""."""
-    if not _REDIRECTED.search(node.control.log_tail(4)):
+    if not _REDIRECTED.search(read_raw_tail(node, 4)):
         return ""
     return "labkit reads only stderr, but logging_collector or log_destination sends the log elsewhere"
 
@@ -64,7 +90,8 @@ def tabulate_log(node: NodeWithLog, pattern: str | re.Pattern[str] | None) -> pd
         warnings.warn(f"{node.name}: showing the last {len(entries):,} of {match_count:,} log entries", stacklevel=3)
     if reason := explain_redirected_log(node):
         warnings.warn(f"{node.name}: {reason}", stacklevel=3)
-    rows = [(entry.parse_time(), node.name, entry.level, entry.message) for entry in entries]
+    messages = mask_node_secrets(node, [entry.message for entry in entries])
+    rows = [(entry.parse_time(), node.name, entry.level, text) for entry, text in zip(entries, messages, strict=True)]
     frame = pd.DataFrame(rows, columns=["time", "node", "level", "message"])
     return frame.astype({"time": "datetime64[ms]", "node": str, "level": str, "message": str})
 

@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 from urllib.parse import unquote, urlsplit
 
 from labkit._internal.remedies import make_text_remedy
+from labkit._internal.secret_masking import SECRET_KEY_FIELD, mask_known_secrets, mask_request_path
 from labkit.errors import BadInput, LoadError
 from labkit.kit.parameters.notebook_parameters import describe_unknown_parameter
 from labkit.loadgen.http_api.origin import Origin
-from labkit.loadgen.http_api.secrets import excerpt_body, mask_known_secrets
+from labkit.loadgen.http_api.secrets import excerpt_body
 from labkit.loadgen.http_api.templates import (
     RequestTemplate,
     TemplateCompiler,
@@ -38,8 +39,6 @@ if TYPE_CHECKING:
 _SEND_TIMEOUT_S = 30.0
 _SUCCESS_STATUSES = frozenset(range(200, 300))
 _MAX_NAME_LENGTH = 100
-# Narrower than `is_secret_name`, which would also refuse ordinary keys such as "key" and "token_id".
-_SECRET_KEY_FIELD = re.compile(r"(pass(word|wd)?|pwd|secret|token|jwt|api.?key)$", re.IGNORECASE)
 
 
 class RequestOptions(TypedDict, total=False):
@@ -266,7 +265,7 @@ class ApiRequest:
             secrets = self._compile().list_secrets()
         except BadInput as error:
             raise BadInput([*problems, *error.problems], subject="request") from None
-        default_name = " ".join(f"{method} {mask_known_secrets(path.partition('?')[0], secrets)}".split())
+        default_name = " ".join(f"{method} {mask_request_path(path.partition('?')[0], secrets)}".split())
         self.name = options.get("name") or default_name[:_MAX_NAME_LENGTH]
         if problems := problems + self._list_option_problems():
             raise BadInput(problems, subject="request")
@@ -301,7 +300,7 @@ class ApiRequest:
                 problems.append(f"{option}: expected the name of a JSON field")
             elif value and self.method == "GET":
                 problems.append(f"{option}: applies only to a write, such as `post`")
-            elif value and _SECRET_KEY_FIELD.search(value):
+            elif value and SECRET_KEY_FIELD.search(value):
                 problems.append(f"{option}: {value!r} looks like a secret, and keys are stored; name another field")
         if self.key and self.sent_key:
             problems.append("key and sent_key exclude each other; use key if the response has the row's id")

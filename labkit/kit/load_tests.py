@@ -28,7 +28,7 @@ from labkit.kit.measuring.interleaved_time_slices import measure_arms
 from labkit.kit.measuring.measured_rounds import plan_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
 from labkit.kit.measuring.prepared_load import PreparedLoad, start_measurement
-from labkit.kit.measuring.run_setup import run_on_existing_cluster, save_logs
+from labkit.kit.measuring.run_setup import LogPosition, read_log_position, run_on_existing_cluster, save_logs
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.kit.sample_argument import SampleArgument
 from labkit.kit.seeding import precompute_user_keys
@@ -121,7 +121,7 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[Pr
         # leaving the with-block marks the run complete, or failed.
         with connection_reuse.reuse_connections(), run_labels.label_new_runs(request.label, request.note):
             run = stack.enter_context(run_on_existing_cluster(p, cluster))
-        stack.callback(_save_logs_after_operation_or_error, run, request)
+        stack.callback(_save_logs_after_operation_or_error, run, request, read_log_position(cluster))
         if request.api_workload and request.api_workload.logs_keys:
             prepare_key_logging(run, cluster, request.api_workload)
         own_workload: Workload | None = request.api_workload
@@ -171,11 +171,11 @@ def _measure_load(load: PreparedLoad, p: LoadTestOptions) -> Run:
     return load.run
 
 
-def _save_logs_after_operation_or_error(run: Run, request: ValidatedLoadTest) -> None:
+def _save_logs_after_operation_or_error(run: Run, request: ValidatedLoadTest, since: LogPosition) -> None:
     """Save the server logs if the run saw a cluster operation or a failed request."""
     with interrupts.defer_sigterm(), contextlib.suppress(LabkitError):
         if run.events_of(UserOperation) or any(getattr(block, "sqlstates", None) for block in run.blocks):
-            save_logs(run, request.cluster, lines=_LOG_LINES, mask=request.mask_secrets)
+            save_logs(run, request.cluster, lines=_LOG_LINES, mask=request.mask_secrets, since=since)
 
 
 def background_load(

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from labkit._internal.log_entries import LogEntry, parse_entries
 from labkit._internal.number_formatting import MIB
-from labkit.clusters import node_log
+from labkit.clusters import node_log, server_log
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import LabkitError
@@ -28,7 +28,6 @@ from labkit.results.store import Run
 MAX_BYTES_PER_NODE = 4 * MIB
 _MAX_CONTAINER_LINES = 20_000
 _POLL_INTERVAL_S = 0.25
-_ZONE_STEP_S = 900  # The UTC offset of every time zone is a multiple of 15 minutes.
 
 
 class _Chunk(NamedTuple):
@@ -44,7 +43,7 @@ class _Chunk(NamedTuple):
         if (logged_at := entry.parse_time()) is None:
             return (self.from_ns + self.to_ns) // 2
         age_s = self.unix_s - logged_at.replace(tzinfo=dt.UTC).timestamp()
-        age_s -= round(age_s / _ZONE_STEP_S) * _ZONE_STEP_S
+        age_s -= server_log.round_to_zone_offset(age_s)
         return min(max(self.to_ns - round(age_s * 1e9), self.from_ns), self.to_ns)
 
 
@@ -131,9 +130,13 @@ def record_server_logs(run: Run, cluster: Cluster, mask: Callable[[str], str] = 
         nodes, records = {node.name: node for node in cluster.nodes}, list[dict[str, Any]]()
         for name in nodes | followers:
             entries, problem = _collect_entries(run, nodes.get(name), followers.get(name), since_s)
+            try:
+                texts = node_log.mask_node_secrets(nodes.get(name), [entry.message for _, entry in entries])
+            except LabkitError as error:
+                texts, problem = [], f"the log could not be read: {error.reason}"
             records += [{"node": name, "problem": problem}] if problem else []
             # Mask all messages in one call, which is slow if the workload has many secrets.
-            messages = mask("\0".join(entry.message.replace("\0", "") for _, entry in entries)).split("\0")
+            messages = mask("\0".join(text.replace("\0", "") for text in texts)).split("\0")
             records += [
                 {"t_ns": t_ns, "node": name, "level": entry.level, "message": message}
                 for (t_ns, entry), message in zip(entries, messages, strict=False)

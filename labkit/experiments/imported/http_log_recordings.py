@@ -14,6 +14,7 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal.number_formatting import format_quantity
+from labkit._internal.secret_masking import mask_secrets
 from labkit.experiments.imported import log_parsing, parsed_log
 from labkit.experiments.imported.log_parsing import LogColumns
 from labkit.experiments.imported.parsed_log import (
@@ -79,11 +80,10 @@ def _build_error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]
 
 def _classify_error(status: str, message: str, assertion: str = "") -> tuple[str, str]:
     if not re.fullmatch(r"[1-5]\d\d", status):
-        return SQLSTATE_UNEXPLAINED, log_parsing.strip_url_secrets(message or assertion)
+        return SQLSTATE_UNEXPLAINED, mask_secrets(log_parsing.strip_url_secrets(message or assertion))
     if int(status) < 400:  # The HTTP status is a success, so the request failed for another reason.
-        return f"LK{status}", log_parsing.strip_url_secrets(
-            assertion or f"marked as failed in spite of status {status}"
-        )
+        reason = mask_secrets(log_parsing.strip_url_secrets(assertion))
+        return f"LK{status}", reason or f"marked as failed in spite of status {status}"
     return f"LK{status}", f"status {status}"
 
 

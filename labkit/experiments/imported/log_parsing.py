@@ -19,6 +19,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from labkit._internal.secret_masking import mask_tokens
 from labkit.errors import BadInput
 from labkit.experiments.imported.dataframe_import import convert_to_ns, guess_unix_time_unit_ns
 from labkit.experiments.imported.parsed_log import SECOND_NS, check_request_limit, sanitize_name
@@ -188,8 +189,8 @@ def _parse_dates_to_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
 
 
 def strip_url_secrets(text: str) -> str:
-    """Remove user, password and query from the URLs in a text."""
-    return re.sub(r"(/[^\s?/]*)\?[^\s\"]+", r"\1", re.sub(r"://[^/\s]*@", "://", text))
+    """Remove user, password and query from the URLs in a text, and mask recognizable tokens."""
+    return mask_tokens(re.sub(r"(/[^\s?/]*)\?[^\s\"]+", r"\1", re.sub(r"://[^/\s]*@", "://", text)))
 
 
 class ArrowColumnBuilder:

@@ -18,7 +18,7 @@ from labkit.experiments.imported.parsed_log import sanitize_name
 from labkit.experiments.recording import request_log
 from labkit.kit.background_run import BackgroundRun
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_all_metrics
-from labkit.kit.measuring.run_setup import run_on_existing_cluster, save_logs
+from labkit.kit.measuring.run_setup import read_log_position, run_on_existing_cluster, save_logs
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import ReadLoadParameters
 from labkit.kit.parameters.server_parameters import ServerParameters
@@ -124,6 +124,7 @@ def _record_run(
     with contextlib.ExitStack() as stack:
         with connection_reuse.reuse_connections(), run_labels.label_new_runs(label, note):
             run = stack.enter_context(run_on_existing_cluster(p, cluster))
+            log_position = read_log_position(cluster)
             running = [server.name for server in run.record.nodes if server.role]
             run.update(configured=config_snapshot.read_configurations([cluster.node(name) for name in running]))
             extra = ExtraMetricSources(probes=[QueryProbe(query, cluster, run) for query in queries])
@@ -158,7 +159,7 @@ def _record_run(
                 run.record_blocks(block)
                 if run.events_of(UserOperation):
                     with contextlib.suppress(LabkitError):
-                        save_logs(run, cluster, lines=_LOG_LINES)
+                        save_logs(run, cluster, lines=_LOG_LINES, since=log_position)
             if log is not None:
                 try:
                     request_log.store_requests(run, block, log, encoding, epoch_unix_ns)

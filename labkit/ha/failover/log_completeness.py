@@ -11,6 +11,7 @@ because PostgreSQL applies a setting before it logs the change. Such a gap is fo
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from labkit._internal.sync_replication_setting import REMOTE_LEVELS
 from labkit.clusters import server_log, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
+from labkit.clusters.node_log import SupportsTimestampedLog
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.server_log import LOGGING_SETTINGS, STARTUP_MESSAGE
 from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
@@ -51,13 +53,30 @@ class ReportedLogging:
     loaded_at: float
 
 
-def read_log_since_start(node: Node) -> str:
-    """Return enough of the end of the node's log to include its last startup message, if that can be found."""
-    for lines in _LOG_LINES:
-        log = node.control.log_tail(lines)
+def read_log_since_start(node: Node, reported: ReportedLogging | None = None) -> str:
+    """Return enough of the end of the node's log to include its last startup message, if that can be found.
+
+    The text is unmasked, and its times are in UTC. `reported` saves reading log_timezone from the configuration files.
+    """
+    for count in _LOG_LINES:
+        log = "\n".join(_read_lines_in_utc(node, count, reported))
         if STARTUP_MESSAGE in log:
             break
     return log
+
+
+def _read_lines_in_utc(node: Node, count: int, reported: ReportedLogging | None) -> list[str]:
+    control, zone = node.control, reported.settings["log_timezone"] if reported else ""
+    if isinstance(control, SupportsTimestampedLog):
+        with contextlib.suppress(ClusterError):  # for example, under the logging driver "none"
+            stamped = control.read_timestamped_log(count)
+            return [server_log.convert_to_utc(line, received_at=at_s) for at_s, line in stamped]
+        return []
+    if not zone and isinstance(control, SupportsOfflineFileAccess):
+        with contextlib.suppress(ClusterError):
+            zone = control.read_setting("log_timezone")
+    lines = control.log_tail(count).splitlines()
+    return lines if zone == "UTC" else [server_log.convert_to_utc(line, zone) for line in lines]
 
 
 def explain_incomplete_log(node: Node, log: str, reported: ReportedLogging | None = None) -> str:
@@ -72,13 +91,19 @@ def explain_incomplete_log(node: Node, log: str, reported: ReportedLogging | Non
 def _find_gap(node: Node, log: str, reported: ReportedLogging | None) -> str:
     entries = server_log.list_entries_since_start(log)
     if not entries or not entries[0][1].startswith(STARTUP_MESSAGE):
-        return "it does not reach back to the server's start"
+        with contextlib.suppress(ClusterError):
+            last_settings = reported.settings if reported else _read_logging_configuration(node)[0]
+            if unreadable := server_log.describe_unreadable_logging(last_settings):
+                return f"the server had {unreadable}"
+        return "it does not reach back to the server's start" if log else "it is empty or cannot be read"
     # Search the raw text, because a changed log_line_prefix can make the lines unparsable.
     if changed := _LOGGING_CHANGED.search(log, log.find(entries[0][0])):
         return f"{changed[1].lower()} was changed while the server ran"
     last_prefix = next(prefix for prefix, message in reversed(entries) if message.startswith(_POSTMASTER_MESSAGES))
     if (logged_until := server_log.parse_timestamp(last_prefix)) is None:
-        return "its lines have no time in UTC (log_line_prefix, log_timezone)"
+        if re.search(r":\d\d\.\d{3} ", last_prefix):
+            return "the UTC offset of its log_timezone is unknown"
+        return "log_line_prefix lacks %m, the time with milliseconds"
     if reported and (unreadable := server_log.describe_unreadable_logging(reported.settings)):
         return f"the server had {unreadable}"
     # The reported settings were the last ones only if the log shows their reload, and no later reload.

@@ -10,8 +10,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple, TypeVar
 
 from labkit._internal import interrupts, paths, running_demos
 from labkit._internal.number_formatting import format_quantity
@@ -21,6 +24,7 @@ from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters import (
     connection_reuse,
     host_info,
+    node_log,
     private_folders,
     providers,
     reservation,
@@ -47,6 +51,7 @@ from labkit.results.store import Run, RunStore, open_run
 
 T = TypeVar("T")
 C = TypeVar("C", bound=Cluster)
+_MAX_BYTES_PER_LINE = 400
 _RECORDED_SETTINGS = (
     *DECISIVE_SETTINGS,
     "max_connections",
@@ -85,9 +90,10 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
                 discard_new_run(run.path)
                 raise
             interrupted = isinstance(error, KeyboardInterrupt)
-            run.set_status(
-                "failed", interrupts.describe_interrupt(error) if interrupted else f"{type(error).__name__}: {error}"
-            )
+            reason = interrupts.describe_interrupt(error) if interrupted else f"{type(error).__name__}: {error}"
+            if isinstance(error, LabkitError) and error.node:  # The quoted log may hold the secrets of any load.
+                reason = reason.partition("\n  last lines of the log of ")[0]
+            run.set_status("failed", reason)
             kept_note = f"What was measured is kept in {run.path} (status: failed)."
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
                 remedy = make_text_remedy("free some space and run again")
@@ -138,6 +144,7 @@ def run_on_cluster_without_sigterm_handler(
             )
         if not by_hand:  # Experiments measure physical replication only.
             cluster = cluster.without_standalone_nodes()
+        log_position = read_log_position(cluster)
         try:
             _record_cluster(run, p, cluster)
             yield run, cluster
@@ -147,7 +154,7 @@ def run_on_cluster_without_sigterm_handler(
             raise
         finally:
             with interrupts.defer_sigterm():
-                save_logs(run, cluster)
+                save_logs(run, cluster, since=log_position)
         progress.enter_context(show_step_in_notebook("cleaning up", about_s=2 if p.provider == EMBEDDED.name else 5))
 
 
@@ -276,17 +283,62 @@ def _mention_stopped_nodes(error: LabkitError, run: Run, cluster: Cluster) -> No
                 error.add_note(f"{where} responded at the start of the run, but is now down or unreachable.")
 
 
-def save_logs(run: Run, cluster: Cluster, of: str = "", lines: int = 10_000, mask: Callable[[str], str] = str) -> None:
+class LogPosition(NamedTuple):
+    """The end of a cluster's logs at one moment: a time for containers, and a size for each file."""
+
+    unix_s: float | None
+    file_sizes: Mapping[Path, int]
+
+
+def read_log_position(cluster: Cluster) -> LogPosition:
+    """Return the current end of the cluster's logs, for `save_logs`."""
+    sizes = {file: file.stat().st_size for file in _find_log_files(cluster).values()}
+    return LogPosition(time.time(), sizes)
+
+
+def save_logs(
+    run: Run,
+    cluster: Cluster,
+    of: str = "",
+    lines: int = 10_000,
+    mask: Callable[[str], str] = str,
+    since: LogPosition | None = None,
+) -> None:
     """Save the logs of the servers, HA agents and DCS in the run.
 
-    `of` is a prefix for their file names. `mask` removes further secrets from a server's log.
+    `of` is a prefix for their file names. `mask` removes further secrets. Pass `since` if the cluster is older than
+    the run: earlier lines may hold the secrets of another load, which this run cannot recognize.
     """
-    for node in cluster.nodes:
-        run.save_log(f"{of}{node.name}", mask(redact_passwords(node.control.log_tail(lines))))
+    since, log_files = since or LogPosition(None, {}), _find_log_files(cluster)
+    nodes = {node.name: node for node in cluster.nodes}
+    for name in nodes | log_files:
+        if file := log_files.get(name):
+            text = _read_appended_lines(file, since.file_sizes.get(file, 0), lines)
+        else:
+            text = node_log.read_raw_tail(nodes[name], lines, since.unix_s)
+            if exit_cause := nodes[name].control.log_tail(0):  # such as the OOM killer
+                text = f"{text}\n{exit_cause}"
+        # Skip the rest of an entry whose start is missing: it may hold a password that is not recognizable.
+        text = redact_passwords(re.sub(r"\A(?:\t.*\n?)+", "", text))
+        run.save_log(f"{of}{name}", mask(node_log.mask_node_secrets(nodes.get(name), [text])[0]))
+
+
+def _find_log_files(cluster: Cluster) -> dict[str, Path]:
+    log_files = {node.name: node_log.find_log_file(node) for node in cluster.nodes}
     if isinstance(cluster, ManagedCluster):
-        agents = {f"{name}-{agent.name}": agent for name, agent in cluster.agents.items()}
-        for name, agent in (agents | {store.name: store for store in cluster.stores}).items():
-            run.save_log(f"{of}{name}", agent.log_tail(lines))
+        log_files |= {f"{name}-{agent.name}": agent.log_file for name, agent in cluster.agents.items()}
+        log_files |= {store.name: store.log_file for store in cluster.stores}
+    return {name: file for name, file in log_files.items() if file and file.exists()}
+
+
+def _read_appended_lines(file: Path, offset: int, lines: int) -> str:
+    """Return the last whole lines after `offset`, or from the start if the file has been truncated since."""
+    size = file.stat().st_size
+    with file.open("rb") as opened:
+        if start := max(offset if offset <= size else 0, size - _MAX_BYTES_PER_LINE * lines):
+            opened.seek(start - 1)
+            opened.readline()
+        return "\n".join(opened.read().decode(errors="replace").splitlines()[-lines:])
 
 
 def _check_direct_standbys(cluster: Cluster) -> None:

@@ -17,8 +17,9 @@ from urllib.parse import quote, unquote_plus
 
 import numpy as np
 
+from labkit._internal.secret_masking import SECRET_HTTP_FIELD
 from labkit.errors import BadInput
-from labkit.loadgen.http_api.secrets import is_secret_name, list_header_secrets
+from labkit.loadgen.http_api.secrets import list_header_secrets
 
 UNIQUE_NUMBER = "n"
 _PLACEHOLDER = re.compile(r"\{(\{[\w.-]+\})\}|\{([^{}]+)\}")
@@ -160,7 +161,7 @@ class TemplateCompiler:
         parts = [_literal(f"{method} {_quote_url(prefix)}"), self._compile(path, _encode_in_path, _quote_url)]
         parts += [_literal(mark), self._compile(query, _encode_in_query, _quote_url), _literal(" HTTP/1.1\r\n")]
         for name, _, value in (pair.partition("=") for pair in query.split("&")):
-            if is_secret_name(name):
+            if SECRET_HTTP_FIELD.search(name):
                 self._secrets += [value, unquote_plus(value)]
         fixed_secrets: list[Template] = []
         content_type = {} if body is None else {"Content-Type": "application/json"}
@@ -189,7 +190,7 @@ class TemplateCompiler:
         if isinstance(value, dict):
             members = []
             for name, item in value.items():
-                member = self.compile_json(item, is_secret=is_secret or is_secret_name(name))
+                member = self.compile_json(item, is_secret=is_secret or bool(SECRET_HTTP_FIELD.search(name)))
                 members.append(_join([_literal(f"{_encode_json(name)}:"), member]))
             return _join([_literal("{"), _join(members, b","), _literal("}")])
         if isinstance(value, list):

@@ -10,8 +10,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from labkit._internal.secret_masking import mask_known_secrets
 from labkit.loadgen.http_api.origin import Origin
-from labkit.loadgen.http_api.secrets import mask_known_secrets
 from labkit.loadgen.http_api.templates import RequestTemplate, Template
 from labkit.loadgen.workloads.base import BATCH_SIZE, ResultCheck
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from collections.abc import Iterator
 from contextlib import closing
@@ -15,7 +16,7 @@ import labkit
 from labkit._internal.progress import log
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
-from labkit.ha.failover import Refused
+from labkit.ha.failover import Refused, log_completeness
 
 pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -76,6 +77,28 @@ def test_failover_without_application_names_fences_and_lowers_the_quorum(tmp_pat
         assert project.psql(old.name, "SELECT pg_is_in_recovery()") == "t"
         assert stack.primary() is new
         assert sorted(project.compose("ps", "--all", "--quiet").split()) == sorted(containers.split())
+
+
+def test_quorum_proof_depends_on_neither_password_nor_time_zone(tmp_path: Path) -> None:
+    layout = dataclasses.replace(UNPUBLISHED, password="standby", replicas=("pgslave",))
+    with running(layout, tmp_path) as project:
+        stack = labkit.compose(project.name)
+        old, replica = stack.primary(), stack.node("pgslave")
+        old.configure({"log_timezone": "Europe/Moscow"}, restart=True)
+        project.wait_for_replicas(old.name, 1)
+        stack.synchronous("ANY", 1)
+        insert_row(project, old.name, "replicated")
+        names = old.settings(["synchronous_standby_names"])
+        replica.stop()
+        old.configure({"synchronous_standby_names": ""})
+        insert_row(project, old.name, "lost")
+        old.configure(names)
+        assert not log_completeness.explain_incomplete_log(old, log_completeness.read_log_since_start(old))
+        assert "synchronous_********_names" in "".join(old.log("standby")["message"])
+        old.kill()
+        replica.start()
+        stack.failover()
+        assert stack.lost_commits == 1
 
 
 def test_stale_replica_is_not_promoted_and_two_primaries_are_reported(tmp_path: Path, logged: list[str]) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from fixtures.clusters import lose_disk, restart
 
-from labkit.clusters import sql
+from labkit.clusters import server_log, sql
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import FailoverSteps, Refused, entry_points, log_completeness, offline_state
 from labkit.ha.failover.failure_detector import FailureDetector
@@ -109,8 +109,16 @@ def test_every_way_to_keep_a_message_from_the_log_is_noticed(make_cluster):
         configure(node, name, value)
         assert not is_complete(), name
     node.sql("ALTER SYSTEM RESET ALL")
-    node.configure({"log_timezone": "UTC+3"}, restart=True)
-    assert not is_complete()
+    for zone in ("GMT", "Europe/Moscow", "UTC+3", "-03:30"):
+        node.configure({"log_timezone": zone}, restart=True)
+        assert is_complete(), zone
+        prefix, _ = server_log.list_entries_since_start(log_completeness.read_log_since_start(node))[0]
+        started_at = node.sql("SELECT extract(epoch FROM pg_postmaster_start_time())::float8").iloc[0, 0]
+        assert server_log.parse_timestamp(prefix) == pytest.approx(started_at, abs=60), zone
+    for name, value in (("log_line_prefix", "%t "), ("logging_collector", "on")):
+        log_file(node).write_text("")
+        node.configure({name: value}, restart=True)
+        assert name in log_completeness.explain_incomplete_log(node, log_completeness.read_log_since_start(node))
     restart_with_defaults()
     replace_log_file(node)
     configure(node, "work_mem", "5MB")

@@ -202,3 +202,8 @@ def test_a_kill_explains_5xx_errors_and_a_load_starts_while_the_primary_is_down(
     run = labkit.load_test(own_cluster, api.get("/user"), rate=100, **SHORT)
     assert run.table()["errors"].item() == 0
     assert not run.answer.problems
+    with labkit.background_load(own_cluster, api.get("/user"), rate=100) as later:
+        primary.start()
+    log = (later.run.path / "logs" / f"{primary.name}.log").read_text(encoding="utf-8")
+    assert "starting PostgreSQL" in log
+    assert "hunter2" not in log, "a later run cannot recognize the password of the first"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from labkit.clusters.providers.compose.logins import redact_passwords
+from labkit._internal.secret_masking import redact_passwords
+from labkit.clusters.providers.compose.logins import select_distinctive_secrets
 
 
 @pytest.mark.parametrize(
@@ -26,4 +27,7 @@ def test_unknown_password_is_recognized_by_its_context(line: str) -> None:
 
 def test_known_password_is_removed_anywhere_and_other_text_is_kept() -> None:
     line = 'password authentication failed for user "postgres"'
-    assert redact_passwords(f"{line} hunter2", ["hunter2", "postgres", "a", ""]) == f"{line} ********"
+    assert (
+        redact_passwords(f"{line} hunter2", select_distinctive_secrets(["hunter2", "postgres", "a", ""]))
+        == f"{line} ********"
+    )

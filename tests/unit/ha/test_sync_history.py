@@ -2,7 +2,7 @@
 
 import pytest
 
-from labkit.clusters.server_log import describe_unreadable_logging, parse_timestamp
+from labkit.clusters.server_log import convert_to_utc, describe_unreadable_logging, parse_timestamp
 from labkit.ha.failover.offline_state import parse_sync_history
 
 START = "starting PostgreSQL 18.1"
@@ -61,7 +61,6 @@ def test_commit_is_proven_synchronous_only_after_the_setting_was_last_raised(mes
         ("log_destination", "syslog, STDERR", "syslog"),
         ("log_min_messages", "error", "panic"),
         ("lc_messages", "en_US.UTF-8", "cs_CZ.UTF-8"),
-        ("log_timezone", "Etc/UTC", "UTC+3"),
     ],
 )
 def test_logging_settings_that_hide_messages_are_named(name, readable, unreadable):
@@ -76,3 +75,25 @@ def test_raising_the_number_of_replicas_does_not_cover_earlier_commits():
 def test_setting_change_without_a_timestamp_proves_nothing():
     log = f"{at(0)} LOG:  {START}\n{at(1)} LOG:  {SYNC}\nLOG:  {names('')}\nLOG:  {names('pg2')}"
     assert parse_sync_history(log, ["pg2"], 1).explain_unproven_quorum(parse_timestamp(at(59)), parse_timestamp(at(58)))
+
+
+@pytest.mark.parametrize(
+    ("zone", "logged", "utc"),
+    [
+        ("GMT", "02:30:00.123 GMT", "02:30"),
+        ("Europe/Berlin", "02:30:00.123 CEST", "00:30"),
+        ("europe/berlin", "02:30:00.123 CET", "01:30"),
+        ("Asia/Kolkata", "06:30:00.123 IST", "01:00"),
+        ("UTC+3", "02:30:00.123 UTC", "05:30"),
+        ("", "06:45:00.123 +0545", "01:00"),
+        ("", "02:30:00.123 -03", "05:30"),
+    ],
+)
+def test_log_times_are_converted_to_utc(zone, logged, utc):
+    line, expected = f"2026-10-25 {logged} [7] LOG:  x", f"2026-10-25 {utc}:00.123 UTC [7] LOG:  x"
+    assert convert_to_utc(line, zone) == expected
+    assert convert_to_utc(line, received_at=parse_timestamp(expected) + 2) == expected
+
+
+def test_ambiguous_zone_abbreviation_is_not_guessed():
+    assert parse_timestamp(convert_to_utc("2026-10-25 06:30:00.123 IST")) is None

@@ -11,6 +11,7 @@ from typing import Self
 
 from labkit._internal import files
 from labkit._internal.remedies import make_text_remedy
+from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters import private_folders
 from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
 from labkit.clusters.node import Node
@@ -86,18 +87,17 @@ class ServiceControl(ContainerControl):
         return COMPOSE.root() / f"{self.container().id}.cpus"
 
     def log_tail(self, lines: int = 20) -> str:
-        """Return the last lines of the container's log, without passwords."""
+        """Return the last lines of the container's log for display, without passwords."""
         container = self._engine.find_container(self.cluster, self.name)
         if container is None or container.attrs["HostConfig"]["LogConfig"]["Type"] == "none":
             return ""
-        return logins.redact_passwords(super().log_tail(lines), [*self._secrets, *logins.list_secrets(container)])
+        return redact_passwords(super().log_tail(lines), self.list_secrets())
 
-    def read_timestamped_log(self, lines: int, since_s: float | None = None) -> list[tuple[float, str]]:
-        """Return the last lines of the container's log with their times, without the project's secrets."""
+    def list_secrets(self) -> set[str]:
+        """Return the project's passwords and the secrets in the container's variables, to be masked in its log."""
         container = self._engine.find_container(self.cluster, self.name)
-        secrets = [*self._secrets, *(logins.list_secrets(container) if container else ())]
-        stamped = super().read_timestamped_log(lines, since_s)
-        return [(at_s, logins.redact_passwords(line, secrets)) for at_s, line in stamped]
+        in_variables = logins.list_secrets(container) if container else []
+        return logins.select_distinctive_secrets([*self._secrets, *in_variables])
 
     def describe_location(self) -> Mapping[str, str | int | None]:
         container = self._engine.find_container(self.cluster, self.name)

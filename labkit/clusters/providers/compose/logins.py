@@ -1,4 +1,4 @@
-"""The logins and database names that a project's configuration mentions, and the removal of passwords from text."""
+"""The logins, secrets and database names that a project's configuration mentions."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
-from labkit._internal import secret_masking
+from labkit._internal.secret_masking import SECRET_VARIABLE
 from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.project import read_environment
 from labkit.clusters.providers.compose.servers import Server
@@ -25,7 +25,6 @@ _LOGIN_VARIABLES = (
 _URL_LOGIN = re.compile(r"postgres[\w+]*://([^:/@\s]+):([^@\s]+)@([\w.-]+)")
 _DATABASE_IN_VALUE = re.compile(r"(?:postgres[\w+]*://[^/\s]*/|\b(?:dbname|database)=)([^\s?;&]+)", re.IGNORECASE)
 _DATABASE_VARIABLE = re.compile(r"(DB|DATABASE)(_?NAME)?$", re.IGNORECASE)
-_SECRET_VARIABLE = re.compile(r"PASS|SECRET|TOKEN", re.IGNORECASE)
 _MIN_SECRET_LENGTH = 4
 
 
@@ -69,18 +68,10 @@ def list_mentioned_databases(container: Container) -> set[str]:
 
 def list_secrets(container: Container) -> list[str]:
     """Return the values of the container's variables whose names suggest a password or token."""
-    names = [name.removesuffix("_FILE") for name in read_environment(container) if _SECRET_VARIABLE.search(name)]
+    names = [name.removesuffix("_FILE") for name in read_environment(container) if SECRET_VARIABLE.search(name)]
     return [read_variable(container, name) for name in names]
 
 
-def redact_passwords(text: str, secrets: Iterable[str] = ()) -> str:
-    """Replace `secrets`, and every value that its context marks as a password, with asterisks.
-
-    A very short secret, or the default user's name, is replaced only in such a context: it also occurs as a plain word.
-    """
-    # Use the context first, because a secret may be the word "password".
-    text = secret_masking.redact_passwords(text)
-    for secret in sorted(secrets, key=len, reverse=True):
-        if len(secret) >= _MIN_SECRET_LENGTH and secret != DEFAULT_USER:
-            text = text.replace(secret, "********")
-    return text
+def select_distinctive_secrets(secrets: Iterable[str]) -> set[str]:
+    """Omit very short secrets and the default user's name, which also occur as plain words in a log."""
+    return {secret for secret in secrets if len(secret) >= _MIN_SECRET_LENGTH and secret != DEFAULT_USER}

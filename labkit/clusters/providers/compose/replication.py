@@ -11,11 +11,11 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
+from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql, sync_replication, timeline_history
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
-from labkit.clusters.providers.compose.logins import redact_passwords
 from labkit.clusters.providers.compose.project import list_host_names, read_environment
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL
 from labkit.clusters.streaming_check import StreamingCheck, describe_divergence

@@ -1,0 +1,55 @@
+"""Every part of labkit recognizes the same secrets, and leaves ordinary names alone."""
+
+import csv
+from pathlib import Path
+
+import pytest
+
+import labkit
+from labkit._internal import secret_masking
+from labkit.experiments.imported import log_import
+
+
+@pytest.mark.parametrize("name", ["DB_PWD", "API_KEY", "jwt", "userPassword", "access_token"])
+def test_a_secret_name_is_recognized_in_every_context(name: str) -> None:
+    assert secret_masking.SECRET_KEY_FIELD.search(name)
+    assert secret_masking.SECRET_VARIABLE.search(name)
+    assert secret_masking.SECRET_COLUMN.search(name)
+    assert secret_masking.SECRET_HTTP_FIELD.search(name)
+    assert secret_masking.mask_secrets(f"{name}=hunter2") == f"{name}=***"
+
+
+@pytest.mark.parametrize("key", ["key", "token_id", "session", "session_key", "passphrase", "author"])
+def test_keys_of_earlier_releases_are_accepted(key: str) -> None:
+    assert labkit.http("http://127.0.0.1").post("/", key=key).key == key
+
+
+@pytest.mark.parametrize(("password", "shown"), [("user", "user"), ("register", "register"), ("hunter2", "***")])
+def test_a_common_word_as_password_does_not_change_a_request_name(password: str, shown: str) -> None:
+    request = labkit.http("http://127.0.0.1").post(f"/{password}/new", json={"password": password})
+    assert request.name == f"POST /{shown}/new"
+
+
+@pytest.mark.parametrize(
+    "quoted",
+    [
+        '{"token":"plum42kettle"}',
+        '{"sessionId": "plum42ket',
+        r'{"body": "{\"jwt\":\"plum42kettle\"}"}',
+        "{'token': 'plum42kettle'}",
+        "<token>plum42kettle</token>",
+        "Authorization: Bearer plum42kettle",
+        "Set-Cookie: sid=plum42kettle",
+        "/verify/eyJhbGciOiJI.plum42kettle.x",
+    ],
+)
+def test_tokens_in_imported_messages_and_labels_are_masked(quoted: str, tmp_path: Path) -> None:
+    with (file := tmp_path / "a.jtl").open("w", encoding="utf-8", newline="") as opened:
+        opened.write("timeStamp,elapsed,label,responseCode,success,failureMessage\n")
+        csv.writer(opened).writerows(
+            [1_700_000_000_000 + 101 * n, 15, f"Basic search {quoted}", 200, "false", f"got {quoted}"] for n in range(9)
+        )
+    row = log_import.read_log("jmeter", file, "label", "utf-8", split=False).tests[0].rows.iloc[0]
+    assert row["workload"].startswith("Basic search ")
+    assert row["error"].startswith("got ")
+    assert "plum42" not in row["workload"] + row["error"]
