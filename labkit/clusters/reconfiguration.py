@@ -9,8 +9,9 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 import difflib
+import json
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import psycopg
@@ -43,6 +44,7 @@ PER_NODE_SETTINGS = (
 
 _AUTO_CONF = "postgresql.auto.conf"
 _MAX_AUTO_CONF_BYTES = 2**20
+ROLLBACK_FILE = "../auto_conf_rollback.json"  # outside the data directory, so that no base backup includes it
 _RECONNECT_S = 10.0
 _PARAMETER_CHANGE_REPLAY_S = 10.0
 # An unknown name or a syntax error makes a reload ignore every change. An invalid value affects only its own setting.
@@ -67,7 +69,10 @@ def configure_node(node: Node, settings: Mapping[str, SettingValue], *, restart:
     descriptions = (
         f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items()
     )
-    with announce_operation(node, f"configure {node.name} {', '.join(descriptions)}"):
+    with (
+        announce_operation(node, f"configure {node.name} {', '.join(descriptions)}"),
+        _save_rollback_file(node, values),
+    ):
         with node.session() as connection:
             query = "SELECT coalesce(pg_read_file(%s, 0, %s, true), '')"
             ((old_auto_conf,),) = connection.execute(query, (_AUTO_CONF, _MAX_AUTO_CONF_BYTES))
@@ -305,6 +310,19 @@ def _list_other_nodes(node: Node) -> list[Node]:
     return [other for other in node.cluster_nodes if other.name != node.name]
 
 
+@contextlib.contextmanager
+def _save_rollback_file(node: Node, names: Collection[str]) -> Iterator[None]:
+    """Keep an embedded server's ALTER SYSTEM values of `names` on disk during the with-block, in case of a kill."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(ClusterError):  # only embedded servers have a local data directory
+            if node.data_directory:
+                control = _get_file_access(node)
+                auto_conf = control.read_file(_AUTO_CONF, 0, _MAX_AUTO_CONF_BYTES).decode(errors="replace")
+                control.write_file(ROLLBACK_FILE, json.dumps([list(names), auto_conf]))
+                stack.callback(control.remove_file, ROLLBACK_FILE)
+        yield
+
+
 def _restart_or_roll_back(node: Node, old_auto_conf: str, replicas: Collection[str]) -> list[str]:
     """Restart the server, and wait for `replicas` to reconnect. Return a warning for those that do not.
 
@@ -342,7 +360,7 @@ def _wait_for_reconnection(node: Node, replicas: Collection[str]) -> list[str]:
 
 
 def _restore_auto_conf(node: Node, text: str) -> None:
-    # Do not rewrite an unchanged file: if ALTER SYSTEM failed because the disk is full, that could truncate it.
+    # Do not rewrite an unchanged file: if ALTER SYSTEM failed because the disk is full, so would this write.
     control = _get_file_access(node)
     if control.read_file(_AUTO_CONF, 0, _MAX_AUTO_CONF_BYTES) != text.encode():
         control.write_file(_AUTO_CONF, text)

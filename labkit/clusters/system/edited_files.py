@@ -2,23 +2,41 @@
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 from collections import defaultdict
 from difflib import SequenceMatcher
 from pathlib import Path
 
+from labkit.clusters.system.server_account import ServerAccount
+from labkit.clusters.system.server_account_files import replace_file
 
-def install_keeping_edits(file: Path, content: bytes) -> None:
+
+def install_keeping_edits(file: Path, content: bytes, account: ServerAccount | None = None) -> None:
     """Write `content` to `file`, with the lines that were added, changed or deleted there since the last call.
 
     The edits are found by comparison with a baseline, a copy of the previous `content` that is stored beside `file`.
+    An empty file or baseline is no edit: earlier releases left one if they were killed while writing.
     """
     baseline = file.with_name(f"{file.name}.installed")
+
+    # Two files cannot be replaced in one step. So the new baseline is staged under a name that identifies the matching
+    # version of `file`. Otherwise, after a kill in between, labkit's own changes would count as the user's edits.
+    def get_staged_baseline(version: bytes) -> Path:
+        return file.with_name(f"{baseline.name}-{hashlib.sha256(version).hexdigest()[:12]}")
+
+    edited = file.read_bytes() if file.exists() else b""
+    with contextlib.suppress(FileNotFoundError):
+        get_staged_baseline(edited).replace(baseline)
+    previous = baseline.read_bytes() if baseline.exists() else None
     merged = content
-    if baseline.exists() and file.exists():
-        last_line_wins = file.name != "pg_hba.conf"
-        merged = merge_edits(baseline.read_bytes(), file.read_bytes(), content, last_line_wins=last_line_wins)
-    file.write_bytes(merged)
-    baseline.write_bytes(content)
+    if edited and previous is not None:
+        merged = merge_edits(previous or content, edited, content, last_line_wins=file.name != "pg_hba.conf")
+    if content != previous:
+        replace_file(get_staged_baseline(merged), content, account)
+    replace_file(file, merged, account)
+    with contextlib.suppress(FileNotFoundError):  # nothing is staged if the baseline is current
+        get_staged_baseline(merged).replace(baseline)
 
 
 def merge_edits(baseline: bytes, edited: bytes, new: bytes, *, last_line_wins: bool = False) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -25,10 +26,44 @@ def create_private_node_folder(folder: Path, account: ServerAccount) -> None:
 
 
 def write_secret(file: Path, text: str, account: ServerAccount) -> None:
-    """Write a new file that only `account` can read."""
-    file.touch(mode=0o600)
-    file.write_text(text + "\n", encoding="utf-8")
-    account.chown(file)
+    """Write `text` and a newline to a file that only `account` can read."""
+    replace_file(file, text + "\n", account)
+
+
+def replace_file(file: Path, content: str | bytes, account: ServerAccount | None, mode: int = 0o600) -> None:
+    """Set a file's content, owner and mode in one step, so that a kill leaves the old file or the new one.
+
+    A symlink stays, and its target is replaced. A file that cannot be replaced, such as a bind mount, is overwritten
+    without being emptied first. Without `account`, the owner is labkit's own user. Raises OSError.
+    """
+    file, data = Path(os.path.realpath(file)), content.encode() if isinstance(content, str) else content
+    previous = file.read_bytes() if file.exists() else None
+
+    def write_and_close(descriptor: int) -> None:
+        with os.fdopen(descriptor, "wb") as opened:
+            os.fchmod(descriptor, mode)
+            if account and account.switch:
+                os.fchown(descriptor, account.uid, account.gid)
+            if data != previous:
+                opened.write(data)
+                opened.truncate()
+                if previous:
+                    os.fsync(descriptor)
+
+    if data != previous:
+        try:
+            # Base backups skip this prefix. NAME.tmp would collide with the temporary file of ALTER SYSTEM.
+            descriptor, temporary = tempfile.mkstemp(prefix="pgsql_tmp.", dir=file.parent)
+            try:
+                write_and_close(descriptor)
+                Path(temporary).replace(file)
+                return
+            finally:
+                Path(temporary).unlink(missing_ok=True)
+        except OSError as error:
+            if previous is None or error.errno not in (errno.EBUSY, errno.EACCES, errno.EPERM, errno.EROFS):
+                raise
+    write_and_close(os.open(file, os.O_WRONLY))
 
 
 def kill_processes_and_delete_folder(folder: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tempfile
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -132,6 +134,8 @@ def test_restored_server_reports_a_missed_target_and_leaves_its_source_alone(mak
     cluster.wait_for_archive()
 
     restore = {"restore_command": f"cp {archive}/%f %p"}
+    with pytest.raises(BadInput, match='signal="recovery"'):
+        restored.start(settings=restore | {"recovery_target_name": "never"})
     with pytest.raises(ClusterError, match="no_such_setting"):
         restored.start(signal="recovery", settings=restore | {"no_such_setting": 1})
     with pytest.raises(ClusterError) as raised:
@@ -155,8 +159,34 @@ def test_restored_server_reports_a_missed_target_and_leaves_its_source_alone(mak
     assert cluster.primary() is primary
     with pytest.raises(ClusterError, match=r"(?s)remove_node.*-R"):
         restored.repoint(primary)
+
+    standby = cluster.add_node("standby")
+    back_up(standby, restored, "-R")
+    assert "recovery_target_time" not in get_embedded_server(standby).read_auto_conf()
+    get_embedded_server(standby).update_auto_conf({"recovery_target_time": target})  # as in a copy made with tar
+    standby.start()
+    restored.sql("INSERT INTO orders VALUES (103)")
+    wait_until(lambda: query(standby, "SELECT count(*) FROM orders") == [103], 30, "the row on the standby")
+    assert standby.role() == "replica"
     labkit.down("own", purge=True)
     assert (restored.control.running(), archive.exists()) == (False, False)
+
+
+def test_pg_createsubscriber_turns_a_base_backup_into_a_subscriber(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(replicas=0, settings={"wal_level": "logical"})
+    primary, node = cluster.primary(), cluster.add_node("sub")
+    if not get_embedded_server(node).has_program("pg_createsubscriber"):
+        pytest.skip("needs PostgreSQL 17")
+    primary.sql("CREATE TABLE orders (id int)")
+    back_up(node, primary, "-R")
+    command = ["pg_createsubscriber", "-D", str(node.data_directory), "-P", primary.conninfo()]
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # a socket's path must be short
+        get_embedded_server(node).account.chown(Path(folder))
+        node.run(*command, "--dry-run", f"--socketdir={folder}/")
+        node.run(*command, *([] if get_embedded_server(node).socket_folder else ["-s", folder]))
+    node.start()
+    primary.sql("INSERT INTO orders VALUES (1)")
+    wait_until(lambda: query(node, "SELECT id FROM orders") == [1], 30, "the row on the subscriber")
 
 
 def test_run_keeps_passwords_off_the_command_line_and_out_of_errors(cluster: Cluster) -> None:

@@ -44,8 +44,8 @@ _FSYNC_THREADS = 8  # fsync in parallel, because a file system serves concurrent
 
 
 def write_passfile(node: NodeState, account: ServerAccount, user: str, password: str) -> None:
-    """Write the node's password file for replication, readable only by its server, unless the file exists."""
-    if not node.passfile.exists():
+    """Write the node's password file for replication, readable only by its server, unless it has content."""
+    if not node.passfile.exists() or not node.passfile.stat().st_size:
         write_secret(node.passfile, f"*:*:*:{user}:{password}", account)
 
 

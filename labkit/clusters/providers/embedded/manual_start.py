@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 from collections.abc import Callable, Mapping
 
@@ -15,7 +16,12 @@ from labkit.clusters import reconfiguration, sql, topology
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers import config_files, startup_checks
 from labkit.clusters.providers.embedded.programs import hide_passwords
-from labkit.clusters.providers.embedded.server import EmbeddedServer, get_embedded_server, require_embedded_server
+from labkit.clusters.providers.embedded.server import (
+    EmbeddedServer,
+    get_embedded_server,
+    parse_auto_conf,
+    require_embedded_server,
+)
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
@@ -59,6 +65,8 @@ def start_node(
     was_running, is_first_start = server.running(), node.is_standalone and not server.has_run
     files = [server.data_directory / name for name in (_AUTO_CONF, *(f"{kind}.signal" for kind in _SIGNALS))]
     saved = {file.name: file.read_text(encoding="utf-8") if file.exists() else None for file in files}
+    if not was_running and not signal:
+        _check_target_has_signal(server, values, is_first_start=is_first_start)
     try:
         if was_running:
             _check_runs_as_requested(node, server, signal, values)
@@ -82,6 +90,29 @@ def start_node(
     wait_for_membership(node, deadline_s, read_new_log)
 
 
+def recover_from_killed_configure(node: Node, deadline_s: float) -> None:
+    """Start a stopped server whose `configure` was killed. Undo that call's settings if they prevent the start."""
+    server = get_embedded_server(node)
+    file = server.data_directory / reconfiguration.ROLLBACK_FILE
+    if not file.exists() or server.running():
+        return
+    names, old_auto_conf = json.loads(file.read_bytes())
+    current, old = server.read_auto_conf(), parse_auto_conf(old_auto_conf)
+    for values in (current, old):
+        server.update_auto_conf({name: values.get(name) for name in names})
+        try:
+            server.start()
+            node.wait_ready(deadline_s)
+        except ClusterError:
+            server.stop()
+            continue
+        if values is old:
+            log.warning("%s did not start after an interrupted configure(); restored %s", node.name, ", ".join(names))
+        file.unlink(missing_ok=True)
+        return
+    server.update_auto_conf({name: current.get(name) for name in names})  # the failure has another cause
+
+
 def _check_arguments(
     node: Node, signal: str | None, settings: Mapping[str, reconfiguration.SettingValue]
 ) -> dict[str, str | None]:
@@ -103,6 +134,22 @@ def _check_arguments(
     if problems:
         raise BadInput(problems)
     return values
+
+
+def _check_target_has_signal(server: EmbeddedServer, values: Mapping[str, str | None], *, is_first_start: bool) -> None:
+    """Raise BadInput if PostgreSQL would ignore the recovery target in `values`. Warn about a stored target."""
+    has_signal = any((server.data_directory / f"{kind}.signal").exists() for kind in _SIGNALS)
+    if has_signal or not (server.is_standalone or server.starts_as_primary):
+        return
+    for name in _TARGETS:
+        problem = f"PostgreSQL ignores {name} without recovery.signal or standby.signal"
+        if values.get(name):
+            advice = 'pass `signal="recovery"`'
+            if not server.is_standalone:
+                advice = f"restore a base backup into a node from `cluster.add_node(NAME)`, and {advice} there"
+            raise BadInput(f"settings: {problem}", remedy=make_text_remedy(advice))
+        if is_first_start and name not in values and server.read_auto_conf().get(name):
+            log.warning("%s: %s", server.state.name, problem)
 
 
 def _check_runs_as_requested(
@@ -147,6 +194,9 @@ def _prepare_files(
         if stored.get("primary_slot_name") in slots | {other.name for other in others}:
             changes["primary_slot_name"] = None
         upstream = find_upstream_by_port(node, conninfo)
+        inherited = stored.items() & get_embedded_server(upstream).read_auto_conf().items() if upstream else set()
+        if signal != "recovery":  # at the target of a restored upstream, its standby would promote itself
+            changes |= {name: None for name, _ in inherited if name.startswith("recovery_target")}
         if upstream is None or upstream.is_standalone or not (server.data_directory / "standby.signal").exists():
             changes |= INDEPENDENT_SETTINGS | {"archive_library": None, "synchronized_standby_slots": None}
     changes |= values

@@ -59,6 +59,8 @@ def run_program(node: Node, program: str, arguments: Sequence[object], deadline_
         message = hide_passwords("\n".join((messages or output).strip().splitlines()[-_QUOTED_LINES:]), passwords)
         reason = f"{program} failed (exit {status}): {message}"
         raise ClusterError(reason, node=node.name, remedy=_suggest_remedies(server, message))
+    if was_empty:
+        server.reset_recovery_target()
     sys.stderr.write(hide_passwords(messages, passwords))
     return ProgramOutput(output)
 
@@ -121,8 +123,7 @@ def _write_passfile(server: EmbeddedServer, lines: Sequence[str]) -> Path:
     """Write a passfile in the node's folder. It stays there, because pg_basebackup -R puts its path into a setting."""
     text = "\n".join(lines)
     file = server.state.folder / f"pgpass-{hashlib.pbkdf2_hmac('sha256', text.encode(), _salt(server), 1).hex()[:12]}"
-    if not file.exists():
-        server_account_files.write_secret(file, text, server.account)
+    server_account_files.write_secret(file, text, server.account)
     return file
 
 
@@ -132,9 +133,12 @@ def _salt(server: EmbeddedServer) -> bytes:
 
 
 def _run(server: EmbeddedServer, command: Sequence[str], node: Node, deadline_s: float) -> tuple[int, str, str]:
-    logins = [
-        f"{host}:*:*:{role}:{word}" for host in (node.host, "localhost") for role, word in node._passwords.items()
-    ]
+    hosts = [node.host, "localhost"]
+    if Path(command[0]).name == "pg_createsubscriber":
+        # It starts the server with a socket in the working directory or --socketdir, which libpq looks up as the host.
+        values = [re.sub(r"^(--socketdir=|-s)", "", word) for word in command[1:]]
+        hosts += [str(server.state.folder.resolve()), *(os.path.normpath(v) for v in values if v.startswith("/"))]
+    logins = [f"{_escape(host)}:*:*:{role}:{word}" for host in hosts for role, word in node._passwords.items()]
     # Without these defaults, a program would connect to whichever server listens on port 5432.
     defaults = {
         "PGDATA": str(server.data_directory),

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from labkit._internal import interrupts, paths
+from labkit._internal.files import write_atomically
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log, print_notice
 from labkit._internal.remedies import Remedy, make_text_remedy
@@ -243,6 +244,7 @@ class EmbeddedProvider:
                 host, port = primary.replication_address
                 creation.run_pg_basebackup(nodes, port, *login, postgres, account, host, sync=recorded.uses_fsync)
             for node in nodes:
+                get_embedded_server(cluster.node(node.name)).reset_recovery_target()
                 cluster.node(node.name).control.start()
         for node in nodes:
             cluster.node(node.name).wait_ready(READY_DEADLINE_S)
@@ -279,8 +281,18 @@ class EmbeddedProvider:
         if settings != recorded.settings or len(running) < len(spec.node_names):  # a server will read the files
             config_files.check_files(settings, spec.replicas)
         set_or_cleared = set() if spec.settings is None else {*settings, *recorded.settings}
-        if settings != recorded.settings and not without_data:
-            self._apply_settings(recorded, settings)
+        for member in with_data:
+            manual_start.recover_from_killed_configure(member, READY_DEADLINE_S)
+        # After a kill, servers may run with settings that cluster.json lacks. This file names those settings.
+        pending = state.get_cluster_folder(clusters, recorded.name) / "pending_settings"
+        differing = {name for name, _ in recorded.settings.items() ^ settings.items()}
+        differing.update(pending.read_text(encoding="utf-8").split() if pending.exists() else ())
+        if differing and not without_data:
+            write_atomically(pending, "\n".join(differing), durable=False)
+            try:
+                self._apply_settings(recorded, settings, differing)
+            finally:
+                pending.unlink()
         cluster = self.build_cluster(recorded, recorded.nodes)
         startup_checks.start_all_nodes(cluster.without_standalone_nodes(), READY_DEADLINE_S, without_data)
         if postgres.major >= 16 and (
@@ -349,10 +361,9 @@ class EmbeddedProvider:
                     state.write_cluster_state(paths.clusters_folder(), recorded)
                 print_notice(f"{node.name}: {error.reason}; it listens on {port} from now on", stderr=True)
 
-    def _apply_settings(self, recorded: ClusterState, settings: dict[str, str]) -> None:
+    def _apply_settings(self, recorded: ClusterState, settings: dict[str, str], differing: set[str]) -> None:
         """Start every node with `settings`, and record them. Raises ClusterError; the old ones then stay in effect."""
         cluster, before = self.build_cluster(recorded, recorded.members), recorded.settings
-        differing = {name for name, _ in before.items() ^ settings.items()}
         servers = [get_embedded_server(node) for node in cluster.nodes]
         relays = find_relays(recorded.servers)  # under an HA manager, the replicas need them to stream again
 

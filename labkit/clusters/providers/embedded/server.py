@@ -177,8 +177,7 @@ class EmbeddedServer:
         postgresql_conf, pg_hba_conf = config_files.render_postgresql_conf(role), config_files.render_pg_hba_conf(role)
         pg_hba_conf += extra_rules + self._manager_hba_rules
         for name, text in (("postgresql.conf", postgresql_conf), ("pg_hba.conf", pg_hba_conf)):
-            edited_files.install_keeping_edits(self.state.folder / name, text.encode())
-            self._restrict_to_server_account(self.state.folder / name)
+            edited_files.install_keeping_edits(self.state.folder / name, text.encode(), self.account)
         self.write_experiment_settings()
         # Validate with `postgres -C`, which reads the whole configuration, prints one value and exits.
         command = [*self._command(), "-C", "max_connections"]
@@ -189,8 +188,7 @@ class EmbeddedServer:
     def write_experiment_settings(self) -> None:
         """Write `settings` to the node's experiment.conf, without validating them."""
         file = self.state.folder / config_files.EXPERIMENT_FILE
-        file.write_text(conf_files.render_settings(self.settings), encoding="utf-8")
-        self._restrict_to_server_account(file)
+        server_account_files.replace_file(file, conf_files.render_settings(self.settings), self.account)
         self._write_settings_for_backups()
 
     def _write_settings_for_backups(self) -> None:
@@ -214,8 +212,7 @@ class EmbeddedServer:
 
     def read_auto_conf(self) -> dict[str, str]:
         """Return the settings in postgresql.auto.conf, where ALTER SYSTEM and pg_basebackup -R write."""
-        settings = config_files.parse_settings(self.read_file(_AUTO_CONF, 0, 2**20).decode(errors="replace"))
-        return {name: value.replace("\\\\", "\\") for name, value in settings.items()}
+        return parse_auto_conf(self.read_file(_AUTO_CONF, 0, 2**20).decode(errors="replace"))
 
     def update_auto_conf(self, changes: Mapping[str, str | None]) -> None:
         """Do what ALTER SYSTEM does, for a stopped server. A value of None resets that setting."""
@@ -225,9 +222,13 @@ class EmbeddedServer:
         if changes:
             self.write_file(_AUTO_CONF, kept + conf_files.render_settings(values))
 
+    def reset_recovery_target(self) -> None:
+        """Reset the recovery_target settings that a base backup has inherited, which would end its replay at once."""
+        self.update_auto_conf({name: None for name in self.read_auto_conf() if name.startswith("recovery_target")})
+
     def add_hba_lines(self, lines: str) -> None:
         """Add permanent lines to pg_hba.conf, effective at the next reload. Can fail like `write_settings`."""
-        (self.state.folder / _EXTRA_HBA_FILE).write_text(lines, encoding="utf-8")
+        server_account_files.replace_file(self.state.folder / _EXTRA_HBA_FILE, lines, self.account)
         self.write_settings()
 
     def change_upstream_port(self, old_port: int, new_port: int) -> None:
@@ -236,8 +237,7 @@ class EmbeddedServer:
         before = file.read_text(encoding="utf-8") if file.exists() else ""
         after = re.sub(rf"(?m)^(primary_conninfo\b.*\bport='*){old_port}\b", rf"\g<1>{new_port}", before)
         if after != before:
-            files.write_atomically(file, after)
-            self._restrict_to_server_account(file)
+            self.write_file(_AUTO_CONF, after)
             self.reload()
 
     def reload(self) -> None:
@@ -369,9 +369,8 @@ class EmbeddedServer:
     def write_file(self, name: str, text: str, *, append: bool = False) -> None:
         path = self.state.data_directory / name
         try:
-            with path.open("a" if append else "w", encoding="utf-8") as file:
-                file.write(text)
-            self._restrict_to_server_account(path)
+            existing = path.read_bytes() if append and path.exists() else b""
+            server_account_files.replace_file(path, existing + text.encode(), self.account)
         except OSError as error:
             raise ClusterError(f"{path} cannot be written ({error.strerror})", node=self.state.name) from error
 
@@ -502,6 +501,11 @@ class EmbeddedServer:
         """Make the server's user the owner of a file, and its only reader."""
         path.chmod(0o600)
         self.account.chown(path)
+
+
+def parse_auto_conf(text: str) -> dict[str, str]:
+    """Return the settings in the text of a postgresql.auto.conf."""
+    return {name: value.replace("\\\\", "\\") for name, value in config_files.parse_settings(text).items()}
 
 
 def require_embedded_server(node: Node, operation: str) -> EmbeddedServer:

@@ -177,11 +177,10 @@ class PatroniDeployment:
         )
         server_account_files.write_secret(configuration.get_config_path(node_state.folder), text, user)
         script = configuration.get_wrapper_script_path(node_state.folder)
-        script.write_text(configuration.render_wrapper_script(node_state, server.binaries), encoding="utf-8")
-        script.chmod(0o700)
+        script_text = configuration.render_wrapper_script(node_state, server.binaries)
+        server_account_files.replace_file(script, script_text, user, 0o700)
         node_state.log_file.touch()
-        for file in (script, node_state.log_file):
-            user.chown(file)
+        user.chown(node_state.log_file)
         command = [*python.command, str(configuration.get_config_path(node_state.folder))]
         # Patroni logs in local time. Agents run with TZ=UTC, so its log can be merged with the server's.
         self.cluster.agents[node.name].start(command, user, {**python.environment, **_ANONYMOUS_CTL_LOGIN})

@@ -107,13 +107,13 @@ class PgAutoctlKeeper:
     def slot_name(self) -> str | None:
         """The node's slot name, which is also its application_name as a replica; None until it has been saved."""
         try:
-            return self._slot_file.read_text(encoding="ascii")
+            return self._slot_file.read_text(encoding="ascii") or None
         except FileNotFoundError:
             return None
 
     def save_slot_name(self, name: str) -> None:
         """Save the slot name that the monitor has assigned, so that it is known even while the monitor is down."""
-        self._slot_file.write_text(name, encoding="ascii")
+        server_account_files.replace_file(self._slot_file, name, self.account)
 
     @property
     def _slot_file(self) -> Path:
@@ -204,8 +204,7 @@ class KeeperManagedServer(EmbeddedServer):
             "log_rotation_age": 0,
             "log_rotation_size": 0,
         }
-        (folder / "server.conf").write_text(conf_files.render_settings(settings), encoding="utf-8")
-        self._restrict_to_server_account(folder / "server.conf")
+        server_account_files.replace_file(folder / "server.conf", conf_files.render_settings(settings), self.account)
         self.state.log_file.touch()
         self._restrict_to_server_account(self.state.log_file)
 
@@ -213,7 +212,6 @@ class KeeperManagedServer(EmbeddedServer):
         """Prepare a stopped embedded server for pg_autoctl. `passwords` are those of the roles that pg_autoctl uses."""
         self.prepare_to_start()
         self.write_file("postgresql.conf", _POSTGRESQL_CONF)
-        self.keeper.passfile.unlink(missing_ok=True)
         lines = "\n".join(f"*:*:*:{name}:{password}" for name, password in passwords.items())
         server_account_files.write_secret(self.keeper.passfile, lines, self.account)
         run = self.state.folder / "run"  # pg_autoctl falls back to /tmp if this folder is missing

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
-from labkit._internal import files
 from labkit.clusters.node import ROLE_NAMES
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.system import conf_files, processes
 from labkit.clusters.system.background_agents import BackgroundAgent
+from labkit.clusters.system.server_account_files import replace_file
 from labkit.errors import ClusterError, WaitTimeout
 
 DATABASE = "repmgr"
@@ -182,8 +182,7 @@ class RepmgrNodeControl:
     def _write_file(self, name: str, text: str, mode: int) -> None:
         """Write a file owned by the servers' user, unless it already has this content."""
         if not self._file_has_content(name, text):
-            files.write_atomically(self.folder / name, text, mode=mode)
-            self.server.account.chown(self.folder / name)
+            replace_file(self.folder / name, text, self.server.account, mode)
 
 
 def format_slot_name(number: int) -> str:
