@@ -19,7 +19,7 @@ from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import ClusterError
 
 _EMPTY_FOLDERS = ("pg_wal", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans")
-_EXCLUDED_FILES = ("postmaster.pid", "postmaster.opts", "backup_label", "backup_manifest", "pgsql_tmp")
+_EXCLUDED_FILES = ("postmaster.pid", "postmaster.opts", "backup_label", "backup_manifest")
 # Lists the tablespaces that prevent a backup. A tablespace outside the data directory always does. An in-place
 # tablespace does if allow_in_place_tablespaces is off, because the replica would then not start.
 _TABLESPACES_QUERY = """
@@ -71,7 +71,7 @@ def _copy_folder(source: Path, target: Path) -> None:
     if source.name in _EMPTY_FOLDERS:
         return
     for entry in list(os.scandir(source)):
-        if entry.name in _EXCLUDED_FILES:
+        if entry.name in _EXCLUDED_FILES or entry.name.startswith("pgsql_tmp"):
             continue
         with contextlib.suppress(FileNotFoundError):  # deleted meanwhile; WAL replay would delete the copy too
             if entry.is_dir(follow_symlinks=False):
