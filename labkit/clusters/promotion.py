@@ -10,7 +10,7 @@ import psycopg
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import replay_blockers, sql
+from labkit.clusters import node_log, replay_blockers, sql
 from labkit.clusters.waiting import NodeWithLog, wait_until
 from labkit.errors import ClusterError, WaitTimeout
 
@@ -97,7 +97,7 @@ def promote(node: NodeWithLog, connection: sql.Connection, deadline_s: float = 3
     except psycopg.OperationalError as error:
         log_tail = node.control.log_tail()
         reason, remedies = f"{str(error).strip().splitlines()[0]}; the reason is in the log", []
-        if disk_full := _DISK_FULL.search(log_tail):
+        if disk_full := _DISK_FULL.search(node_log.read_raw_tail(node)):
             reason = f"its disk is full ({disk_full[1]})"
             remedies.append(make_text_remedy(f"free some space on {node.name} before it starts"))
         raise ClusterError(

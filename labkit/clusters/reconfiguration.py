@@ -19,7 +19,7 @@ import psycopg
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import list_standby_names
-from labkit.clusters import replay_blockers, sql
+from labkit.clusters import node_log, replay_blockers, sql
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation
 from labkit.clusters.system import conf_files
@@ -284,7 +284,7 @@ def start_replica_after_lowered_settings(replica: Node, deadline_s: float) -> bo
     WAL record of the change. Return False, and change nothing, if the failure has another cause. Raises ClusterError.
     """
     control = _get_file_access(replica)
-    if "insufficient parameter settings" not in replica.control.log_tail():
+    if "insufficient parameter settings" not in node_log.read_raw_tail(replica):
         return False
     required = replay_blockers.read_required_settings(replica.control)
     own = {name: int(control.read_setting(name)) for name in required}

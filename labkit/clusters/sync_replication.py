@@ -11,7 +11,7 @@ from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.sync_replication_setting import ASYNC, REMOTE_LEVELS, SyncReplicationSetting
-from labkit.clusters import server_log, sql, topology
+from labkit.clusters import node_log, server_log, sql, topology
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -238,7 +238,7 @@ def build_node_settings(wanted: SyncReplicationSetting, others: Sequence[str]) -
 
 def read_logged_sync_standbys(node: Node) -> list[str]:
     """Return the replicas that the node's log reports as synchronous standbys, in log order."""
-    return [match[1] for match in SYNC_STANDBY_LOG_LINE.finditer(node.control.log_tail(2000))]
+    return [match[1] for match in SYNC_STANDBY_LOG_LINE.finditer(node_log.read_raw_tail(node, 2000))]
 
 
 def read_sync_setting(connection: sql.Connection) -> SyncReplicationSetting:

@@ -269,7 +269,8 @@ class OldPrimary:
         needed = rules.pick_weakest_sync_setting(settings).guaranteed_replicas
         if not needed:
             return SyncReplicationHistory(), lambda: ""
-        log, reported = log_completeness.read_log_since_start(primary), self._logging if primary is self.node else None
+        reported = self._logging if primary is self.node else None
+        log = log_completeness.read_log_since_start(primary, reported)
         override = next(filter(None, map(log_completeness.explain_role_overrides, sessions.values())), "")
         history = offline_state.parse_sync_history(log, self._list_member_names(cluster), needed)
         return history, cache(lambda: override or log_completeness.explain_incomplete_log(primary, log, reported))

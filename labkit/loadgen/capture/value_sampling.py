@@ -24,6 +24,7 @@ from typing import Final
 from sqlglot import exp
 
 from labkit._internal.number_formatting import format_quantity
+from labkit._internal.secret_masking import SECRET_COLUMN
 from labkit.loadgen.capture import sql_analysis
 from labkit.loadgen.capture.normalization import (
     NUMBER,
@@ -63,17 +64,13 @@ _NO_STATISTICS: Final = (
     "pg_stats shows no values of a column: it needs ANALYZE, two rows, and GRANT SELECT on the table"
 )
 
-_SECRET_NAME: Final = re.compile(
-    r"(?i)(?:pass(?:word|wd|phrase)|(?<![a-z])(?:pass|pwd?)|secret|token|(?:api|secret|private|session)_?key)"
-    r"(?:_?(?:hash|digest))?\b"
-)
 _PGCRYPTO_CALL: Final = re.compile(r'(?i)\b(?:crypt|hmac|(?:pgp_(?:sym|pub)_)?(?:en|de)crypt(?:_bytea|_iv)?)"?\s*\(')
 _ARRAY_ELEMENT: Final = re.compile(r'"(?:[^"\\]|\\.)*+"|[^,{}"]+')
 REDACTION_NOTE: Final = "Values that may be a password, a token or a key were replaced with numbers from 0."
 
 
 def is_secret_column(column: str) -> bool:
-    return bool(_SECRET_NAME.search(column))
+    return bool(SECRET_COLUMN.search(column))
 
 
 def make_dummy_literal(value: str, number: int = 0) -> str:
@@ -104,12 +101,12 @@ def redact_secrets(totals: StatementTotals, catalogue: ServerCatalogue | None) -
     shape = sql_analysis.rewrite_typed_literals(totals.shape, text_indexes)
     tree = sql_analysis.parse_sql(fill_placeholders(shape, numbered))
     if not tree:
-        if _SECRET_NAME.search(totals.shape):
+        if SECRET_COLUMN.search(totals.shape):
             raise UnusableStatement("the statement may contain a password, and labkit cannot parse it")
         return totals
     uses = sql_analysis.ColumnResolver(catalogue).classify_parameters(tree)
     secret = {number for number, use in uses.items() if use.column and is_secret_column(use.column.name)}
-    parameters = tree.find_all(exp.Parameter) if _SECRET_NAME.search(totals.shape) else ()
+    parameters = tree.find_all(exp.Parameter) if SECRET_COLUMN.search(totals.shape) else ()
     secret |= {int(node.name) for node in parameters if node.name.isdecimal() and _touches_secret_column(node)}
     if not secret:
         return totals
