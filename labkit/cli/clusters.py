@@ -276,7 +276,7 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
             problems += [] if interrupted_failover else cluster.find_non_replicating_nodes().values()
             primary = next(node for node in cluster.member_nodes if node.name not in lags)
             problems += _find_blocked_commit_errors(cluster, primary)
-            with primary.session() as connection:
+            with primary.own_session() as connection:
                 slots = sql.list_inactive_slots(connection)
         except ClusterError as error:
             with contextlib.suppress(ClusterError):  # a primary may have failed in the meantime
@@ -327,7 +327,7 @@ def _add_topology(cluster: Cluster, nodes: Sequence[dict[str, Any]]) -> None:
         if status["role"] or not status["running"]:
             upstream = topology.read_upstream(node, cluster.nodes)
         if status["role"] == "replica":
-            with contextlib.suppress(ClusterError), node.session() as connection:
+            with contextlib.suppress(ClusterError), node.own_session() as connection:
                 delay_s = stall_diagnosis.read_apply_delay_s(connection)
         kind = "member"
         if node.is_standalone:

@@ -193,7 +193,7 @@ def _rejoin_through_manager(cluster: ManagedCluster, node: str, as_json: bool) -
 
 
 def _is_following(old: Node, upstream: Node, source: sql.Connection) -> bool:
-    with contextlib.suppress(ClusterError), old.session() as connection:  # usually the old primary is down
+    with contextlib.suppress(ClusterError), old.own_session() as connection:  # usually the old primary is down
         old.wait_following(upstream, connection, 1.0, source)
         return True
     return False
@@ -210,10 +210,10 @@ def confirm_discarding_commits(old: Node, new: Node, commits: int | None, keep: 
 
 def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path | None, as_json: bool) -> None:
     node = old.name
-    with new.session() as connection:
+    with new.own_session() as connection:
         before = sync_replication.read_sync_setting(connection)
     upstream = cascades.find_healthy_upstream(cluster, old, new) or new
-    with upstream.session() as connection:
+    with upstream.own_session() as connection:
         is_resumed = progress_journal.read_rejoin_state(cluster, node).begun
         if not is_resumed and _is_following(old, upstream, connection):
             remedy = cluster.make_remedy("rebuild", "rebuilds it anyway", node=node)
@@ -223,7 +223,7 @@ def _rejoin_without_manager(cluster: Cluster, old: Node, new: Node, keep: Path |
     if discarded != 0:
         confirm_discarding_commits(old, new, discarded, keep)
     method = rejoining.rejoin(cluster, old, new, sync_setting, keep=keep)
-    with new.session() as connection:
+    with new.own_session() as connection:
         after = sync_replication.read_sync_setting(connection)
     content = {"node": node, "primary": new.name, "how": method, "mode": str(after), "level": after.level}
     restored = f" as before the failover (it was {before}, {before.level})" if before != after else ""

@@ -202,7 +202,7 @@ class Cluster(UserFacing):
     @connection_reuse.reuse_connections()
     def read_pg_stat_replication(self) -> list[dict[str, Any]]:
         """Return the primary's pg_stat_replication, one dict per connected replica. Raises ClusterError."""
-        with self.primary().session() as connection:
+        with self.primary().own_session() as connection:
             return sql.read_pg_stat_replication(connection)
 
     @connection_reuse.reuse_connections()
@@ -212,7 +212,7 @@ class Cluster(UserFacing):
         The nodes are followed by the primary's logical slots that no node uses, each named `slot NAME`.
         """
         primary, members = self.primary(), self.member_nodes
-        with primary.session() as connection:
+        with primary.own_session() as connection:
             direct = replica_lag.match_replication_rows(members, sql.read_pg_stat_replication(connection))
             written_lsn = sql.read_wal_position(connection).written or 0
         replicas = [node for node in members if node is not primary]
@@ -294,7 +294,7 @@ class Cluster(UserFacing):
         Raises WaitTimeout, or ClusterError if a node can never stream.
         """
         primary = self.primary()
-        with primary.session() as connection:
+        with primary.own_session() as connection:
             flushed_lsn = sql.read_wal_position(connection).flushed or 0
             direct = sql.list_streaming_replicas(connection, flushed_lsn)
         replicas = [node for node in self.member_nodes if node is not primary]
@@ -310,7 +310,7 @@ class Cluster(UserFacing):
         """Wait until `upstream` has sent `node` the WAL up to `lsn`. Return False if `node` is skipped as delayed."""
 
         def is_streaming() -> bool:
-            with upstream.session() as connection:
+            with upstream.own_session() as connection:
                 return node.application_name in sql.list_streaming_replicas(connection, lsn)
 
         grace_s = min(deadline_s, 2.0)  # time for a just reloaded primary_conninfo to take effect
@@ -334,7 +334,7 @@ class Cluster(UserFacing):
             if cause := _explain_delayed_streaming(node, 0):
                 error.reason += f": {cause}"
             if node.control.running() and is_node_replay_paused(node):
-                with node.session() as replica:
+                with node.own_session() as replica:
                     low_settings = replay_blockers.find_settings_lower_than_pg_control(node.control, replica)
                 error.reason += f": {replay_blockers.describe_replay_pause(low_settings)}"
                 resume = replay_blockers.make_resume_remedy(low_settings, "lets it follow")
@@ -378,13 +378,13 @@ class Cluster(UserFacing):
             with contextlib.suppress(ClusterError):
                 if node.is_standalone or node.is_frozen():
                     continue
-                with node.session(connect_timeout=2) as connection:
+                with node.own_session(connect_timeout=2) as connection:
                     if sql.read_role(connection) == "replica" and sql.is_replay_paused(connection):
                         paused[node.name] = self._explain_replay_pause(node, connection)
         return paused
 
     def _explain_replay_pause(self, node: Node, connection: Connection) -> ClusterError:
-        with contextlib.suppress(ClusterError), self.primary().session() as primary:
+        with contextlib.suppress(ClusterError), self.primary().own_session() as primary:
             return replay_blockers.explain_replay_pause(node.name, node.control, connection, primary)
         return replay_blockers.explain_replay_pause(node.name, node.control, connection)
 
@@ -395,7 +395,7 @@ class Cluster(UserFacing):
         replicas = [node for node in members if query_role_or_none(node) == "replica"]
         delayed = {}
         for node in replicas:
-            with contextlib.suppress(ClusterError), node.session() as connection:
+            with contextlib.suppress(ClusterError), node.own_session() as connection:
                 if (delay_s := stall_diagnosis.read_apply_delay_s(connection)) > stall_diagnosis.MAX_AWAITED_DELAY_S:
                     delayed[node.name] = ClusterError(stall_diagnosis.describe_apply_delay(delay_s), node=node.name)
         return delayed | self.find_paused_replicas(replicas)
@@ -429,7 +429,7 @@ class Cluster(UserFacing):
 
     def _wait_for_replicas(self, deadline_s: float, skip: Collection[str], *, fail_early: bool) -> None:
         self.check_not_partitioned(primary := self.primary(), "no replica catches up")
-        with primary.session() as connection:
+        with primary.own_session() as connection:
             target = sql.flush_wal(connection)
         deadline = time.monotonic() + deadline_s
         partitioned = self.partitioned()
@@ -446,7 +446,7 @@ class Cluster(UserFacing):
             if broken and not explain_why_not_following_primary(node, others):
                 log.warning("not waiting for %s: its WAL comes from %s, which does not stream", node.name, broken.name)
                 continue
-            with node.session() as connection:
+            with node.own_session() as connection:
                 self._check_catches_up(node, connection, target, deadline_s)
                 left_s = max(0.0, deadline - time.monotonic())
                 self._wait_for_replay(node, connection, target, left_s, fail_early=fail_early)
@@ -692,7 +692,7 @@ class Cluster(UserFacing):
 
 def _explain_delayed_streaming(node: Node, min_delay_s: float) -> str | None:
     """Return an explanation if a recovery_min_apply_delay above `min_delay_s` keeps the WAL receiver from starting."""
-    with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+    with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
         is_waiting = connection.execute("SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'").rowcount
         delay_s = stall_diagnosis.read_apply_delay_s(connection)
         if is_waiting and delay_s > min_delay_s and not sql.has_wal_receiver(connection):

@@ -73,7 +73,7 @@ def configure_node(node: Node, settings: Mapping[str, SettingValue], *, restart:
         announce_operation(node, f"configure {node.name} {', '.join(descriptions)}"),
         _save_rollback_file(node, values),
     ):
-        with node.session() as connection:
+        with node.own_session() as connection:
             query = "SELECT coalesce(pg_read_file(%s, 0, %s, true), '')"
             ((old_auto_conf,),) = connection.execute(query, (_AUTO_CONF, _MAX_AUTO_CONF_BYTES))
             is_reloaded = False
@@ -248,7 +248,7 @@ def _select_higher(required: Mapping[str, int], values: Mapping[str, int]) -> di
 def _read_primary_requirements(replica: Node) -> dict[str, int]:
     """Return the primary's values of the settings that a replica must match; empty if no primary responds."""
     for other in _list_other_nodes(replica):
-        with contextlib.suppress(ClusterError), other.session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), other.own_session(connect_timeout=2) as connection:
             if sql.read_role(connection) == "primary":
                 current = sql.read_settings_fast(connection, replay_blockers.REQUIRED_SETTING_NAMES)
                 return {name: int(value) for name, value in current.items()}
@@ -268,7 +268,7 @@ def _wait_for_lower_pg_control(replica: Node, values: Mapping[str, int]) -> dict
 def _warn_about_lower_replicas(primary: Node, new_values: Mapping[str, int], *, restart: bool) -> list[str]:
     warnings = []
     for other in _list_other_nodes(primary) if new_values else ():
-        with contextlib.suppress(ClusterError), other.session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), other.own_session(connect_timeout=2) as connection:
             if too_low := replay_blockers.find_settings_below_required(new_values, connection):
                 reason = replay_blockers.describe_replay_pause(too_low, yet=restart)
                 call = f"cluster.node({other.name!r}).configure({too_low}, restart=True)"
@@ -349,7 +349,7 @@ def _restart_or_roll_back(node: Node, old_auto_conf: str, replicas: Collection[s
 
 def _wait_for_reconnection(node: Node, replicas: Collection[str]) -> list[str]:
     """Wait until `replicas` stream from `node` again. Return those that still do not at the deadline."""
-    with contextlib.suppress(ClusterError), node.session() as connection:
+    with contextlib.suppress(ClusterError), node.own_session() as connection:
 
         def list_missing() -> list[str]:
             return sorted(set(replicas) - sql.list_streaming_replicas(connection, 0))

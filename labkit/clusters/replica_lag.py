@@ -50,7 +50,7 @@ def match_replication_rows(nodes: Collection[Node], rows: Iterable[dict[str, Any
 
 def measure_connected_lag_s(primary: Node, replica: Node, replay_lag_s: float | None) -> float | None:
     """Return the lag in seconds of a replica that pg_stat_replication shows as behind, with this `replay_lag_s`."""
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         row = connection.execute(
             _FEEDBACK_QUERY, [replica.application_name, replica.list_client_addresses()]
         ).fetchone()
@@ -73,12 +73,12 @@ def measure_disconnected_lag(
     """
     row, last_commit_age_s = None, None
     if replica in responsive:
-        with contextlib.suppress(ClusterError), replica.session() as connection:
+        with contextlib.suppress(ClusterError), replica.own_session() as connection:
             row = connection.execute(_REPLAY_QUERY).fetchone()
             last_commit_age_s = row[1] if row else None
     for upstream in (primary, *responsive):
         if row is None:
-            with contextlib.suppress(ClusterError), upstream.session() as connection:
+            with contextlib.suppress(ClusterError), upstream.own_session() as connection:
                 row = connection.execute(_SLOT_QUERY, [replica.name]).fetchone()
     if row is None or row[0] is None:
         return None, None
@@ -109,7 +109,7 @@ def read_cascaded_rows(
     """
     rows: dict[str, dict[str, Any]] = {}
     for replica in replicas:
-        with contextlib.suppress(ClusterError), replica.session() as connection:
+        with contextlib.suppress(ClusterError), replica.own_session() as connection:
             matched = match_replication_rows(nodes, sql.read_pg_stat_replication(connection))
             rows |= {name: row | {"upstream": replica.name} for name, row in matched.items() if name not in direct}
 
@@ -131,7 +131,7 @@ def _read_missing_commit_age_s(primary: Node, replay_lsn: int) -> float | None:
     """
     if not isinstance(primary.control, SupportsOfflineFileAccess):
         return None
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         flushed, timeline, segment_bytes, now_s = connection.execute(_WAL_END_QUERY).fetchall()[0]
     if replay_lsn >= (flushed_lsn := parse_lsn(flushed)):
         return 0.0

@@ -49,7 +49,7 @@ def read_primary_conninfo(node: Node) -> str | None:
             if isinstance(node.control, SupportsOfflineFileAccess) and "standby.signal" in node.control.list_files("."):
                 return node.control.read_setting("primary_conninfo")
         elif not node.is_frozen():
-            with node.session(connect_timeout=2) as connection:
+            with node.own_session(connect_timeout=2) as connection:
                 # pg_settings hides primary_conninfo from unprivileged users.
                 query = "SELECT setting FROM pg_settings WHERE name = 'primary_conninfo' AND pg_is_in_recovery()"
                 return next((str(setting) for (setting,) in connection.execute(query)), None)
@@ -109,7 +109,7 @@ def check_has_no_own_wal(replica: Node, to: Node) -> None:
 def warn_if_commits_hang(replica: Node) -> None:
     """Warn if the primary has too few synchronous standbys, now that `replica` streams from another replica."""
     for node in list_upstream_chain(replica, read_upstreams(replica.cluster_nodes))[-1:]:
-        with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
             names, level = sql.read_settings(connection, ["synchronous_standby_names", "synchronous_commit"]).values()
             setting = SyncReplicationSetting.from_standby_names(names, level)
             if sql.read_role(connection) == "primary" and setting.guaranteed_replicas > sum(
@@ -130,7 +130,7 @@ def drop_abandoned_slots(holders: Iterable[Node], replicas: Collection[Node]) ->
         with contextlib.suppress(ClusterError):
             if holder.is_frozen() or not holder.control.running():
                 continue
-            with holder.session(connect_timeout=2) as connection:
+            with holder.own_session(connect_timeout=2) as connection:
                 slots = {name for (name,) in connection.execute(_REPLICA_SLOTS_QUERY)}
                 for replica in replicas:
                     if replica.name in slots and _streams_from_another_node(replica, holder):
@@ -147,7 +147,7 @@ def drop_custom_slot_on_exit(replica: Node, connection: sql.Connection) -> Itera
     if former is None or slot in ("", *(node.name for node in replica.cluster_nodes)):
         return
     try:
-        with former.session(connect_timeout=2) as source:
+        with former.own_session(connect_timeout=2) as source:
             sql.drop_slot(source, slot)
     except ClusterError as error:
         log.warning("%s: the unused slot %s retains WAL until you drop it: %s", former.name, slot, error.reason)
@@ -159,6 +159,6 @@ def _streams_from_another_node(replica: Node, holder: Node) -> bool:
     # Any other primary_conninfo was written by the user or by an HA manager, who then also manage the slots.
     if upstream is None or upstream.identity == holder.identity or conninfo != replica.source(upstream):
         return False
-    with contextlib.suppress(ClusterError), replica.session(connect_timeout=2) as connection:
+    with contextlib.suppress(ClusterError), replica.own_session(connect_timeout=2) as connection:
         return sql.read_upstream_address(connection) in upstream.addresses
     return False

@@ -151,7 +151,7 @@ def _upgrade_primary_conninfo(cluster: Cluster) -> None:
     synchronization needs, which exists since PostgreSQL 17.
     """
     for node in cluster.nodes:
-        with node.session() as connection:
+        with node.own_session() as connection:
             conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
             source = topology.find_upstream(conninfo, cluster.nodes)
             # Change only a primary_conninfo that names labkit's passfile: any other was set by an HA manager.
@@ -178,7 +178,7 @@ def reload_and_find_pending_restart(nodes: Sequence[Node], differing: Collection
     """
     pending = []
     for node in nodes:
-        with node.session() as connection:
+        with node.own_session() as connection:
             sql.reload_configuration(connection)
             pending += [node] if sql.needs_restart(connection, differing) else []
     return pending

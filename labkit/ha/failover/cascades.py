@@ -59,7 +59,7 @@ def read_upstream(cluster: Cluster, node: Node, session: sql.Connection | None =
 def _read_upstream_settings(node: Node) -> dict[str, str]:
     with contextlib.suppress(ClusterError):
         if node.control.running() and not node.is_frozen():
-            with node.session(connect_timeout=2) as session:
+            with node.own_session(connect_timeout=2) as session:
                 if sql.read_role(session) == "replica":
                     return sql.read_settings_fast(session, _UPSTREAM_SETTINGS)
         elif isinstance(node.control, SupportsOfflineFileAccess) and offline_state.has_standby_signal(node):
@@ -84,7 +84,7 @@ def find_healthy_upstream(cluster: Cluster, node: Node, primary: Node) -> Node |
     upstream, slot = read_upstream(cluster, node)
     with contextlib.suppress(ClusterError):
         while upstream is not None and upstream not in (primary, node, *chain):
-            with upstream.session(connect_timeout=2) as session:
+            with upstream.own_session(connect_timeout=2) as session:
                 if not has_slot(session, slot) or not sql.read_upstream_address(session):
                     return None
                 chain.append(upstream)

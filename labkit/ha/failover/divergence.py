@@ -122,7 +122,7 @@ def record_diverged_nodes(cluster: Cluster, names: Iterable[str]) -> None:
 
 def refresh_diverged_nodes(cluster: Cluster, primary: Node) -> set[str]:
     """Find, record and return the nodes that have diverged from a running primary. Raises ClusterError."""
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         diverged = find_diverged_nodes(cluster, primary, {primary.name: connection})
     record_diverged_nodes(cluster, diverged)
     return diverged

@@ -85,7 +85,7 @@ def rejoin(cluster: Cluster, node: Node) -> str:
             if query_role_or_none(node) is None:
                 node.kill()
         outcome = recover_node(cluster, node, primary) or "the node follows the primary again"
-        with node.session() as connection:
+        with node.own_session() as connection:
             node.wait_following(cascades.find_healthy_upstream(cluster, node, primary) or primary, connection)
         topology.drop_abandoned_slots([node], cluster.member_nodes)
         rejoining.restore_sync_if_lowered(cluster, node, primary)
@@ -120,10 +120,10 @@ def _check_no_primary_responds(cluster: Cluster) -> None:
 
 def _check_quorum_survives_switchover(cluster: Cluster, primary: Node) -> None:
     """Raise ClusterError if a new primary would have fewer replicas than `synchronous_standby_names` requires."""
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         setting, streaming = sync_replication.read_sync_setting(connection), sql.list_streaming_replicas(connection, 0)
     for replica in cluster.replicas():  # the switchover makes a cascaded replica a direct standby if commits need it
-        with replica.session() as connection:
+        with replica.own_session() as connection:
             streaming |= sql.list_streaming_replicas(connection, 0)
     others = [node for node in cluster.member_nodes if node is not primary]
     not_streaming = [node for node in others if not (node.name in streaming and node.control.running())]

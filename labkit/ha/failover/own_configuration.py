@@ -73,7 +73,7 @@ def restore_files(node: Node, primary: Node, saved: Mapping[str, str], deadline_
                 raise
             _restart_with_files(node, {_AUTO_CONF: copied[_AUTO_CONF]}, deadline_s)
             print_notice(f"{node.name} does not start with its ALTER SYSTEM settings; dropped {', '.join(missing)}")
-        with node.session() as connection:
+        with node.own_session() as connection:
             node.wait_following(primary, connection, deadline_s)
     if saved.get(_AUTO_CONF):
         own, current, on_primary = (

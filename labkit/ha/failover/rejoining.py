@@ -83,7 +83,7 @@ def rejoin(
     progress = replace(progress, replication=sync_setting, begun=True, kept=copy_path, own_files=own_files)
     progress_journal.write_rejoin_state(cluster, old.name, progress)
     own_configuration.remove_blocking_settings(old)
-    with new.session() as connection:
+    with new.own_session() as connection:
         flushed_lsn = sql.flush_wal(connection)
         sql.create_slot(connection, old.name)
         # pg_rewind reads the timeline from pg_control, which a promotion updates only at the next checkpoint.
@@ -129,7 +129,7 @@ def rejoin(
 def check_can_rebuild(old: Node, new: Node) -> None:
     """Raise ClusterError if the data directory of `old` cannot be replaced with a copy of `new`."""
     if isinstance(old.control, SupportsBaseBackup):
-        with new.session() as connection:
+        with new.own_session() as connection:
             old.control.check_base_backup(connection)
 
 
@@ -166,7 +166,7 @@ def count_discarded_commits(cluster: Cluster, old: Node, new: Node) -> int | Non
     old_history = offline_state.read_timeline_history(old)
     if old_history is None or (has_diverged and not _timeline_shows_divergence(old, new)):
         return None
-    with new.session() as connection:
+    with new.own_session() as connection:
         new_history, flushed = (
             timeline_history.read_server_history(connection),
             sql.read_wal_position(connection).flushed,
@@ -196,7 +196,7 @@ def read_sync_setting_before_failover(cluster: Cluster, old: Node, new: Node) ->
     """
     settings = []
     for node in (new, *(node for node in cluster.replicas() if node is not old)):
-        with node.session() as connection:
+        with node.own_session() as connection:
             settings.append(
                 (node is not new and pending_sync_config.read_pending_setting(cluster, node.name))
                 or sync_replication.read_sync_setting(connection)
@@ -230,7 +230,7 @@ def restore_sync_replication(
     """
     roles = cluster.roles()
     responsive = [node for node in cluster.member_nodes if roles[node.name]]  # a hung node cannot be configured
-    with new.session() as source:
+    with new.own_session() as source:
         streaming = sql.list_streaming_replicas(source, min_lsn) - cluster.nodes_partitioned_from(new)
         obstacles = {
             node.name: _explain_missing_acknowledgements(node, wanted, new, source)
@@ -280,16 +280,16 @@ def restore_sync_if_lowered(cluster: Cluster, rejoined: Node, new: Node) -> None
 
     Raises ClusterError, WaitTimeout.
     """
-    with new.session() as connection:
+    with new.own_session() as connection:
         current = sync_replication.read_sync_setting(connection)
     if read_sync_setting_before_failover(cluster, rejoined, new).guaranteed_replicas > current.guaranteed_replicas:
-        with restore_sync_replication_on_exit(cluster, rejoined, new), rejoined.session() as session:
+        with restore_sync_replication_on_exit(cluster, rejoined, new), rejoined.own_session() as session:
             if upstream := cascades.find_healthy_upstream(cluster, rejoined, new):
                 print_to_stderr(
                     f"warning: {rejoined.name} now streams from {new.name} instead of {upstream.name}: "
                     "commits need it as a synchronous standby"
                 )
-                with new.session() as source:
+                with new.own_session() as source:
                     rejoined.repoint_without_waiting(new, session, source)
             rejoined.wait_following(new, session)
 
@@ -300,7 +300,7 @@ def _explain_missing_acknowledgements(
     """Return why a streaming replica cannot acknowledge commits, or None. Under remote_apply, replay must not stall."""
     if wanted.level != "remote_apply":
         return None
-    with replica.session() as session:
+    with replica.own_session() as session:
         return followers.explain_stalled_replay(replica, session, new, source)
 
 
@@ -315,7 +315,7 @@ def restore_sync_replication_on_exit(cluster: Cluster, old: Node, new: Node) -> 
     own_files = _read_own_files(old, progress)
     progress = replace(progress, replication=previous_setting, begun=True, own_files=own_files)
     progress_journal.write_rejoin_state(cluster, old.name, progress)
-    with new.session() as connection:
+    with new.own_session() as connection:
         flushed_lsn = sql.flush_wal(connection)
     with _keep_cascade_slots(cluster, old):
         yield
@@ -343,13 +343,15 @@ def _keep_cascade_slots(cluster: Cluster, node: Node) -> Iterator[None]:
     upstream, slot = cascades.read_upstream(cluster, node)
     downstream_slots = cascades.list_downstream_slots(cluster, node) if upstream else {}
     yield
-    with node.session() as session:
+    with node.own_session() as session:
         for name in downstream_slots.keys() - divergence.read_diverged_nodes(cluster):
             sql.create_slot(session, downstream_slots[name])
         if upstream is None or not slot or (upstream, slot) == cascades.read_upstream(cluster, node, session):
             return
     with contextlib.suppress(ClusterError), contextlib.ExitStack() as stack:
-        connection = stack.enter_context(upstream.session(connect_timeout=2)) if upstream.control.running() else None
+        connection = (
+            stack.enter_context(upstream.own_session(connect_timeout=2)) if upstream.control.running() else None
+        )
         cascades.drop_former_slot(upstream, connection, slot)
 
 
@@ -383,7 +385,7 @@ def _timeline_shows_divergence(old: Node, new: Node) -> bool:
     pg_rewind compares only timeline histories, not the WAL itself. So it misses a divergence if two promotions have
     chosen the same timeline ID.
     """
-    with new.session() as connection:
+    with new.own_session() as connection:
         new_history = timeline_history.read_server_history(connection)
         old_history = offline_state.read_timeline_history(old)
     return (
@@ -442,7 +444,7 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
     """Replace the data of `old` with a base backup of `new`, and return the method that was used."""
     old.control.stop("immediate")
     control.delete_data_directory()
-    with new.session() as connection:
+    with new.own_session() as connection:
         # Recreate the node's slot if it was invalidated. That can happen when the node requests WAL that the primary
         # has already removed, because the request moves the slot back to the removed WAL.
         sql.create_slot(connection, old.name)
@@ -482,17 +484,17 @@ def _start_as_replica(
     old.control.start()
     old.wait_ready(deadline_s)
     on_consistent()
-    with old.session() as connection, new.session() as source:
+    with old.own_session() as connection, new.own_session() as source:
         too_low = replay_blockers.find_settings_lower_than_primary(source, connection)
     # Settings such as max_connections must be at least the primary's. pg_rewind normally copies the primary's
     # configuration, but not if it has nothing to rewind.
     if too_low:
-        with old.session() as connection:
+        with old.own_session() as connection:
             sql.alter_system_and_reload(connection, {name: str(value) for name, value in too_low.items()})
         old.control.stop("fast")
         old.control.start()
         old.wait_ready(deadline_s)
-    with old.session() as connection:
+    with old.own_session() as connection:
         old.wait_following(new, connection, deadline_s)
         # Drop the slots that the node kept for its replicas when it was primary: they would retain WAL forever.
         for (slot,) in connection.execute("SELECT slot_name FROM pg_replication_slots WHERE NOT active").fetchall():

@@ -71,7 +71,7 @@ def build_split_brain_error(cluster: Cluster, competing: list[CompetingPrimary])
 
 def _read_timeline_history_and_wal_end(node: Node) -> tuple[TimelineHistory, int]:
     """Return a primary's timeline history, and an LSN up to which all commits so far are in its WAL files."""
-    with node.session() as connection:
+    with node.own_session() as connection:
         ((inserted,),) = connection.execute("SELECT pg_current_wal_insert_lsn()::text")
         target = wal.find_last_record_end(parse_lsn(inserted))
         # Ignore a timeout: all commits are on disk by then, and only later WAL records can still be in the buffers.

@@ -56,7 +56,7 @@ def warn_about_subscriptions(cluster: Cluster, old: Node, new: Node) -> None:
 def _list_subscriptions_to(publisher: Node, node: Node) -> list[str]:
     with (
         contextlib.suppress(ClusterError, psycopg.Error),
-        node.session(connect_timeout=2) as session,
+        node.own_session(connect_timeout=2) as session,
         enforce_timeout(STATEMENT_TIMEOUT_S, {node.name: session}),
     ):
         rows = session.execute("SELECT subname, subconninfo FROM pg_subscription ORDER BY 1").fetchall()

@@ -61,7 +61,7 @@ def restore_cluster(name: str, manager: str) -> None:
     names = {node.name for node in cluster.nodes}
     primary_changed = not _read_saved_node_state(primary, manager).get("primary", True)
     for other in cluster.without(primary.name).nodes:
-        with primary.session() as connection:
+        with primary.own_session() as connection:
             sql.create_slot(connection, other.name)  # the HA manager had replaced labkit's slots with its own
         _drop_slots(
             other, names if primary_changed else names - set(_read_saved_node_state(other, manager).get("slots", names))

@@ -319,7 +319,7 @@ class ManagedCluster(Cluster):
 
 def query_streaming_replicas(primary: Node) -> set[str]:
     """Return the application_name of each streaming replica in pg_stat_replication. Raises ClusterError."""
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         return {
             row["application_name"] for row in sql.read_pg_stat_replication(connection) if row["state"] == "streaming"
         }

@@ -177,7 +177,7 @@ class TemporaryCluster(Cluster):
         check_all_reachable(self, "no snapshot can be taken")
         following = [primary]
         for upstream in following:  # the list grows by each node's replicas
-            with upstream.session() as connection:
+            with upstream.own_session() as connection:
                 names = sql.list_streaming_replicas(connection, 0)
             following += [node for node in self.replicas() if node.name in names and node not in following]
         for node in self.member_nodes:
@@ -242,7 +242,7 @@ class TemporaryCluster(Cluster):
 def give_database_to_app(node: Node) -> None:
     """Make the `app` role own its database on a writable node, and let every role use that database."""
     app = Identifier(ROLE_NAMES["app"])
-    with node.session() as connection:
+    with node.own_session() as connection:
         connection.execute("SET synchronous_commit = local")
         connection.execute(SQL("ALTER ROLE {} CREATEDB").format(app))
         connection.execute(SQL("ALTER DATABASE {} OWNER TO {}").format(Identifier(DATABASE), app))

@@ -359,7 +359,7 @@ def _check_direct_standbys(cluster: Cluster) -> None:
 @contextlib.contextmanager
 def preserve_sync_replication(cluster: Cluster) -> Iterator[None]:
     """Restore the synchronous replication settings on exit, unless an error was raised or a node is down."""
-    with cluster.primary().session() as connection:
+    with cluster.primary().own_session() as connection:
         original = sync_replication.read_sync_setting(connection)
     yield
     if all(node.control.running() for node in cluster.nodes):

@@ -255,7 +255,7 @@ def _find_lag_problems(cluster: Cluster) -> list[str]:
     """Return an error message for each replica that is not expected to catch up within _MAX_LAG_S seconds."""
     target, problems = cluster.primary().lsn().flushed or 0, []
     for node in cluster.replicas():
-        with node.session() as connection:
+        with node.own_session() as connection:
             if reason := stall_diagnosis.explain_replica_lag(connection, target, _MAX_LAG_S, max_age_s=_MAX_LAG_S):
                 problems.append(f"{node.name} ({node.host}:{node.port}): {reason}; leave it out of {ATTACH_VARIABLE}")
     return problems
@@ -321,7 +321,7 @@ class AttachedCluster(Cluster):
 
 
 def _read_wal_receiver_status(replica: Node) -> str:
-    with contextlib.suppress(ClusterError), replica.session() as connection:
+    with contextlib.suppress(ClusterError), replica.own_session() as connection:
         row = connection.execute("SELECT status FROM pg_stat_wal_receiver").fetchone()
         return "disconnected" if row is None else row[0] or "unknown"
     return "unknown"

@@ -73,7 +73,7 @@ def compose(
     secrets = {password or "", *(login.password for login in mentioned)}
     controls = [ServerControlWithFiles(source, name, member, server, secrets) for member, server in servers.items()]
     control, login, first_database = _log_in(controls, _apply_arguments(mentioned, user, password), database)
-    with ComposeNode(control, login, first_database).session() as connection:
+    with ComposeNode(control, login, first_database).own_session() as connection:
         version = _check_version(connection)
         query = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1"
         databases = [row[0] for row in connection.execute(query)]
@@ -187,7 +187,7 @@ def _choose_database(
     """Return the application's database. POSTGRES_DB decides only if no database has tables. Raises BadInput."""
     filled = []
     for name in databases:
-        with contextlib.suppress(ClusterError), ComposeNode(control, login, name).session() as connection:
+        with contextlib.suppress(ClusterError), ComposeNode(control, login, name).own_session() as connection:
             if sql.fetch_row(connection, _HAS_TABLES)[0]:
                 filled.append(name)
     candidates = filled or [name for name in databases if name not in _MAINTENANCE_DATABASES] or databases
@@ -210,7 +210,7 @@ def _inspect_nodes(nodes: Sequence[ComposeNode]) -> None:
         WHERE pg_is_in_recovery()"""
     for node in nodes:
         try:
-            with node.session() as connection:
+            with node.own_session() as connection:
                 node.lower_isolation_level(connection)
                 for conninfo, cluster_name in connection.execute(query):
                     name = conninfo_to_dict(conninfo or "").get("application_name")

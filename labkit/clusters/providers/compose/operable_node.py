@@ -41,7 +41,7 @@ class OperableNode(ComposeNode):
     def _warn_unless_following(self) -> None:
         if primaries.warn_about_several_primaries(self.cluster_nodes) or query_role_or_none(self) != "replica":
             return
-        with self.session() as connection:  # Only a privileged role sees this setting.
+        with self.own_session() as connection:  # Only a privileged role sees this setting.
             row = connection.execute("SELECT setting FROM pg_settings WHERE name = 'primary_conninfo'").fetchone()
         conninfo = row[0] if row else None
         stopped = replication.find_stopped_upstream(self, conninfo or "")
@@ -101,11 +101,11 @@ class OperableNode(ComposeNode):
     def repoint_without_waiting(
         self, to: Node, connection: sql.Connection, source: sql.Connection | None = None
     ) -> None:
-        with contextlib.nullcontext(source) if source else to.session() as upstream:
+        with contextlib.nullcontext(source) if source else to.own_session() as upstream:
             replication.point_replica_at(self, to, connection, upstream)
 
     def wait_following(
         self, to: Node, connection: sql.Connection, deadline_s: float = 30.0, source: sql.Connection | None = None
     ) -> None:
-        with contextlib.nullcontext(source) if source else to.session() as upstream:
+        with contextlib.nullcontext(source) if source else to.own_session() as upstream:
             replication.wait_until_following(self, to, connection, upstream, deadline_s)

@@ -17,7 +17,7 @@ def describe_several_primaries(nodes: Iterable[Node]) -> ClusterError | None:
     """Return, without raising it, an error that names the primaries; None unless several nodes respond as one."""
     timelines = {}
     for node in nodes:
-        with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
             if sql.read_role(connection) == "primary":
                 query = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"  # needs no privilege
                 timelines[node.name] = int(sql.fetch_row(connection, query)[0], 16)

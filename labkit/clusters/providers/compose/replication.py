@@ -96,7 +96,7 @@ def apply_sync_setting(
         others = quote_standby_names([name for other, name in names.items() if other != node.name])
         node.configure(sync_replication.build_node_settings(setting, others))
 
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         streaming = list(_read_sync_states(replicas, connection))
         absent = [node.name for node in nodes if node is not primary and node.name not in streaming]
         wanted.check_satisfiable(*((len(streaming), absent) if wait else (len(nodes) - 1,)))
@@ -145,7 +145,7 @@ def _read_sync_states(replicas: Iterable[Node], primary: sql.Connection) -> dict
 
 
 def _has_wal_receiver(node: Node) -> bool:
-    with node.session() as connection:
+    with node.own_session() as connection:
         return sql.read_upstream_address(connection) is not None
 
 

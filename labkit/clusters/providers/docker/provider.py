@@ -121,7 +121,7 @@ class ComposeProvider:
                 engine.remove_container_and_volume(
                     _get_container_server(node).container(), f"labkit-{name}_{node.name}"
                 )
-            with primary.session() as connection:
+            with primary.own_session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)
             return [node.name for node in replicas]

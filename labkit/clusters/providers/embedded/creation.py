@@ -213,9 +213,9 @@ def initialize_primary(primary: Node, passwords: Mapping[str, str], deadline_s: 
     """Start a new primary, create labkit's roles and database, and stop it. Raises ClusterError, WaitTimeout."""
     primary.control.start()
     primary.wait_ready(deadline_s, database="postgres")
-    with primary.session(dbname="postgres") as connection:
+    with primary.own_session(dbname="postgres") as connection:
         sql.create_database_and_roles(connection, DATABASE, passwords)
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         sql.grant_default_privileges(connection)
         app_privileges.grant_create(connection)
         app_privileges.grant_replication_connect(connection)
@@ -253,7 +253,7 @@ def start_new_cluster(cluster: Cluster, deadline_s: float) -> None:
     primary, *replicas = cluster.nodes
     primary.start(deadline_s)
     # Create the slots first: a replica that finds no primary or no slot logs an error and waits before retrying.
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         for node in replicas:
             sql.create_slot(connection, node.name)
     for node in replicas:

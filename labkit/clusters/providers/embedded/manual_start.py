@@ -256,7 +256,7 @@ def _wait_for_role(node: Node, server: EmbeddedServer, deadline_s: float, read_n
             if "shutdown at recovery target" in read_new_log():
                 return True
             raise ClusterError("the server exited during startup", node=node.name, log_tail=server.log_tail())
-        with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+        with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
             if not is_recovery:
                 return True
             query = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_get_wal_replay_pause_state() = 'paused' ELSE true END"
@@ -323,7 +323,7 @@ def join_if_streaming(node: Node) -> bool:
     server = get_embedded_server(node)
     if not node.is_standalone or not (server.data_directory / "standby.signal").exists() or node.is_frozen():
         return not node.is_standalone
-    with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+    with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
         conninfo = sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]
         upstream = find_upstream_by_port(node, conninfo)
         if upstream is None or upstream.is_standalone or not sql.has_wal_receiver(connection):
@@ -331,7 +331,7 @@ def join_if_streaming(node: Node) -> bool:
         changes = {}
         if conninfo_to_dict(adapted := _adapt_conninfo(node, conninfo)) != conninfo_to_dict(conninfo):
             changes["primary_conninfo"] = adapted
-        with upstream.session(connect_timeout=2) as source:
+        with upstream.own_session(connect_timeout=2) as source:
             # Query the upstream too: a WAL receiver reports `streaming` even before the upstream has accepted its slot.
             query = "SELECT FROM pg_stat_replication WHERE application_name = %s AND state IN ('catchup', 'streaming')"
             if not source.execute(query, (conninfo_to_dict(conninfo).get("application_name", node.name),)).rowcount:

@@ -98,7 +98,7 @@ class OnDemandRelays:
                 and upstream.name not in rules.cut
                 and not get_embedded_server(upstream).is_paused()
             ):
-                with replica.session() as connection:
+                with replica.own_session() as connection:
                     replica.wait_following(upstream, connection)
         return relays
 
@@ -139,6 +139,6 @@ def read_delays_ms(network: SupportsNetworkFaults | None) -> Mapping[str, float]
 
 
 def _is_streaming(node: Node) -> bool:
-    with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+    with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
         return sql.has_wal_receiver(connection)
     return False

@@ -134,7 +134,7 @@ def _list_slots_and_names(node: Node, *, start_if_stopped: bool = False) -> tupl
     try:
         server.start()  # only a running server can list its subscriptions
         node.wait_ready()
-        with node.session() as connection:
+        with node.own_session() as connection:
             for subscription, conninfo, slot, table_slots in connection.execute(_SUBSCRIPTIONS_QUERY):
                 if publisher := find_upstream_by_port(node, conninfo):
                     names.add(str(conninfo_to_dict(conninfo).get("application_name", subscription)).lower())
@@ -166,12 +166,12 @@ def _remove_from_standby_names(nodes: Sequence[Node], removed: Collection[str], 
     for node, value in changes.items():
         server = get_embedded_server(node)
         if server.running():
-            with node.session() as connection:
+            with node.own_session() as connection:
                 sql.alter_system_and_reload(connection, {_STANDBY_NAMES: value})
         else:
             server.update_auto_conf({_STANDBY_NAMES: value})
     for node in enforcing:  # the removed node may be the only replica that has an acknowledged commit
-        with node.session() as connection:
+        with node.own_session() as connection:
             setting = sync_replication.read_sync_setting(connection)
             sync_replication.wait_until_enforced(node, connection, setting, _SYNC_DEADLINE_S)
 
@@ -183,7 +183,7 @@ def _quote(name: str) -> str:
 def _check_commits_complete(
     primary: Node, setting: SyncReplicationSetting, kept: Sequence[str], removed: Collection[str], target: str
 ) -> None:
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         connected = [name.lower() for name in sql.list_streaming_replicas(connection, 0)]
     allowed = {name.lower() for name in kept}
     if sum(name not in removed and bool(allowed & {name, "*"}) for name in connected) < setting.k:
@@ -202,5 +202,5 @@ def _drop_slots(node: Node, patterns: Sequence[str]) -> None:
         if not server.running():
             shutil.rmtree(server.data_directory / "pg_replslot" / slot)
             continue
-        with node.session() as connection:
+        with node.own_session() as connection:
             sql.drop_slot(connection, slot)

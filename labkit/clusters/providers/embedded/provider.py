@@ -124,7 +124,7 @@ class EmbeddedProvider:
             primary = cluster.find_rebuild_source(node)
             account = server_account.choose_server_account()
             postgres = server_account.ensure_accessible_binaries(binaries.find_binaries(recorded.extension), account)
-            with primary.session() as connection:
+            with primary.own_session() as connection:
                 target.check_base_backup(connection)
             target.stop("immediate")
             # Delete the node's data, but keep its `ready` flag set in cluster.json, because `up` deletes nodes without
@@ -148,7 +148,7 @@ class EmbeddedProvider:
             state.write_cluster_state(paths.clusters_folder(), recorded)
             for node in replicas:
                 server_account_files.kill_processes_and_delete_folder(node.folder)
-            with primary.session() as connection:
+            with primary.own_session() as connection:
                 for node in replicas:
                     sql.drop_slot(connection, node.name)
             recorded.nodes = [node for node in recorded.nodes if node not in replicas]
@@ -224,7 +224,7 @@ class EmbeddedProvider:
         """Take a base backup of the primary into each of `nodes`, start them, and wait until all of them stream."""
         primary = cluster.primary()
         if nodes:
-            with primary.session() as connection:
+            with primary.own_session() as connection:
                 for node in nodes:
                     sql.drop_slot(connection, node.name)
                     # Create all slots first: one backup's checkpoint may recycle WAL that another needs.
@@ -235,7 +235,7 @@ class EmbeddedProvider:
                 for node in nodes:
                     server_account_files.create_private_node_folder(node.folder, account)
                     creation.write_passfile(node, account, *login)
-                    with primary.session() as connection:
+                    with primary.own_session() as connection:
                         replica = cluster.node(node.name)
                         get_embedded_server(replica).take_base_backup(
                             connection, replica.build_replication_settings(primary)
@@ -310,7 +310,7 @@ class EmbeddedProvider:
         present = [node for node in recorded.nodes if not node.added or node.name in spec.node_names]
         missing = missing[: max(0, len(spec.node_names) - len(present))]
         if missing:
-            with cluster.primary().session() as connection:
+            with cluster.primary().own_session() as connection:
                 low_level_backup.check_no_tablespaces(connection, missing[0])
             taken = [node.port for node in recorded.nodes]
             size = max(get_embedded_server(node).disk_usage()["data_directory_bytes"] for node in cluster.member_nodes)

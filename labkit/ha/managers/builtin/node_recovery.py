@@ -35,7 +35,7 @@ def recover_node(cluster: Cluster, node: Node, primary: Node) -> str:
     ):
         if not progress_journal.read_rejoin_state(cluster, node.name).begun:
             return ""
-        with rejoining.restore_sync_replication_on_exit(cluster, node, primary), node.session() as session:
+        with rejoining.restore_sync_replication_on_exit(cluster, node, primary), node.own_session() as session:
             upstream = cascades.find_healthy_upstream(cluster, node, primary) or primary
             node.wait_following(upstream, session, _READY_TIMEOUT_S)
         return "the node's interrupted rejoin was completed"
@@ -71,7 +71,7 @@ def _has_wal_beyond_fork(node: Node, primary: Node) -> bool:
     """Return whether a stopped node has WAL past the point at which `primary` left the node's timeline."""
     if (history := offline_state.read_timeline_history(node)) is None:
         return False
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         fork_lsn = timeline_history.read_server_history(connection).common_wal_end(history)
     return fork_lsn is not None and (offline_state.read_last_lsn(node) or 0) > fork_lsn
 
@@ -88,7 +88,7 @@ def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bo
     """Return whether the node is set to follow neither the primary nor a replica that can serve it."""
     upstream, slot = cascades.read_upstream(cluster, node)
     if upstream is primary:
-        with primary.session() as connection:
+        with primary.own_session() as connection:
             if not cascades.has_slot(connection, slot):  # the setting dates from an earlier term of this primary
                 return True
     elif upstream is not None:
@@ -98,7 +98,7 @@ def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bo
 
 def _needs_rejoin(cluster: Cluster, node: Node, primary: Node) -> bool:
     """Return whether the node has WAL that the primary never had, or needs WAL that has been removed."""
-    with node.session() as session, primary.session() as connection:
+    with node.own_session() as session, primary.own_session() as connection:
         survivor = surviving_replicas.survey_node(node, session, {})
         return not survivor.replay_paused and bool(
             followers.explain_required_rejoin(cluster, survivor, session, primary, connection)

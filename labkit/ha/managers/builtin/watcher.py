@@ -183,5 +183,5 @@ class FailoverWatcher:
 
 
 def _query_timeline(node: Node) -> int:
-    with node.session() as connection:
+    with node.own_session() as connection:
         return sql.read_newest_timeline(connection)

@@ -105,7 +105,7 @@ class PatroniDeployment:
 
     def adopt(self) -> None:
         """Stop the servers and write their configuration to etcd, keeping the synchronous replication setting."""
-        with self.cluster.primary().session() as connection:
+        with self.cluster.primary().own_session() as connection:
             replication = sync_replication.read_sync_setting(connection)
         parameters = self.cluster.primary().settings(configuration.COMMAND_LINE_SETTINGS)
         for node in self.cluster.nodes:

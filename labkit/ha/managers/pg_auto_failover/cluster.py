@@ -198,7 +198,7 @@ class PgAutoFailoverCluster(ManagedCluster):
             self._apply_sync_settings(
                 dict.fromkeys(old_quorum, mode == "ANY"), k if mode == "ANY" else 0, level, deadline
             )
-            with primary.session() as connection:
+            with primary.own_session() as connection:
                 node_names = {node.application_name: node.name for node in self.nodes}
 
                 def is_applied() -> bool:

@@ -131,9 +131,9 @@ class RepmgrCluster(ManagedCluster):
     def find_diverged_replicas(self) -> list[str]:
         """Return the replicas that have WAL which the primary never had. Raises ClusterError."""
         diverged = []
-        with self.primary().session() as primary:
+        with self.primary().own_session() as primary:
             for node in self.replicas():
-                with node.session() as connection:
+                with node.own_session() as connection:
                     fork_lsn = timeline_history.find_common_wal_end(primary, connection)
                     if fork_lsn is not None and sql.read_wal_position(connection).highest_lsn > fork_lsn:
                         diverged.append(node.name)
@@ -147,7 +147,7 @@ class RepmgrCluster(ManagedCluster):
         control, source = self.controls[node], self.find_rebuild_source(node)
         control.server.stop("fast")
         control.server.prepare_to_start()
-        with source.session() as connection:
+        with source.own_session() as connection:
             # pg_rewind reads the timeline from pg_control, which a promotion updates only at the next checkpoint.
             connection.execute("CHECKPOINT")
         arguments = [
@@ -196,7 +196,7 @@ class RepmgrCluster(ManagedCluster):
         """Return the responding node with the newest timeline, preferring a primary. Raises ClusterError."""
         ranks = {}
         for node in self.nodes:
-            with contextlib.suppress(ClusterError), node.session(connect_timeout=2) as connection:
+            with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
                 ranks[node.name] = sql.read_newest_timeline(connection), sql.read_role(connection) == "primary"
         if not ranks:
             raise ClusterError(f"no node of cluster {self.name} responds, and repmgr keeps its state there")

@@ -113,7 +113,7 @@ class RepmgrManager(EmbeddedManager[RepmgrCluster]):
         # Delete manager.json only after the replicas are repointed. If the rollback is interrupted earlier, the next
         # `up` needs that file to restart the TCP relays through which they still connect.
         manager_record.delete(cluster.name)
-        with primary.session(dbname="postgres") as connection:
+        with primary.own_session(dbname="postgres") as connection:
             connection.execute(f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
             for number in range(1, len(unmanaged.nodes) + 1):
                 sql.drop_slot(connection, format_slot_name(number))
@@ -182,7 +182,7 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
         node_control.configure(timings, logins)
     primary = managed.primary()
     if not _has_repmgr_database(primary):
-        with primary.session(dbname="postgres") as connection:
+        with primary.own_session(dbname="postgres") as connection:
             connection.execute(f"CREATE DATABASE {DATABASE}")
             connection.execute(f"REVOKE ALL ON DATABASE {DATABASE} FROM PUBLIC")
     registered = _read_registered_nodes(primary)
@@ -200,7 +200,7 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
     # Register the replicas in parallel, because repmgr polls for completion only once a second.
     with ThreadPoolExecutor() as pool:
         list(pool.map(register_and_repoint_replica, managed.replicas()))
-    with primary.session() as connection:
+    with primary.own_session() as connection:
         for node in managed.nodes:  # drop labkit's slots, because the replicas now use repmgr's
             sql.drop_slot(connection, node.name)
     for node_control in managed.controls.values():
@@ -208,7 +208,7 @@ def _register_nodes(managed: RepmgrCluster, timings: Mapping[str, int]) -> None:
 
 
 def _has_repmgr_database(primary: Node) -> bool:
-    with primary.session(dbname="postgres") as connection:
+    with primary.own_session(dbname="postgres") as connection:
         return bool(connection.execute("SELECT 1 FROM pg_database WHERE datname = %s", (DATABASE,)).fetchone())
 
 
