@@ -24,7 +24,7 @@ def _create_provider(module: str, class_name: str) -> Provider:
 
 PROVIDERS: dict[str, Callable[[], Provider]] = {
     "embedded": partial(_create_provider, "embedded.provider", "EmbeddedProvider"),
-    "docker": partial(_create_provider, "docker.provider", "ComposeProvider"),
+    "docker": partial(_create_provider, "docker.provider", "DockerProvider"),
     "attach": partial(_create_provider, "attach.provider", "AttachProvider"),
 }
 

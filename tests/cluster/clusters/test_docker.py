@@ -21,7 +21,7 @@ from labkit.clusters import reservation
 from labkit.clusters.capabilities import CpuLimitable, Isolatable
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.docker.container import DATA_DIRECTORY, ContainerServer
-from labkit.clusters.providers.docker.provider import IMAGE_VARIABLE, ComposeProvider
+from labkit.clusters.providers.docker.provider import IMAGE_VARIABLE, DockerProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, ProviderUnavailable
@@ -37,8 +37,8 @@ def containers(docker_engine: str, lab_data: Path) -> Iterator[Cluster]:
     """A primary and a replica that the tests of this module share; each leaves both running."""
     assert docker_engine
     assert lab_data
-    yield ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
-    ComposeProvider().down(NAME, purge=True)
+    yield DockerProvider().up(ClusterSpec(name=NAME, replicas=1))
+    DockerProvider().down(NAME, purge=True)
 
 
 def server(cluster: Cluster, node: str) -> ContainerServer:
@@ -178,7 +178,7 @@ def test_a_removed_container_is_noticed_and_recreated_on_its_data(containers: Cl
     docker("rm", "--force", f"{NAME}-pg2")
     with pytest.raises(ClusterError, match=r"pg2: .*gone.*labkit\.up"):
         containers.node("pg2").control.start()
-    again = ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
+    again = DockerProvider().up(ClusterSpec(name=NAME, replicas=1))
     assert again.roles() == {"pg1": "primary", "pg2": "replica"}
     assert containers.node("pg2").control.running(), "the earlier object finds the new container"
     containers.nodes[:] = again.nodes
@@ -188,7 +188,7 @@ def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_rem
     """As after `docker compose down`."""
     name = f"{NAME}-kept"
     try:
-        ComposeProvider().up(ClusterSpec(name=name, replicas=0))
+        DockerProvider().up(ClusterSpec(name=name, replicas=0))
         docker("rm", "--force", f"{name}-pg1")
         with (
             pytest.raises(ClusterError, match="data of yours"),
@@ -200,7 +200,7 @@ def test_run_refuses_to_take_ownership_of_user_volumes_whose_containers_were_rem
         ):
             assert not reservation.read_run_id_marker("docker", name, "own")
     finally:
-        ComposeProvider().down(name, purge=True)
+        DockerProvider().down(name, purge=True)
 
 
 def test_data_of_another_major_version_is_refused_until_the_node_is_rebuilt(containers: Cluster) -> None:
@@ -208,9 +208,9 @@ def test_data_of_another_major_version_is_refused_until_the_node_is_rebuilt(cont
     docker("exec", "--user", "postgres", pg2, "sh", "-c", f"echo 17 >{DATA_DIRECTORY}/PG_VERSION")
     server(containers, "pg2").stop()
     with pytest.raises(ClusterError, match=r"PostgreSQL 17.*PostgreSQL 18"):
-        ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
+        DockerProvider().up(ClusterSpec(name=NAME, replicas=1))
     assert containers.node("pg1").role() == "primary", "whatever runs keeps running"
-    ComposeProvider().rebuild_replica(NAME, "pg2")
+    DockerProvider().rebuild_replica(NAME, "pg2")
     containers.wait_streaming(30)
 
 
@@ -241,16 +241,16 @@ def test_invalid_cpu_and_memory_limits_are_refused_before_anything_starts(
     monkeypatch.setenv("LABKIT_NODE_CPUS", "1000")
     monkeypatch.setenv("LABKIT_NODE_MEMORY", "1m")
     with pytest.raises(BadInput) as refused:
-        ComposeProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
+        DockerProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
     assert len(refused.value.problems) == 2
-    assert f"{NAME}-none" not in ComposeProvider().list_cluster_names()
+    assert f"{NAME}-none" not in DockerProvider().list_cluster_names()
 
 
 def test_unavailable_image_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(IMAGE_VARIABLE, "labkit/there-is-no-such-image:0")
     with pytest.raises(ProviderUnavailable, match=r"there-is-no-such-image.*LABKIT_PG_IMAGE"):
-        ComposeProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
-    assert f"{NAME}-none" not in ComposeProvider().list_cluster_names()
+        DockerProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
+    assert f"{NAME}-none" not in DockerProvider().list_cluster_names()
 
 
 def test_unreachable_engine_error_suggests_the_embedded_provider(
@@ -258,7 +258,7 @@ def test_unreachable_engine_error_suggests_the_embedded_provider(
 ) -> None:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/absent.sock")
     with pytest.raises(ProviderUnavailable, match=r"DOCKER_HOST, .*provider embedded"):
-        ComposeProvider().find("lab")
+        DockerProvider().find("lab")
 
 
 def test_lost_passwords_are_reported_and_nothing_is_deleted(containers: Cluster) -> None:
@@ -266,7 +266,7 @@ def test_lost_passwords_are_reported_and_nothing_is_deleted(containers: Cluster)
     kept = file.rename(file.with_name("aside"))
     try:
         with pytest.raises(ClusterError, match=r"passwords of cluster .* are gone"):
-            ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
+            DockerProvider().up(ClusterSpec(name=NAME, replicas=1))
     finally:
         kept.rename(file)
     assert containers.node("pg1").role() == "primary"
@@ -278,11 +278,11 @@ def test_down_removes_leftover_sidecars_but_not_unlabelled_containers(containers
     left = docker("run", "--detach", "--label", f"labkit.program={NAME}", *sleep)
     stranger = docker("run", "--detach", "--rm", "--name", f"{NAME}-pg9", *sleep)
     try:
-        assert [name for name in ComposeProvider().list_cluster_names() if NAME in name] == [NAME]
-        found = ComposeProvider().find(NAME)
+        assert [name for name in DockerProvider().list_cluster_names() if NAME in name] == [NAME]
+        found = DockerProvider().find(NAME)
         assert found is not None
         assert [node.name for node in found.nodes] == ["pg1", "pg2"]
-        ComposeProvider().down(NAME)
+        DockerProvider().down(NAME)
         assert left not in docker("ps", "--all", "--quiet", "--no-trunc")
         again = f'labkit.up("{NAME}", provider="docker")'
         assert again in str(found.stopped_error), "without the provider it would make another cluster"
@@ -291,4 +291,4 @@ def test_down_removes_leftover_sidecars_but_not_unlabelled_containers(containers
         assert docker("inspect", "--format", "{{.State.Running}}", stranger) == "true"
     finally:
         docker("kill", stranger)
-        ComposeProvider().up(ClusterSpec(name=NAME, replicas=1))
+        DockerProvider().up(ClusterSpec(name=NAME, replicas=1))

@@ -18,7 +18,7 @@ from fixtures.optional_programs import needs
 
 from labkit.cli import doctor
 from labkit.clusters.providers.docker.engine import Engine
-from labkit.clusters.providers.docker.provider import ComposeProvider
+from labkit.clusters.providers.docker.provider import DockerProvider
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.errors import ProviderUnavailable
 
@@ -85,7 +85,7 @@ def test_sdk_and_compose_both_use_the_current_docker_context(relay: Relay) -> No
     context("create", "lab-context", "--docker", f"host=unix://{relay.path}")
     context("use", "lab-context")
     try:
-        made = ComposeProvider().up(ClusterSpec(name=NAME, replicas=0))
+        made = DockerProvider().up(ClusterSpec(name=NAME, replicas=0))
         assert made.roles() == {"pg1": "primary"}
         assert any(agent.startswith("docker-sdk-python/") for agent in relay.agents), relay.agents
         assert any(agent.lower().startswith(("compose/", "docker-client/")) for agent in relay.agents), relay.agents
@@ -93,7 +93,7 @@ def test_sdk_and_compose_both_use_the_current_docker_context(relay: Relay) -> No
         assert docker_check.status == "ok"
         assert f"at unix://{relay.path} (context lab-context), Compose " in docker_check.found
     finally:
-        ComposeProvider().down(NAME, purge=True)
+        DockerProvider().down(NAME, purge=True)
 
 
 @pytest.mark.usefixtures("contexts")
@@ -124,7 +124,7 @@ def test_unreachable_missing_or_remote_context_is_refused_with_a_remedy(
     ):
         monkeypatch.setenv("DOCKER_CONTEXT", name)
         with pytest.raises(ProviderUnavailable, match=pattern):
-            ComposeProvider().up(ClusterSpec(name=NAME, replicas=0))
+            DockerProvider().up(ClusterSpec(name=NAME, replicas=0))
         docker_check = next(check for check in doctor.run_checks() if check.name == "docker")
         assert docker_check.status == "warn"
         assert docker_check.remedies

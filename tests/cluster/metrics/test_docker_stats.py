@@ -15,7 +15,7 @@ from labkit.clusters.capabilities import ResourceUsage
 from labkit.clusters.node import Node
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.container import ContainerServer
-from labkit.clusters.providers.docker.provider import ComposeProvider
+from labkit.clusters.providers.docker.provider import DockerProvider
 from labkit.clusters.providers.docker.stats import STALE_AFTER_S
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.waiting import wait_until
@@ -32,8 +32,8 @@ MB = 1_000_000
 def node(docker_engine: str) -> Iterator[Node]:
     """A primary alone."""
     assert docker_engine
-    yield ComposeProvider().up(ClusterSpec(name=NAME, replicas=0)).primary()
-    ComposeProvider().down(NAME, purge=True)
+    yield DockerProvider().up(ClusterSpec(name=NAME, replicas=0)).primary()
+    DockerProvider().down(NAME, purge=True)
 
 
 @pytest.fixture

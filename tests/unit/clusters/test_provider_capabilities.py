@@ -14,7 +14,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedNode, AttachProvider
 from labkit.clusters.providers.compose.containers import ServerControl
 from labkit.clusters.providers.docker.container import ContainerServer
-from labkit.clusters.providers.docker.provider import ComposeProvider
+from labkit.clusters.providers.docker.provider import DockerProvider
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.providers.provider_metadata import (
@@ -36,7 +36,7 @@ NODE_CAPABILITIES = (
     capabilities.SupportsOfflineFileAccess,
     capabilities.SupportsFileDamage,
 )
-ALL = {"embedded": EmbeddedProvider, "docker": ComposeProvider, "attach": AttachProvider}
+ALL = {"embedded": EmbeddedProvider, "docker": DockerProvider, "attach": AttachProvider}
 
 
 def control(name: str) -> Any:

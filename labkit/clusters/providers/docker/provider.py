@@ -31,7 +31,7 @@ READY_DEADLINE_S = 120.0
 _SERVER_PORT = 5432
 
 
-class ComposeProvider:
+class DockerProvider:
     """The provider that brings clusters up with Docker Compose."""
 
     declaration = DOCKER
