@@ -17,6 +17,7 @@ from labkit.cli.options import as_json_option, print_result
 from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.operations import Operation
 from labkit.course.exercises.live_cluster.exercise import reject_exercise_cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import FailoverSteps, Policy, cascades, progress_journal, rejoining
@@ -46,7 +47,7 @@ def failover_command(
     """
     with reserve_existing_cluster(name, provider_name) as cluster:
         if isinstance(cluster, ManagedCluster):
-            raise cluster.build_role_change_error("failed over")
+            raise cluster.build_role_change_error(Operation.FAILOVER)
         reject_exercise_cluster(cluster)
         _run_failover(cluster, old, Policy(max_lag_bytes, accept_data_loss), as_json)
 
@@ -166,7 +167,7 @@ def rejoin_command(node: str, keep: Path | None, name: str, provider_name: str, 
                 raise BadInput(f"--keep: {cluster.title} rejoins its nodes itself, and cannot save their data first")
             _rejoin_through_manager(cluster, node, as_json)
             return
-        cluster.check_may_be_changed("changed")
+        cluster.check_may_be_changed(Operation.REJOIN)
         reject_exercise_cluster(cluster)
         old = cluster.node(node)
         roles = cluster.roles()

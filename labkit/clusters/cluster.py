@@ -37,6 +37,7 @@ from labkit.clusters.node import (
     query_role_or_none,
 )
 from labkit.clusters.operation_events import announce_operation, mark_effect
+from labkit.clusters.operations import Operation
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS, ProviderName
 from labkit.clusters.sql import Connection, Role
 from labkit.clusters.waiting import becomes_true_within, wait_until
@@ -117,8 +118,8 @@ class Cluster(UserFacing):
         """Return a Remedy that suggests the labkit command `verb`, such as "up", on this cluster."""
         return Remedy(verb, effect, **arguments, name=self.name, provider=self.provider)
 
-    def check_may_be_changed(self, verb: str) -> None:
-        """Raise ClusterError if the servers are attached. `verb` is the refused action, such as "failed over"."""
+    def check_may_be_changed(self, verb: Operation) -> None:
+        """Raise ClusterError if the servers are attached. `verb` is the requested operation."""
 
     def __repr__(self) -> str:
         return f"Cluster({self.name!r}, {self.provider!r}, {self.nodes!r})"
@@ -270,7 +271,7 @@ class Cluster(UserFacing):
         """
         wanted = SyncReplicationSetting.from_arguments(mode, k, level)
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
-            self.check_may_be_changed("configured")
+            self.check_may_be_changed(Operation.CONFIGURE)
         cluster = self.without_standalone_nodes()
         with self._operation(f"synchronous {wanted}"):
             if not wait:
@@ -528,7 +529,7 @@ class Cluster(UserFacing):
         Raises ClusterError with the cause if archiving is off or archive_command fails, and WaitTimeout.
         """
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
-            self.check_may_be_changed("made to switch its WAL segment")
+            self.check_may_be_changed(Operation.SWITCH_WAL)
         archiving.wait_for_archive(self.primary(), deadline_s)
 
     # --- the network between the nodes ------------------------------------------------------------------------------
@@ -544,7 +545,7 @@ class Cluster(UserFacing):
             raise BadInput(f"delay_ms: {delay_ms!r} is out of range, it must be a number from 0 to 3,600,000")
         name = self.node(node).name
         with self._operation(f"delay {name} {delay_ms:g} ms"):
-            self._require_network("delayed").delay(name, float(delay_ms))
+            self._require_network(Operation.DELAY).delay(name, float(delay_ms))
 
     def partition(self, node: Node | str) -> None:
         """Block all traffic between `node` and the other nodes, until `heal`.
@@ -555,7 +556,7 @@ class Cluster(UserFacing):
         """
         name = self.node(node).name
         with self._operation(f"partition {name}"):
-            self._require_network("partitioned").partition(name)
+            self._require_network(Operation.PARTITION).partition(name)
 
     def heal(self, node: Node | str | None = None) -> None:
         """End the network partition and delay of `node`, or of all nodes. Data in flight keeps its delay.
@@ -564,7 +565,7 @@ class Cluster(UserFacing):
         """
         name = self._resolve_node_name(node)
         with self._operation(f"heal {name}".strip()):
-            self._require_network("healed").heal(name)
+            self._require_network(Operation.HEAL).heal(name)
 
     def partitioned(self) -> set[str]:
         """Return the names of the nodes that `partition` has separated from the others."""
@@ -583,7 +584,7 @@ class Cluster(UserFacing):
             remedy = make_text_remedy(f"`cluster.heal({node.name!r})` ends the partition")
             raise ClusterError(f"the node is partitioned, so {consequence}", node=node.name, remedy=remedy)
 
-    def _require_network(self, verb: str) -> SupportsNetworkFaults:
+    def _require_network(self, verb: Operation) -> SupportsNetworkFaults:
         if self.network is None:
             self.check_may_be_changed(verb)
             raise ClusterError(f"cluster {self.name} cannot be {verb}: it has no relays between its nodes")
@@ -624,7 +625,7 @@ class Cluster(UserFacing):
         """
         from labkit.ha.failover import Policy, entry_points, switchover
 
-        self.check_may_be_changed("failed over")
+        self.check_may_be_changed(Operation.FAILOVER)
         successor, failed = self._resolve_node_name(to), self._resolve_node_name(old)
         policy = Policy(
             accept_data_loss=accept_data_loss,
@@ -646,7 +647,7 @@ class Cluster(UserFacing):
         """
         from labkit.ha.failover import entry_points
 
-        self.check_may_be_changed("switched over")
+        self.check_may_be_changed(Operation.SWITCHOVER)
         with self._operation("switchover"):
             return entry_points.switch_over(self, self._resolve_node_name(to))
 
@@ -660,7 +661,7 @@ class Cluster(UserFacing):
         """
         from labkit.ha.failover import entry_points
 
-        self.check_may_be_changed("changed")
+        self.check_may_be_changed(Operation.REJOIN)
         target = self.node(node)
         with self._operation(f"rejoin {target.name}"):
             mark_effect()

@@ -26,6 +26,7 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import promotion, replay_blockers, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.operations import Operation
 from labkit.errors import ClusterError
 from labkit.ha.failover import (
     candidates,
@@ -118,7 +119,7 @@ class FailoverSteps(UserFacing):
             self.__class__ = type(own_class.__name__, (own_class, provider_class), {})
         standalone_nodes.reload_nodes(cluster)
         old = cluster.node(old) if isinstance(old, str) else old
-        cluster.check_may_be_changed("failed over")
+        cluster.check_may_be_changed(Operation.FAILOVER)
         self.policy = policy or Policy()
         standalone_nodes.check_is_member(cluster, old.name if old else None, "it was not the primary")
         standalone_nodes.check_is_member(cluster, self.policy.to, "it cannot be promoted")

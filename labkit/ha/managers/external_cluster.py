@@ -17,6 +17,7 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import sql, stall_diagnosis, sync_replication, table_ownership
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
+from labkit.clusters.operations import Operation
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE
 from labkit.clusters.providers.attach.provider import AttachProvider
 from labkit.clusters.waiting import wait_until
@@ -60,15 +61,15 @@ class ExternalCluster(ManagedCluster):
     def members(self) -> list[ClusterMember]:
         return [ClusterMember(name, role, "answers") for name, role in self.roles().items() if role]
 
-    def check_may_be_changed(self, verb: str) -> NoReturn:
+    def check_may_be_changed(self, verb: Operation) -> NoReturn:
         reason = f"cluster {self.name} belongs to others: it cannot be {verb} from here"
         raise ClusterError(reason, remedy=make_text_remedy("ask its owner"))
 
     def _switch_over(self, to: str, deadline_s: float) -> str:  # noqa: ARG002
-        self.check_may_be_changed("switched over")
+        self.check_may_be_changed(Operation.SWITCHOVER)
 
     def start_agent(self, node: str) -> None:  # noqa: ARG002
-        self.check_may_be_changed("managed")
+        self.check_may_be_changed(Operation.START_AGENT)
 
     def _parse_failover_logs(self) -> list[FailoverLogEntry]:
         return []

@@ -18,6 +18,7 @@ from labkit.clusters.capabilities import Killable, SignalTiming, SupportsNetwork
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import time_effect
+from labkit.clusters.operations import Operation
 from labkit.clusters.server_log import parse_log_entries
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
@@ -117,11 +118,11 @@ class ManagedCluster(Cluster):
         """The manager's display name."""
         return MANAGER_DECLARATIONS[self.manager].title
 
-    def check_may_be_changed(self, verb: str) -> None:
+    def check_may_be_changed(self, verb: Operation) -> None:
         """Refuse a manual role change with ClusterError: if the manager promoted too, there would be two primaries."""
         raise self.build_role_change_error(verb)
 
-    def build_role_change_error(self, verb: str) -> ClusterError:
+    def build_role_change_error(self, verb: Operation) -> ClusterError:
         """Build the error which explains that only the manager may change the roles of these servers."""
         return ClusterError(
             f"cluster {self.name} cannot be {verb} by hand: its primary is chosen by {self.title}",
@@ -151,7 +152,7 @@ class ManagedCluster(Cluster):
 
     def failover(self, *_: object, **__: object) -> NoReturn:
         """Raise ClusterError: the manager itself promotes a replica when the primary fails."""
-        raise self.build_role_change_error("failed over")
+        raise self.build_role_change_error(Operation.FAILOVER)
 
     def switchover(self, to: Node | str | None = "", deadline_s: float = 60.0) -> NamedNode:
         """Have the manager switch over to `to`, or to a node of its choice. Return the new primary.
@@ -171,7 +172,7 @@ class ManagedCluster(Cluster):
     @abstractmethod
     def _switch_over(self, to: str, deadline_s: float) -> str: ...
 
-    def _require_network(self, verb: str) -> SupportsNetworkFaults:
+    def _require_network(self, verb: Operation) -> SupportsNetworkFaults:
         if self.links is None:
             reason = f"cluster {self.name} cannot be {verb}: its nodes and {self.title} connect without relays"
             raise ClusterError(

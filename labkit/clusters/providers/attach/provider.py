@@ -27,6 +27,7 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql, stall_diagnosis
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
+from labkit.clusters.operations import Operation
 from labkit.clusters.providers.attach.connection_strings import ATTACH_VARIABLE, read_connection_strings
 from labkit.clusters.providers.attach.node import AttachedNode as AttachedNode
 from labkit.clusters.providers.attach.node import refuse_operation
@@ -281,7 +282,7 @@ class AttachedCluster(Cluster):
     def stopped_error(self) -> ClusterError:
         return ClusterError("; ".join(self.problems))
 
-    def check_may_be_changed(self, verb: str) -> None:
+    def check_may_be_changed(self, verb: Operation) -> None:
         """Raise ClusterError: labkit does not change the roles of attached servers."""
         refuse_operation(f"cluster {self.name}", verb)
 

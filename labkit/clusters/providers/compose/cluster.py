@@ -13,6 +13,7 @@ from labkit._internal.sync_replication_setting import StandbySelectionMode, Sync
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import mark_effect
+from labkit.clusters.operations import Operation
 from labkit.clusters.providers.compose import managers, primaries, replication
 from labkit.clusters.providers.compose.containers import ServiceContainer
 from labkit.clusters.providers.compose.node import ComposeNode
@@ -101,9 +102,9 @@ class ComposeCluster(Cluster):
             return make_text_remedy(_REMEDIES[verb].format(node=arguments.get("node", "NODE")))
         return super().make_remedy(verb, effect, **arguments)
 
-    def check_may_be_changed(self, verb: str) -> None:
+    def check_may_be_changed(self, verb: Operation) -> None:
         """Raise ClusterError: this operation needs more control over the servers than labkit has in a project."""
-        if verb != "failed over":
+        if verb != Operation.FAILOVER:
             raise ClusterError(f"cluster {self.name} belongs to your Compose project, so it cannot be {verb} from here")
 
     def roles(self) -> dict[str, Role | None]:

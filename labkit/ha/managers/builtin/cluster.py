@@ -11,6 +11,7 @@ from pathlib import Path
 
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
+from labkit.clusters.operations import Operation
 from labkit.clusters.relays.control import Relays
 from labkit.clusters.system import server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
@@ -44,7 +45,7 @@ class BuiltinCluster(ManagedCluster):
         self.unmanaged_cluster = cluster
         """The same nodes as a plain Cluster. The failover steps need one: a ManagedCluster refuses to fail over."""
 
-    def check_may_be_changed(self, verb: str) -> None:
+    def check_may_be_changed(self, verb: Operation) -> None:
         """Allow a manual failover or rejoin: it takes the same lock as the watcher, so the two cannot conflict."""
 
     def start_watcher(self) -> None:
