@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+
 from labkit.clusters.capabilities import Killable, SupportsOfflineFileAccess
 from labkit.clusters.node import Node, query_role_or_none
+from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import ClusterError
 from labkit.ha.failover import offline_state, rules
@@ -83,6 +86,17 @@ def write_standby_signal(node: Node) -> str:
     except ClusterError as error:
         return f"{node.name} cannot be fenced, so it could come back as a second primary: {error}"
     return ""
+
+
+def reset_stale_upstream(node: Node) -> None:
+    """Reset the primary_conninfo that a manual promotion left on an embedded primary, which has now been replaced.
+
+    With that setting, the fenced node would pass for a replica that needs no rejoin.
+    """
+    if isinstance(server := node.control, EmbeddedServer):
+        with contextlib.suppress(ClusterError):
+            if server.read_auto_conf().get("primary_conninfo"):
+                server.update_auto_conf({"primary_conninfo": None})
 
 
 def remove_standby_signal(node: Node) -> bool:

@@ -340,6 +340,8 @@ class FailoverSteps(UserFacing):
                 sql.alter_system_and_reload(self._get_session(new), sync_settings)
             self.weakened = self._describe_weakened_sync(quorum)
             details |= {"followers": followers, "left_behind": self._followers.describe_excluded_replicas()}
+        if self.old in self._fenced_nodes:
+            fencing.reset_stale_upstream(self.old)
         self._record_outcome(new)  # writes are served by now, so this does not lengthen the outage
         progress_journal.remove_failover_progress(self.cluster)
         return followers

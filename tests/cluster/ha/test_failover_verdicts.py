@@ -176,3 +176,15 @@ def test_manually_promoted_node_rejoins_its_former_upstream(make_cluster, has_cr
     insert(pg1)
     cluster.wait_for_catchup()
     assert (pg2.role(), rows(pg2)) == ("replica", 2)
+
+
+def test_a_manually_promoted_primary_needs_a_rejoin_after_its_own_failure(make_cluster):
+    cluster = make_cluster(replicas=1)
+    first, second = cluster.nodes
+    cluster.wait_for_catchup()
+    first.stop()
+    second.sql("SELECT pg_promote()")
+    cluster.rejoin(first)
+    second.kill()
+    assert cluster.failover() is first
+    assert list(cluster.find_non_replicating_nodes()) == [second.name]
