@@ -73,7 +73,7 @@ def configure_node(node: Node, settings: Mapping[str, SettingValue], *, restart:
         announce_operation(node, f"configure {node.name} {', '.join(descriptions)}"),
         _save_rollback_file(node, values),
     ):
-        with node.own_session() as connection:
+        with node.session() as connection:  # not pinned: a value may name one of the user's objects
             query = "SELECT coalesce(pg_read_file(%s, 0, %s, true), '')"
             ((old_auto_conf,),) = connection.execute(query, (_AUTO_CONF, _MAX_AUTO_CONF_BYTES))
             is_reloaded = False

@@ -210,8 +210,9 @@ def _inspect_nodes(nodes: Sequence[ComposeNode]) -> None:
         WHERE pg_is_in_recovery()"""
     for node in nodes:
         try:
-            with node.own_session() as connection:
-                node.lower_isolation_level(connection)
+            with node.session() as connection:
+                node.lower_isolation_level(connection)  # until then, a standby may reject every query
+                connection.execute(sql.PIN_SEARCH_PATH)
                 for conninfo, cluster_name in connection.execute(query):
                     name = conninfo_to_dict(conninfo or "").get("application_name")
                     node.application_name = str(name or cluster_name or "walreceiver")

@@ -113,7 +113,7 @@ class PgAutoctlKeeper:
 
     def save_slot_name(self, name: str) -> None:
         """Save the slot name that the monitor has assigned, so that it is known even while the monitor is down."""
-        server_account_files.replace_file(self._slot_file, name, self.account)
+        server_account_files.replace_file(self._slot_file, name, self.user)
 
     @property
     def _slot_file(self) -> Path:
