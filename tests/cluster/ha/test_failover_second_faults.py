@@ -83,7 +83,7 @@ def test_lost_asynchronous_commits_are_reported_despite_a_proven_quorum(make_clu
     for _ in range(3):
         write_wal(pg1, 1)
     fault_injection.inject_fault(pg1, "kill")
-    assert re.search("3 commits: none .*unless", on_own("failover").stdout)
+    assert re.search("3 commits that no replica received.*unless", on_own("failover").stdout)
 
 
 def test_refusal_reports_lost_commits_if_only_an_ineligible_replica_has_them(own_cluster: Cluster) -> None:
