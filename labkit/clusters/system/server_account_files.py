@@ -30,13 +30,23 @@ def write_secret(file: Path, text: str, account: ServerAccount) -> None:
     replace_file(file, text + "\n", account)
 
 
+def _resolve_symlinks(file: Path, account: ServerAccount | None) -> Path:
+    """Return the real path. Raise PermissionError if a link of the servers' account leads to another's file."""
+    real = Path(os.path.realpath(file))
+    if account and account.switch and (real if real.exists() else real.parent).stat().st_uid != account.uid:
+        for path in (file, *file.parents):
+            if path.is_symlink() and path.lstat().st_uid == account.uid:
+                raise PermissionError(errno.EACCES, f"{path} is a link to a file of another user", str(file))
+    return real
+
+
 def replace_file(file: Path, content: str | bytes, account: ServerAccount | None, mode: int = 0o600) -> None:
     """Set a file's content, owner and mode in one step, so that a kill leaves the old file or the new one.
 
     A symlink stays, and its target is replaced. A file that cannot be replaced, such as a bind mount, is overwritten
     without being emptied first. Without `account`, the owner is labkit's own user. Raises OSError.
     """
-    file, data = Path(os.path.realpath(file)), content.encode() if isinstance(content, str) else content
+    file, data = _resolve_symlinks(file, account), content.encode() if isinstance(content, str) else content
     previous = file.read_bytes() if file.exists() else None
 
     def write_and_close(descriptor: int) -> None:

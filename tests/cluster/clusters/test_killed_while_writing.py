@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from fixtures.clusters import MakeCluster
 
 import labkit
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
+from labkit.errors import ClusterError
 
 SCRIPT = Path(__file__).parents[2] / "subprocesses" / "killed_at_write.py"
 
@@ -87,3 +89,15 @@ def test_killed_failover(make_cluster: MakeCluster) -> None:
         assert (new.name, len(new.sql("TABLE orders"))) == ("pg2", 2)
         labkit.down("own", purge=True)
         commit_and_kill_primary()
+
+
+def test_root_does_not_write_through_a_link_of_the_servers_account(make_cluster, tmp_path):
+    server = make_cluster(replicas=0).primary().control
+    if not server.account.switch:
+        pytest.skip("labkit and the servers run as the same user")
+    (target := tmp_path / "of_root").write_text("kept")
+    (link := server.data_directory / "linked.conf").symlink_to(target)
+    os.lchown(link, server.account.uid, server.account.gid)
+    with pytest.raises(ClusterError, match="another user"):
+        server.write_file(link.name, "overwritten")
+    assert (target.read_text(), target.stat().st_uid) == ("kept", 0)
