@@ -30,6 +30,12 @@ class FailoverOutcome:
     warnings: list[str]
 
 
+def read_received_lsn(session: sql.Connection) -> int | None:
+    """Return pg_last_wal_receive_lsn(), which a promoted server keeps reporting; None once it has restarted."""
+    ((received,),) = session.execute("SELECT pg_last_wal_receive_lsn()::text")
+    return parse_lsn(received) if received else None
+
+
 def measure_discarded_wal(
     cluster: Cluster, survivors: Iterable[SurveyedReplica], old: Node, new: Node, session: sql.Connection
 ) -> UnreplicatedWal | None:
@@ -41,9 +47,7 @@ def measure_discarded_wal(
     if (fork := history.forks.get(history.timeline)) is None:
         return None
     ends = {s.name: s.highest_lsn for s in survivors if s.timeline == fork.parent and not s.stray}
-    # A promoted server keeps reporting this LSN until it restarts.
-    ((received,),) = session.execute("SELECT coalesce(pg_last_wal_receive_lsn(), '0/0')::text")
-    ends.setdefault(new.name, parse_lsn(received))
+    ends.setdefault(new.name, read_received_lsn(session) or 0)
     if (end := max(ends.values())) <= fork.lsn:
         return None
     holders = [cluster.node(name) for name, lsn in ends.items() if lsn == end]
@@ -89,18 +93,36 @@ def add_unplanned_loss(
 
 
 def summarize_outcome(
-    decision: PromotionDecision, old: str, new: str, *, is_wal_end_known: bool, can_old_commit: bool
+    decision: PromotionDecision,
+    old: str,
+    new: str,
+    *,
+    is_wal_end_known: bool,
+    can_old_commit: bool,
+    is_upper_bound: bool,
+    check_failure: str,
 ) -> FailoverOutcome:
-    """Count and describe the commits of the old primary that the new one lacks."""
-    lost = None if can_old_commit else decision.lost_commits
+    """Count and describe the commits of the old primary that the new one lacks.
+
+    `is_upper_bound` means that the loss may include commits that were waiting for a synchronous replica.
+    `check_failure` is the error that kept `add_unplanned_loss` from checking the result, if any.
+    """
+    lost = None if can_old_commit or (check_failure and not decision.loss) else decision.lost_commits
     waiting = (decision.unconfirmed.commits or 0) if decision.unconfirmed else 0
     message, warnings = "", [decision.describe_unproven_quorum()] if decision.unproven else []
     if can_old_commit:
         so_far = f" (so far {decision.loss})" if decision.loss else ""
         message = f"{old} is not fenced and can still commit, so {new} may lack an unknown number of commits{so_far}"
     elif lost != 0:
-        verb = "has lost" if decision.loss else "may have lost"
+        verb = "has lost" if decision.loss and not is_upper_bound else "may have lost"
         message = f"the failover to {new} {verb} {format_commit_count(lost)}"
+    if lost and is_upper_bound:
+        warnings.append(
+            "after a manual promotion, this count includes commits whose clients were still waiting for a replica; "
+            "an audit of the writes decides"
+        )
+    if check_failure:
+        warnings.append(f"the loss could not be checked against the new timeline: {check_failure}")
     if waiting and lost is not None:
         warnings.append(
             f"{old} has {format_commit_count(waiting)} that no replica received: those clients were still waiting, "

@@ -27,7 +27,7 @@ from labkit.clusters import promotion, replay_blockers, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operations import Operation
-from labkit.errors import ClusterError
+from labkit.errors import ClusterError, LabkitError
 from labkit.ha.failover import (
     candidates,
     cascades,
@@ -46,7 +46,13 @@ from labkit.ha.failover.followers import FollowingReplicas
 from labkit.ha.failover.liveness import enforce_timeout
 from labkit.ha.failover.log_completeness import ReportedLogging
 from labkit.ha.failover.old_primary import OldPrimary
-from labkit.ha.failover.outcome import FailoverOutcome, add_unplanned_loss, measure_discarded_wal, summarize_outcome
+from labkit.ha.failover.outcome import (
+    FailoverOutcome,
+    add_unplanned_loss,
+    measure_discarded_wal,
+    read_received_lsn,
+    summarize_outcome,
+)
 from labkit.ha.failover.partitioned_nodes import freeze_partitioned_nodes, hide_partitioned_nodes
 from labkit.ha.failover.policy import Policy
 from labkit.ha.failover.progress_journal import FailoverProgress
@@ -403,14 +409,21 @@ class FailoverSteps(UserFacing):
     def _record_outcome(self, new: Node) -> None:
         """Check the planned loss against the new timeline, store the result on the cluster, and log the warnings."""
         assert self.decision is not None
-        with enforce_timeout(_STEP_GRACE_S, self._sessions):
-            self.decision = add_unplanned_loss(self.decision, self.cluster, self.old, new, self._get_session(new))
+        check_failure = ""
+        try:
+            with enforce_timeout(_STEP_GRACE_S, self._sessions):
+                self.decision = add_unplanned_loss(self.decision, self.cluster, self.old, new, self._get_session(new))
+        except (LabkitError, psycopg.Error) as error:  # The promotion has succeeded, so its loss must be reported.
+            check_failure = str(error).partition("\n")[0]
+        is_adopted = self._promoted is not None and self._progress.promoting != new.name
         self.outcome = outcome = summarize_outcome(
             self.decision,
             self.old.name,
             new.name,
             is_wal_end_known=self._old_primary.is_wal_end_known,
             can_old_commit=not self.policy.fences and self.old.control.running(),
+            is_upper_bound=is_adopted and bool(self._require_sync_setting().guaranteed_replicas),
+            check_failure=check_failure,
         )
         if not self.policy.old_returns or outcome.lost_commits != 0:  # a switchover keeps the last failover's counts
             self._full_cluster.lost_commits = outcome.lost_commits
@@ -432,11 +445,11 @@ class FailoverSteps(UserFacing):
             return
         if discarded := measure_discarded_wal(self.cluster, self._survivors, self.old, new, self._get_session(new)):
             missing = f"{discarded} that a replica received"
-        elif not rules.is_quorum_proven(self._survivors, setting):
+        elif not rules.is_quorum_proven(self._survivors, setting) or read_received_lsn(self._get_session(new)) is None:
             missing = f"{decision.loss} that a replica may have received"
         else:
             return
-        reason = f"{new.name} was promoted by hand, and lacks {missing} under {setting}"
+        reason = f"labkit does not adopt the manually promoted {new.name}, which lacks {missing} under {setting}"
         remedy = make_text_remedy(f"start {self.old.name} again, and rejoin {new.name} after saving its own rows")
         self._undo_and_refuse(
             [FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason)], overridable=True, remedies=[remedy]

@@ -188,3 +188,30 @@ def test_a_manually_promoted_primary_needs_a_rejoin_after_its_own_failure(make_c
     second.kill()
     assert cluster.failover() is first
     assert list(cluster.find_non_replicating_nodes()) == [second.name]
+
+
+def test_adoption_is_refused_if_a_restart_hides_how_much_the_node_had_received(make_cluster, caplog):
+    cluster = make_cluster(replicas=1)
+    commit_without_replica(cluster, synchronous=True)
+    cluster.node("pg2").promote()
+    restart(cluster.node("pg2"))
+    with pytest.raises(Refused):
+        cluster.failover(old="pg1")
+    cluster.failover(old="pg1", accept_data_loss=True)
+    assert cluster.unreplicated_commits == 5
+    assert "has lost" not in caplog.text
+
+
+def test_loss_is_reported_although_its_final_check_fails(make_cluster):
+    cluster = make_cluster(replicas=1)
+    commit_without_replica(cluster, synchronous=False)
+
+    def disconnect_labkit(kind, **_):
+        if kind == "repoint":
+            others = "application_name = 'labkit' AND pid <> pg_backend_pid()"
+            cluster.node("pg2").sql(f"SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE {others}")
+
+    with contextlib.closing(FailoverSteps(cluster, "pg1", log=disconnect_labkit)) as steps:
+        steps.run()
+    assert cluster.lost_commits == 5
+    assert steps.outcome.warnings
