@@ -12,10 +12,10 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
+from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters import reconfiguration, sql, topology
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers import config_files, startup_checks
-from labkit.clusters.providers.embedded.programs import hide_passwords
 from labkit.clusters.providers.embedded.server import (
     EmbeddedServer,
     get_embedded_server,
@@ -59,7 +59,7 @@ def start_node(
     def read_new_log() -> str:
         with contextlib.suppress(FileNotFoundError), server.state.log_file.open("rb") as file:
             file.seek(log_start)
-            return hide_passwords(file.read().decode(errors="replace"), node._passwords.values())
+            return redact_passwords(file.read().decode(errors="replace"), node._passwords.values())
         return ""
 
     was_running, is_first_start = server.running(), node.is_standalone and not server.has_run
@@ -85,7 +85,7 @@ def start_node(
             if is_first_start:
                 server.remove_file("postmaster.opts")  # see `has_run`
             _quote_fatal_message(error, read_new_log())
-        error.log_tail = hide_passwords(error.log_tail, node._passwords.values())
+        error.log_tail = redact_passwords(error.log_tail, node._passwords.values())
         raise
     wait_for_membership(node, deadline_s, read_new_log)
 
@@ -314,7 +314,7 @@ def wait_for_membership(node: Node, deadline_s: float, read_new_log: Callable[[]
     try:
         wait_until(has_joined, deadline_s, f"WAL streaming from {upstream.name}", node)
     except WaitTimeout as error:
-        error.log_tail = hide_passwords(error.log_tail, node._passwords.values())
+        error.log_tail = redact_passwords(error.log_tail, node._passwords.values())
         raise
 
 

@@ -56,20 +56,13 @@ def run_program(node: Node, program: str, arguments: Sequence[object], deadline_
             server_account_files.create_private_node_folder(server.data_directory, server.account)
         raise
     if status:
-        message = hide_passwords("\n".join((messages or output).strip().splitlines()[-_QUOTED_LINES:]), passwords)
+        message = redact_passwords("\n".join((messages or output).strip().splitlines()[-_QUOTED_LINES:]), passwords)
         reason = f"{program} failed (exit {status}): {message}"
         raise ClusterError(reason, node=node.name, remedy=_suggest_remedies(server, message))
     if was_empty:
         server.reset_recovery_target()
-    sys.stderr.write(hide_passwords(messages, passwords))
+    sys.stderr.write(redact_passwords(messages, passwords))
     return ProgramOutput(output)
-
-
-def hide_passwords(text: str, passwords: Collection[str]) -> str:
-    """Mask `passwords`, and the password of any connection string or URL, in a message."""
-    for password in passwords:
-        text = text.replace(password, "********")
-    return redact_passwords(text)
 
 
 def _check_command(server: EmbeddedServer, program: str, arguments: Sequence[object]) -> None:
