@@ -137,6 +137,8 @@ class BlockRunner:
         return replace(self, warmup_s=warmup_s, prolongs_warmup=False)
 
     def _choose_max_warmup_s(self, planned: ScheduledBlock[TargetProvider]) -> float:
+        if not self.generators.is_local or self.generators.uses_external_generator:
+            return 0.0
         if not self.prolongs_warmup or isinstance(planned.arrivals, OpenLoop) or planned.arrivals.stages:
             return 0.0
         return min(planned.duration_s, _MAX_WARMUP_SHARE_OF_TIMEOUT * self.timeout_s)
@@ -185,23 +187,30 @@ class BlockRunner:
             live.begin_block(cell, planned.arrivals, files)
         length_s, began, progress_before_s = spec.warmup_s + spec.duration_s, time.monotonic(), self.bar.completed_units
         extra = {} if self.widened_by == 1 else {"widened_by": self.widened_by}
-        planned_from_ns = 0
+        started_ns, is_warmup_open = 0, spec.max_warmup_s > spec.warmup_s
+
+        def extend_progress(warmup_end_ns: int) -> None:
+            nonlocal length_s
+            added_s = max(0.0, (warmup_end_ns - started_ns) / 1e9 + spec.duration_s - length_s)
+            length_s += added_s
+            self.bar.add_to_total(added_s)
 
         def show_progress() -> None:
+            if started_ns and is_warmup_open:
+                extend_progress(time.monotonic_ns())
             self.bar.update(progress_before_s + min(time.monotonic() - began, length_s))
             if live:
                 live.update()
 
         def on_start(start_ns: int) -> None:
-            nonlocal planned_from_ns
-            planned_from_ns = start_ns + int(spec.warmup_s * 1e9)
-            self.on_block_start(planned_from_ns, start_ns + int(length_s * 1e9))
+            nonlocal started_ns
+            started_ns = start_ns
+            self.on_block_start(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
 
         def on_warmup_end(from_ns: int) -> None:
-            nonlocal length_s
-            added_s = (from_ns - planned_from_ns) / 1e9
-            length_s += added_s
-            self.bar.add_to_total(added_s)
+            nonlocal is_warmup_open
+            is_warmup_open = False
+            extend_progress(from_ns)
             self.on_block_start(from_ns, from_ns + int(spec.duration_s * 1e9))
 
         try:
