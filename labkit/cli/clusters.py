@@ -18,7 +18,7 @@ from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import DEFAULT_PROVIDER, Remedy, make_text_remedy
 from labkit.cli import doctor, error_text, manager_status
 from labkit.cli.options import as_json_option, make_older_than_option, print_result
-from labkit.clusters import connection_reuse, reservation, sql, stall_diagnosis, subscriptions, topology
+from labkit.clusters import connection_reuse, disconnection, reservation, sql, stall_diagnosis, subscriptions, topology
 from labkit.clusters.cluster import Cluster, ReplicaLag
 from labkit.clusters.node import Node
 from labkit.clusters.providers import PROVIDERS, get_provider
@@ -285,6 +285,7 @@ def read_cluster_status(cluster: Cluster) -> dict[str, Any]:
             problems.append(split_brain.build_split_brain_error(cluster, primaries) if primaries else error)
         paused = cluster.find_paused_replicas()
         problems += paused.values()
+        problems += map(ClusterError, disconnection.describe_leftovers(cluster.nodes))
     if (run := find_killed_run_of_cluster(cluster.provider, cluster.name)) and _has_running_node(cluster):
         remedies = [cluster.make_remedy("down", "stops them"), cluster.make_remedy("up", "keeps them")]
         problems.append(ClusterError(f"run {run} was killed and left its servers running", remedy=remedies))

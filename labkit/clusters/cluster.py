@@ -19,6 +19,7 @@ from labkit._internal.sync_replication_setting import StandbySelectionMode, Sync
 from labkit.clusters import (
     archiving,
     connection_reuse,
+    disconnection,
     pending_sync_config,
     replay_blockers,
     replica_lag,
@@ -290,7 +291,7 @@ class Cluster(UserFacing):
 
         After a restart, a replica with a recovery_min_apply_delay streams only once it has replayed the WAL that it
         already has. With `skip_delayed`, such a replica is skipped with a warning if its delay is too long to wait for,
-        and so are the replicas that stream from it.
+        and so are a disconnected replica and the replicas that stream from a skipped one.
 
         Raises WaitTimeout, or ClusterError if a node can never stream.
         """
@@ -308,12 +309,17 @@ class Cluster(UserFacing):
                 skipped.append(node)
 
     def _wait_for_stream(self, node: Node, upstream: Node, lsn: int, deadline_s: float, skip_delayed: bool) -> bool:
-        """Wait until `upstream` has sent `node` the WAL up to `lsn`. Return False if `node` is skipped as delayed."""
+        """Wait until `upstream` has sent `node` the WAL up to `lsn`. Return False if `node` is skipped."""
 
         def is_streaming() -> bool:
             with upstream.own_session() as connection:
                 return node.application_name in sql.list_streaming_replicas(connection, lsn)
 
+        if disconnection.is_disconnected(node):
+            if not skip_delayed:
+                raise ClusterError(disconnection.describe_disconnected(node))
+            log.warning("%s", disconnection.describe_disconnected(node))
+            return False
         grace_s = min(deadline_s, 2.0)  # time for a just reloaded primary_conninfo to take effect
         with contextlib.suppress(ClusterError):  # an upstream that is down, such as an old primary, is reported below
             if becomes_true_within(is_streaming, grace_s):
@@ -405,8 +411,9 @@ class Cluster(UserFacing):
     def wait_for_catchup(self, deadline_s: float = 60.0) -> None:
         """Wait until the replicas have replayed all commits so far. Skip replicas that are down or partitioned.
 
-        A replica that streams from a skipped one is skipped too, with a warning. If a replica's replay is paused or
-        delayed, the cause is logged after 2 s. Raises WaitTimeout; ClusterError if the primary is partitioned.
+        A replica that is disconnected, or streams from a skipped one, is skipped with a warning. If a replica's replay
+        is paused or delayed, the cause is logged after 2 s.
+        Raises WaitTimeout; ClusterError if the primary is partitioned.
 
         Logical subscribers are not awaited. One whose initial table copy has not finished gets a warning.
         """
@@ -426,9 +433,11 @@ class Cluster(UserFacing):
         }
         for cause in skipped.values():
             log.warning("not waiting for a replica, which may lack the new data. %s", cause)
-        self._wait_for_replicas(deadline_s, skipped, fail_early=True)
+        self._wait_for_replicas(deadline_s, skipped, fail_early=True, required=required)
 
-    def _wait_for_replicas(self, deadline_s: float, skip: Collection[str], *, fail_early: bool) -> None:
+    def _wait_for_replicas(
+        self, deadline_s: float, skip: Collection[str], *, fail_early: bool, required: Collection[str] = ()
+    ) -> None:
         self.check_not_partitioned(primary := self.primary(), "no replica catches up")
         with primary.own_session() as connection:
             target = sql.flush_wal(connection)
@@ -439,6 +448,11 @@ class Cluster(UserFacing):
             for node in self.replicas()
             if node.name not in partitioned and not (node.name in skip and _explain_delayed_streaming(node, 0))
         ]
+        for node in list(filter(disconnection.is_disconnected, reachable)):
+            if node.name in required:
+                raise ClusterError(disconnection.describe_disconnected(node))
+            log.warning("not waiting for a replica. %s", disconnection.describe_disconnected(node))
+            reachable.remove(node)
         others = [node for node in self.member_nodes if node is not primary]
         upstreams = topology.read_upstreams(others) if len(reachable) < len(others) else {}
         for node in [node for node in reachable if node.name not in skip]:

@@ -20,6 +20,7 @@ from labkit._internal.listed_members import UserFacing
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import (
     connection_reuse,
+    disconnection,
     fault_injection,
     promotion,
     reconfiguration,
@@ -35,7 +36,7 @@ from labkit.clusters.streaming_check import StreamingCheck
 from labkit.clusters.topology import find_upstream as find_upstream
 from labkit.clusters.url import Url
 from labkit.clusters.waiting import wait_until
-from labkit.errors import BadInput, ClusterError
+from labkit.errors import BadInput, ClusterError, Declined
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -70,6 +71,7 @@ class Node(UserFacing):
         *("identity", "list_client_addresses", "own_connection", "own_session", "update_membership", "wait_ready"),
     )
     _honours_pgservice = False
+    _has_ha_manager = False
 
     def __init__(
         self,
@@ -217,7 +219,12 @@ class Node(UserFacing):
         self._check_not_removed()
         with announce_operation(self, f"{NODE_FAULTS[fault].heal} {self.name}"):
             fault_injection.heal_fault(self, fault)
-            topology.drop_abandoned_slots([self], self.cluster_nodes)
+            self._drop_unused_slots()
+
+    @connection_reuse.reuse_connections()
+    def _drop_unused_slots(self) -> None:
+        topology.drop_abandoned_slots([self], self.cluster_nodes)
+        disconnection.release_held_slots([self], self.cluster_nodes)
 
     def kill(self) -> None:
         """Crash the server, with SIGKILL to all its processes: `cluster.primary().kill()`.
@@ -258,7 +265,7 @@ class Node(UserFacing):
             else:
                 self.control.start()
                 self.wait_ready(deadline_s)
-            topology.drop_abandoned_slots([self], self.cluster_nodes)
+            self._drop_unused_slots()
 
     def run(self, program: str, *arguments: str | float | os.PathLike[str], deadline_s: float = 600.0) -> str:
         """Run one of PostgreSQL's programs as the servers' user, and return its standard output.
@@ -288,7 +295,7 @@ class Node(UserFacing):
         self._check_not_removed()
         with announce_operation(self, f"resume {self.name}"):
             self.control.resume()
-            topology.drop_abandoned_slots([self], self.cluster_nodes)
+            self._drop_unused_slots()
 
     def is_frozen(self) -> bool:
         """Return whether the server's processes are suspended, as after `freeze`."""
@@ -476,12 +483,40 @@ class Node(UserFacing):
                 raise ClusterError(reason, node=self.name, remedy=remedy)
             with announce_operation(self, f"promote {self.name}"):
                 promotion.promote(self, connection, deadline_s)
+                if disconnection.has_disconnect_setting(connection):
+                    self.reconnect()
+
+    def disconnect(self, deadline_s: float = 30.0) -> None:
+        """Stop this replica's streaming until `reconnect()`, `repoint` or a failover. It still serves queries.
+
+            replica.disconnect()
+
+        Sets primary_slot_name to a slot that does not exist, which outlasts a restart and this Python process. A slot
+        on the upstream retains the WAL meanwhile, and can fill its disk. Commits that need this replica wait.
+
+        Raises Declined, with nothing changed, for a primary, under an HA manager, if the command line sets
+        primary_slot_name, or if the replica uses no slot and none is free. Also raises ClusterError and WaitTimeout.
+        """
+        _check_deadline(deadline_s)
+        if self._has_ha_manager:
+            raise Declined("an HA manager configures this node's replication, so labkit does not", node=self.name)
+        disconnection.disconnect(self, deadline_s)
+
+    def reconnect(self, deadline_s: float = 60.0) -> None:
+        """Undo `disconnect()`, and wait until this replica has received the WAL that it missed: `replica.reconnect()`.
+
+        Does nothing if the node is not disconnected, and does not wait if its upstream is down or frozen. Raises
+        ClusterError, WaitTimeout.
+        """
+        _check_deadline(deadline_s)
+        disconnection.reconnect(self, deadline_s)
 
     def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
         """Make this replica stream from `to`, through its own replication slot there, and wait until it does.
 
         `to` may be another replica, which makes a cascade. The slot that labkit made on the former upstream is dropped;
         if that node is down, when it returns. No restart is needed, because primary_conninfo takes effect on reload.
+        A disconnected replica is reconnected.
 
         Raises ClusterError if this node is not a replica or would be part of a cycle, and WaitTimeout if it does not
         stream in time.
@@ -502,6 +537,7 @@ class Node(UserFacing):
                 self.repoint_without_waiting(to, connection, source)
                 self.wait_following(to, connection, deadline_s, source)
             topology.drop_abandoned_slots([node for node in self.cluster_nodes if node not in (self, to)], [self])
+            disconnection.release_held_slots(self.cluster_nodes, [self])
             if sql.read_role(source) == "replica":
                 topology.warn_if_commits_hang(self)
 

@@ -20,10 +20,17 @@ if TYPE_CHECKING:
 
 OWN_WAL_FILE = "labkit_has_own_wal"
 """Marks the data directory of a standalone standby that has run as a primary. A pg_rewind that rewinds deletes it."""
+DISCONNECTED_PREFIX = "labkit_disconnected_"
+"""`Node.disconnect` puts this before a replica's primary_slot_name."""
 # Skip a slot that a client other than the replica of that name is using.
 _REPLICA_SLOTS_QUERY = """
 SELECT slot_name::text FROM pg_replication_slots LEFT JOIN pg_stat_replication ON pid = active_pid
 WHERE slot_type = 'physical' AND (NOT active OR application_name = slot_name)"""
+
+
+def parse_own_slot(primary_slot_name: str) -> str:
+    """Return the slot that a replica with this setting uses while it is connected; empty if it uses none."""
+    return primary_slot_name.removeprefix(DISCONNECTED_PREFIX)
 
 
 def find_upstream(primary_conninfo: str, nodes: Iterable[Node]) -> Node | None:
@@ -142,7 +149,7 @@ def drop_custom_slot_on_exit(replica: Node, connection: sql.Connection) -> Itera
     """Wrap the repointing of an added node, and drop its former slot if the user has given that another name."""
     is_added = getattr(getattr(replica.control, "state", None), "added", False)
     former = read_upstream(replica, replica.cluster_nodes) if is_added else None
-    slot = sql.read_settings(connection, ["primary_slot_name"])["primary_slot_name"] if former else ""
+    slot = parse_own_slot(sql.read_settings(connection, ["primary_slot_name"])["primary_slot_name"]) if former else ""
     yield
     if former is None or slot in ("", *(node.name for node in replica.cluster_nodes)):
         return

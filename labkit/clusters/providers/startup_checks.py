@@ -12,7 +12,7 @@ import psutil
 from labkit._internal import files
 from labkit._internal.number_formatting import MIB, format_quantity
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
-from labkit.clusters import sql, topology
+from labkit.clusters import disconnection, sql, topology
 from labkit.clusters.node import Node
 from labkit.clusters.providers import config_files, provider_metadata
 from labkit.clusters.providers.interface import ClusterSpec
@@ -133,6 +133,7 @@ def start_all_nodes(cluster: Cluster, deadline_s: float, without_data: Collectio
     if not problems:
         _upgrade_primary_conninfo(cluster)
         topology.drop_abandoned_slots(cluster.member_nodes, cluster.member_nodes)
+        disconnection.release_held_slots(cluster.member_nodes, cluster.member_nodes)
         return
     name, problem = next(iter(problems.items()))
     if not config_files.explain_startup_error(problem) and not problem.remedies:

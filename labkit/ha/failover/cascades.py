@@ -13,7 +13,7 @@ from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer
-from labkit.clusters.topology import find_upstream
+from labkit.clusters.topology import find_upstream, parse_own_slot
 from labkit.errors import ClusterError
 from labkit.ha.failover import offline_state
 
@@ -52,7 +52,7 @@ def read_upstream(cluster: Cluster, node: Node, session: sql.Connection | None =
     settings = sql.read_settings_fast(session, _UPSTREAM_SETTINGS) if session else _read_upstream_settings(node)
     with contextlib.suppress(psycopg.ProgrammingError):  # primary_conninfo is malformed
         others = [other for other in cluster.member_nodes if other.name != node.name]
-        return find_upstream(settings["primary_conninfo"], others), settings["primary_slot_name"]
+        return find_upstream(settings["primary_conninfo"], others), parse_own_slot(settings["primary_slot_name"])
     return None, ""
 
 

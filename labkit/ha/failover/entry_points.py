@@ -85,6 +85,7 @@ def rejoin(cluster: Cluster, node: Node) -> str:
             if query_role_or_none(node) is None:
                 node.kill()
         outcome = recover_node(cluster, node, primary) or "the node follows the primary again"
+        node.reconnect()
         with node.own_session() as connection:
             node.wait_following(cascades.find_healthy_upstream(cluster, node, primary) or primary, connection)
         topology.drop_abandoned_slots([node], cluster.member_nodes)

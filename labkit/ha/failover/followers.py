@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy
-from labkit.clusters import replay_blockers, sql, timeline_history
+from labkit.clusters import disconnection, replay_blockers, sql, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.streaming_check import describe_divergence, describe_missing_wal
@@ -117,7 +117,11 @@ class FollowingReplicas:
 
     def _point_replica_at(self, name: str, upstream: Node, new: Node) -> None:
         with self._exclude_replica_on_error(name, new) as (node, session):
-            if upstream is new or cascades.read_upstream(self._cluster, node, session)[0] is not upstream:
+            if (
+                upstream is new
+                or disconnection.has_disconnect_setting(session)
+                or cascades.read_upstream(self._cluster, node, session)[0] is not upstream
+            ):
                 node.repoint_without_waiting(upstream, session, self._sessions[upstream.name])
 
     def _wait_following(self, name: str, upstream: Node, new: Node, deadline: float) -> None:

@@ -23,7 +23,7 @@ from labkit._internal import progress
 from labkit._internal.listed_members import UserFacing
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import promotion, replay_blockers, sql, sync_replication
+from labkit.clusters import disconnection, promotion, replay_blockers, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operations import Operation
@@ -325,7 +325,8 @@ class FailoverSteps(UserFacing):
     def repoint(self) -> list[str]:
         """Point the other survivors at the new primary, with a slot each, and return their names once they stream.
 
-        A cascaded replica keeps a healthy upstream, unless commits need it as a synchronous standby.
+        A cascaded replica keeps a healthy upstream, unless commits need it as a synchronous standby. A disconnected
+        replica is reconnected by the reload that repoints it, so it fetches nothing from the old primary.
 
         This step does not wait for the replicas in `left_behind`, which cannot follow now, and skips those that need a
         rejoin. A replica that does not stream in time is added to `left_behind`, and no commit waits for it.
@@ -350,6 +351,8 @@ class FailoverSteps(UserFacing):
             fencing.reset_stale_upstream(self.old)
         self._record_outcome(new)  # writes are served by now, so this does not lengthen the outage
         progress_journal.remove_failover_progress(self.cluster)
+        streaming = [new, *map(self.cluster.node, followers)]
+        disconnection.release_held_slots(streaming, streaming)
         return followers
 
     def warn_about_logical_replication(self) -> list[str]:

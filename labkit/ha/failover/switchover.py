@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from labkit._internal.remedies import make_text_remedy
+from labkit.clusters import disconnection
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
@@ -34,6 +35,8 @@ def switch_over(cluster: Cluster, old: Node, to: str, deadline_s: float, log: Lo
     needed as one of those replicas, commits block until the caller has rejoined it. If there are too few replicas even
     with `old`, synchronous_standby_names is lowered, with a warning. Raises Refused, ClusterError, WaitTimeout.
     """
+    for replica in filter(disconnection.is_disconnected, cluster.member_nodes):
+        replica.reconnect(deadline_s)  # or the shutdown would not send it the remaining WAL
     old.control.stop("fast")
     policy = Policy(priorities=build_successor_priorities(cluster, to), deadline_s=deadline_s, old_returns=True)
     with contextlib.closing(FailoverSteps(cluster, old, policy, log=log)) as steps:

@@ -109,6 +109,8 @@ class ManagedCluster(Cluster):
             network=links,
         )
         self.agents, self.stores, self.links = agents, stores, links
+        for node in self.nodes:
+            node._has_ha_manager = True
         if links is not None:
             for node in self.nodes:
                 node.peer = links.peer_address(node.name)

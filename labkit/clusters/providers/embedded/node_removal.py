@@ -15,7 +15,7 @@ from labkit._internal.number_formatting import join_with_and
 from labkit._internal.progress import log, print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
-from labkit.clusters import pending_sync_config, sql, sync_replication
+from labkit.clusters import disconnection, pending_sync_config, sql, sync_replication, topology
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.embedded import added_nodes, cpu_quota, state
@@ -123,7 +123,8 @@ def _list_slots_and_names(node: Node, *, start_if_stopped: bool = False) -> tupl
     is_standby = (server.data_directory / "standby.signal").exists()
     upstream = find_upstream_by_port(node, settings.get("primary_conninfo", ""))
     if upstream and (is_standby or (start_if_stopped and not node.is_standalone)):  # a promotion leaves the slot behind
-        slots.add((upstream.name, re.escape(settings.get("primary_slot_name", ""))))
+        slots.add((upstream.name, re.escape(topology.parse_own_slot(settings.get("primary_slot_name", "")))))
+        slots.add((upstream.name, disconnection.format_held_slot_name(node.name)))
     if is_standby:
         return slots, names
     if not server.has_run or (server.data_directory / "recovery.signal").exists():

@@ -1,0 +1,125 @@
+"""`Node.disconnect` and `Node.reconnect`, alone and with failovers."""
+
+import pytest
+
+import labkit
+from labkit.cli.clusters import read_cluster_status
+from labkit.clusters import disconnection
+from labkit.clusters.operation_events import listen_for_operations
+from labkit.clusters.waiting import wait_until
+from labkit.errors import Declined
+from labkit.ha.failover import Refused
+
+
+def list_slots(node):
+    return sorted(node.sql("SELECT slot_name FROM pg_replication_slots").slot_name)
+
+
+def count_rows(node):
+    return len(node.sql("SELECT n FROM marks"))
+
+
+@pytest.fixture
+def trio(own_cluster):
+    """Return a cluster with an empty table, in which pg2 uses a slot and pg3 uses none."""
+    pg1, _, pg3 = own_cluster.nodes
+    pg3.configure({"primary_slot_name": None})
+    drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'pg3' AND NOT active"
+    wait_until(lambda: len(pg1.sql(drop)), 30, "the slot to be dropped")
+    pg1.sql("CREATE TABLE marks (n int)")
+    own_cluster.wait_for_catchup()
+    return own_cluster
+
+
+def test_replicas_miss_rows_and_get_them_after_checkpoints(trio):
+    pg1, pg2, pg3 = trio.nodes
+    pg1.configure({"wal_keep_size": 0})
+    operations = []
+    with listen_for_operations(trio.nodes, lambda operation, _: operations.append(operation)):
+        pg2.reconnect()
+        for replica in (pg2, pg3, pg3):
+            replica.disconnect()
+        pg1.sql("INSERT INTO marks VALUES (1)")
+        trio.wait_for_catchup()
+        assert count_rows(pg2) == count_rows(pg3) == 0
+        assert ".node('pg3').reconnect()" in read_cluster_status(trio)["problem"]
+        labkit.up(trio.name).node("pg2").reconnect()
+        for _ in range(3):
+            pg1.sql("CHECKPOINT; SELECT pg_switch_wal()")
+        pg3.reconnect()
+    trio.wait_for_catchup()
+    assert count_rows(pg2) == count_rows(pg3) == 1
+    assert operations == ["disconnect pg2", "disconnect pg3", "reconnect pg2", "reconnect pg3"]
+    assert list_slots(pg1) == ["pg2"]
+    assert [node.settings(["primary_slot_name"])["primary_slot_name"] for node in (pg2, pg3)] == ["pg2", ""]
+
+
+def test_slot_on_a_dead_primary_is_dropped_when_it_returns(trio):
+    pg1, _, pg3 = trio.nodes
+    pg3.configure({"wal_retrieve_retry_interval": "100ms"})
+    pg3.disconnect()
+    pg1.sql("INSERT INTO marks VALUES (1)")
+    pg1.kill()
+    assert len(disconnection.describe_leftovers(trio.nodes)) == 1
+    pg3.reconnect()
+    pg1.start()
+    assert list_slots(pg1) == ["pg2"]
+
+    pg1.sql("SELECT pg_create_physical_replication_slot(%s)", [disconnection.format_held_slot_name("Db-Replica.1" * 9)])
+    (advice,) = disconnection.describe_leftovers(trio.nodes)
+    pg1.sql(advice.split('"')[1])
+    assert not disconnection.describe_leftovers(trio.nodes)
+
+
+def test_refusals_change_nothing(trio):
+    pg1, _, pg3 = trio.nodes
+    numbers = "generate_series(2, current_setting('max_replication_slots')::int) AS n"
+    pg1.sql(f"SELECT pg_create_physical_replication_slot('s' || n) FROM {numbers}")
+    for node, cause in ((pg1, "a primary"), (pg3, "max_replication_slots")):
+        with pytest.raises(Declined, match=cause):
+            node.disconnect()
+    assert not disconnection.describe_leftovers(trio.nodes)
+
+
+def test_paused_replica_stops_receiving_and_rejoin_reconnects_it(trio):
+    pg1, pg2, _ = trio.nodes
+    pg2.sql("SELECT pg_wal_replay_pause()")
+    pg1.sql("INSERT INTO marks VALUES (1)")
+    pg2.disconnect()
+    assert pg2.sql("SELECT pid FROM pg_stat_wal_receiver WHERE slot_name = 'pg2'").empty
+    pg2.sql("SELECT pg_wal_replay_resume()")
+    assert "rewind" not in trio.rejoin(pg2)
+    assert not disconnection.describe_leftovers(trio.nodes)
+
+
+@pytest.mark.parametrize(("mode", "fault"), [("async", "pause"), ("ANY 1", "kill"), ("ANY 1", "pause")])
+def test_failover_reconnects_and_loses_rows_only_without_a_quorum(trio, mode, fault):
+    pg1, pg2, pg3 = trio.nodes
+    trio.synchronous(mode)
+    is_async = mode == "async"
+    for replica in (pg2, pg3) if is_async else (pg3,):
+        replica.disconnect()
+    pg1.sql("INSERT INTO marks VALUES (1)")
+    pg1.inject(fault)
+    if not is_async:
+        with pytest.raises(Refused):
+            trio.failover(pg3)
+        assert disconnection.is_disconnected(pg3)
+    new = trio.failover(accept_data_loss=is_async)
+    trio.wait_for_catchup()
+    assert count_rows(pg2) == count_rows(pg3) == (0 if is_async else 1)
+    assert bool(trio.lost_commits) == is_async
+    assert new.settings(["primary_slot_name"]) == {"primary_slot_name": ""}
+    pg1.start()
+    assert not disconnection.describe_leftovers(trio.nodes)
+
+
+def test_repoint_and_switchover_reconnect_without_loss(trio):
+    pg1, pg2, pg3 = trio.nodes
+    pg3.disconnect()
+    pg3.repoint(pg2)
+    assert list_slots(pg1) == ["pg2"]
+    pg2.disconnect()
+    pg1.sql("INSERT INTO marks VALUES (1)")
+    assert count_rows(trio.switchover(pg2)) == 1
+    assert not disconnection.describe_leftovers(trio.nodes)
