@@ -12,7 +12,7 @@ import random
 import re
 import ssl
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http.client import HTTPException, HTTPMessage, HTTPResponse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
@@ -22,10 +22,12 @@ from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import SECRET_KEY_FIELD, mask_known_secrets, mask_request_path
 from labkit.errors import BadInput, LoadError
 from labkit.kit.parameters.notebook_parameters import describe_unknown_parameter
+from labkit.loadgen.http_api import logins, responses
 from labkit.loadgen.http_api.origin import Origin
-from labkit.loadgen.http_api.secrets import excerpt_body
+from labkit.loadgen.http_api.secrets import excerpt_body, list_cookie_secrets
 from labkit.loadgen.http_api.templates import (
     RequestTemplate,
+    Template,
     TemplateCompiler,
     convert_to_json_value,
     list_header_problems,
@@ -39,16 +41,20 @@ if TYPE_CHECKING:
 _SEND_TIMEOUT_S = 30.0
 _SUCCESS_STATUSES = frozenset(range(200, 300))
 _MAX_NAME_LENGTH = 100
+_TOKEN_FIELD = re.compile(r"(?i)(?!.*(?:[cx]srf|refresh)).*(?:token|jwt|access)")
 
 
 class RequestOptions(TypedDict, total=False):
     """The keyword arguments of `HttpApi.get`, `post`, `put`, `patch` and `delete`; `HttpApi.get` describes them."""
 
     json: Any
+    data: Mapping[str, Any] | None
     name: str | None
     headers: Mapping[str, str] | None
     weight: float
     expect: int | Iterable[int] | None
+    expect_body: str | None
+    read_only: bool
     key: str | None
     sent_key: str | None
 
@@ -120,60 +126,84 @@ class HttpApi:
     _path_prefix: str
     _headers: dict[str, str]
     _login_secrets: list[str] = field(default_factory=list)
+    _cookies: dict[str, str] = field(default_factory=dict)
 
     def __repr__(self) -> str:
         return f"<HttpApi {self.origin.url}>"
 
     def login(
-        self, path: str, json: Any = None, *, token: str = "token", headers: Mapping[str, str] | None = None
+        self,
+        path: str,
+        json: Any = None,
+        *,
+        data: Mapping[str, Any] | None = None,
+        token: str | None = "token",
+        scheme: str | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Self:
-        """Send one POST, and use the token in its response as the bearer token of all requests. Return this API.
+        """Send one POST, and add the token and the cookies of its response to all requests. Return this API.
 
-        `token` names the field of the response, such as "jwt" or "data.token". `json` is sent as it is, without
-        templates. Call `login` again when the token has expired. Raises BadInput if the login is refused.
+        Args:
+            path: the path of the login.
+            json: the body, which is sent as it is, without templates.
+            data: in place of `json`, the fields of a form.
+            token: the field of the response, such as "jwt" or "data.token"; "." for the whole body; None to use only
+                the cookies. The default also accepts a body that looks like a token, or cookies without a token.
+            scheme: the word before the token in the Authorization header, or "" for none. By default it is "Bearer",
+                unless the token names its own, as in "Basic YTpi".
+            headers: sent only with the login.
+
+        A 302 or 303 redirect that sets a cookie is a success, unless it leads to a login or error page.
+        Call `login` again when the session has expired. Raises BadInput if the login is refused.
         """
-        template = self._compile(TemplateCompiler(), "POST", path, _validate_headers(headers), json)
+        if not isinstance(scheme, str | None):
+            raise BadInput('scheme: expected a word such as "Token", or "" for none')
+        # A server that receives the previous session's cookie may not set it again.
+        api = replace(self, _cookies={})
+        template = api._compile(TemplateCompiler(), "POST", path, _validate_headers(headers), json, data)
         try:
             response = send_once(self.origin, template)
         except LoadError as error:
             raise BadInput(f"login: {error.reason}") from None
-        if not response.ok:
+        cookies, location = logins.read_cookies(response.headers), response.headers.get("Location", "")
+        if not (response.ok or (cookies and logins.is_redirect_after_login(response.status, location, path))):
             raise BadInput(f"login: {self.origin.url} refused it with status {response.status}: {response.excerpt}")
-        document = None
-        with contextlib.suppress(ValueError):
-            document = response.json()
-        value = find_field(document, str(token))
-        if not isinstance(value, str) or not value.strip():
-            fields = mask_known_secrets(", ".join(list_json_fields(document)), template.list_secrets())
-            found = f"its fields are {fields:.200}" if fields else "it is not a JSON object"
-            remedy = make_text_remedy('name the field, as in token="jwt", or pass the token in labkit.http(headers=…)')
-            raise BadInput(f"login: the response has no token in the field {token!r}; {found}", remedy=remedy)
-        bearer = _validate_headers({"Authorization": f"Bearer {value.strip().removeprefix('Bearer ')}"})
-        self._headers = {name: text for name, text in self._headers.items() if name.lower() != "authorization"} | bearer
-        self._login_secrets = template.list_secrets()
+        if token is None and not cookies:
+            raise BadInput("login: the response sets no cookie, which token=None needs")
+        secrets = [*template.list_secrets(), *list_cookie_secrets(cookies)]
+        if token is not None and (value := _read_login_token(response, str(token), cookies, secrets)):
+            header = _validate_headers({"Authorization": logins.format_authorization(value, scheme)})
+            others = {name: text for name, text in self._headers.items() if name.lower() != "authorization"}
+            self._headers = others | header
+        self._cookies, self._login_secrets = cookies, secrets
         return self
 
     def get(self, path: str, rows: pd.DataFrame | None = None, **options: Unpack[RequestOptions]) -> ApiRequest:
         """Describe a GET request. Nothing is sent until `send()` or a load test. Raises BadInput.
 
-        In the path, the headers and the strings of `json`, `{column}` is replaced by the value of a random row of
-        `rows`, and `{n}` by a 16-digit number that no other request gets. `{{text}}` stands for `{text}` itself. A JSON
-        string that is only a placeholder takes the value's type: a number, a boolean, or null for a missing value.
+        In the path, the headers, `json`, `data` and `expect_body`, `{column}` is replaced by the value of a random row
+        of `rows`, and `{n}` by a 16-digit number that no other request gets. `{column:date}` is a timestamp's date, as
+        in 2017-02-01. `{{text}}` stands for `{text}` itself. A JSON string that is only a placeholder takes the value's
+        type: a number, a boolean, or null for a missing value.
 
         Options:
             json: the body.
+            data: in place of `json`, the fields of a URL-encoded form. A list repeats its field.
             name: the request's name in the results; by default the method and the path, without the query.
             headers: added to the headers of the API.
             weight: the request's relative frequency in a list of requests; 1 by default.
             expect: the status or statuses that count as success; 200 to 299 by default.
-            key: for `labkit.audit`, the field of a write's response that identifies the row, such as "data.id". A
-                load first sends one such write, to check that the response has the field.
-            sent_key: in place of `key`, a field of `json` whose value contains `{n}`.
+            expect_body: text that a response must also contain to count as success.
+            read_only: whether the request changes nothing, so that it may be sent again and its outcome is never
+                unknown. By default only a GET is read-only.
+            key: for `labkit.audit`, the field of a write's response that identifies the row, such as "data.id", or "."
+                for the whole body. A load first sends one such write, to check that the response has the field.
+            sent_key: in place of `key`, a field of `json` or `data` whose value contains `{n}`.
         """
         return ApiRequest(self, "GET", path, rows, options)
 
     def post(self, path: str, rows: pd.DataFrame | None = None, **options: Unpack[RequestOptions]) -> ApiRequest:
-        """Describe a POST request, with the arguments of `get`. Every method but GET counts as a write."""
+        """Describe a POST request, with the arguments of `get`. It counts as a write unless `read_only=True`."""
         return ApiRequest(self, "POST", path, rows, options)
 
     def put(self, path: str, rows: pd.DataFrame | None = None, **options: Unpack[RequestOptions]) -> ApiRequest:
@@ -189,16 +219,43 @@ class HttpApi:
         return ApiRequest(self, "DELETE", path, rows, options)
 
     def _compile(
-        self, compiler: TemplateCompiler, method: str, path: str, headers: Mapping[str, str], body: Any
+        self, compiler: TemplateCompiler, method: str, path: str, headers: Mapping[str, str], body: Any, form: Any
     ) -> RequestTemplate:
         if not isinstance(path, str) or re.match(r"\w+://", path):
             raise BadInput(f'path: expected a path below {self.origin.url}, such as "/user/get/{{id}}"')
         path = path if path.startswith("/") or (self._path_prefix and path[:1] in ("", "?")) else f"/{path}"
-        template = compiler.compile_request(method, self._path_prefix, path, self._headers, headers, body)
+        template = compiler.compile_request(
+            method, self._path_prefix, path, self._headers, headers, body, form=form, cookies=self._cookies
+        )
         return template.add_secrets(self._login_secrets)
 
 
-def send_once(origin: Origin, template: RequestTemplate, expected: frozenset[int] = _SUCCESS_STATUSES) -> ApiResponse:
+def _read_login_token(response: ApiResponse, token: str, cookies: Mapping[str, str], secrets: Sequence[str]) -> str:
+    """Return the token in a login's response, or "" if its cookies hold the session. Raises BadInput."""
+    if problem := responses.describe_unreadable_encoding(response.headers.get("Content-Encoding", "")):
+        raise BadInput(f"login: {problem}")
+    if value := logins.find_token(response.text, token):
+        return value
+    names: list[str] = []
+    with contextlib.suppress(ValueError):
+        names = list_json_fields(response.json())
+    # An unrelated cookie, such as a balancer's, must not hide that the token is in another field.
+    if cookies and token == logins.DEFAULT_TOKEN_FIELD and not any(map(_TOKEN_FIELD.fullmatch, names)):
+        return ""
+    fields = mask_known_secrets(", ".join(names), secrets)
+    found = f"its fields are {fields:.200}" if fields else "it is not a JSON object with fields"
+    advice = 'name the field, as in token="jwt"' if fields else 'pass token="." if the whole body is the token'
+    alternative = "token=None to use only the cookies" if cookies else "the token in labkit.http(headers=…)"
+    remedy = make_text_remedy(f"{advice}, or pass {alternative}")
+    raise BadInput(f"login: the response has no token in the field {token!r}; {found}", remedy=remedy)
+
+
+def send_once(
+    origin: Origin,
+    template: RequestTemplate,
+    expected: frozenset[int] = _SUCCESS_STATUSES,
+    expected_text: Template | None = None,
+) -> ApiResponse:
     """Send one request with a random row, on a connection of its own. Raises BadInput and LoadError."""
     row, number = random.randrange(template.row_count), b"%d" % choose_first_unique_number()
     secrets = template.list_secrets([row], number)
@@ -211,8 +268,13 @@ def send_once(origin: Origin, template: RequestTemplate, expected: frozenset[int
         except (OSError, HTTPException) as error:
             reason = excerpt_body(f"{type(error).__name__}: {error}".encode(), secrets)
             raise LoadError(f"{origin.url} sent no complete HTTP response: {reason}") from None
-    is_expected = response.status in expected
-    return ApiResponse(response.status, is_expected, response.headers, body, excerpt_body(body, secrets))
+    status, headers, lacks_text = response.status, response.headers, False
+    if status in expected and expected_text is not None:
+        lacks_text = not responses.contains_text(body, expected_text.render([row], [number])[0])
+    secrets += list_cookie_secrets(logins.read_cookies(headers))
+    excerpt = responses.excerpt_response(status, headers.get("Location", ""), body, secrets, lacks_text=lacks_text)
+    unreadable = responses.describe_unreadable_encoding(headers.get("Content-Encoding", ""))
+    return ApiResponse(status, status in expected and not lacks_text, headers, body, unreadable or excerpt)
 
 
 def list_json_fields(document: Any, prefix: str = "") -> list[str]:
@@ -223,26 +285,26 @@ def list_json_fields(document: Any, prefix: str = "") -> list[str]:
 
 @dataclass(frozen=True, repr=False)
 class ApiResponse:
-    """The response to `ApiRequest.send`. `ok` says whether the request expects its status."""
+    """The response to `ApiRequest.send`. `ok` says whether it meets the request's `expect` and `expect_body`."""
 
     status: int
     ok: bool
     headers: HTTPMessage
     body: bytes
     excerpt: str
-    """The start of the body, with passwords and tokens masked."""
+    """The start of the body or a redirect's target, with passwords and tokens masked."""
 
     def __repr__(self) -> str:
         return f"<ApiResponse {self.status}: {self.excerpt}>"
 
     @property
     def text(self) -> str:
-        """The body, decoded as UTF-8."""
-        return self.body.decode(errors="replace")
+        """The body, decompressed and decoded as UTF-8."""
+        return responses.decompress_body(self.body).decode(errors="replace")
 
     def json(self) -> Any:
         """Parse the body as JSON. Raises ValueError."""
-        return json_module.loads(self.body)
+        return json_module.loads(responses.decompress_body(self.body))
 
 
 class ApiRequest:
@@ -257,10 +319,14 @@ class ApiRequest:
             convert_to_json_value(options.get("json")),
             _validate_headers(options.get("headers")),
         )
+        self._form, self._expect_body = convert_to_json_value(options.get("data")), options.get("expect_body")
+        self._fields = self._json if self._form is None else self._form
+        self.read_only = options.get("read_only", method == "GET")
         known = list(RequestOptions.__annotations__)
         problems = [describe_unknown_parameter(name, known) for name in options if name not in known]
         self.expect = _parse_statuses(options.get("expect"), problems)
         self._compiler = _create_compiler(rows)
+        self._expected_text = self._compiler.compile_text(str(self._expect_body)) if self._expect_body else None
         try:
             secrets = self._compile().list_secrets()
         except BadInput as error:
@@ -278,16 +344,24 @@ class ApiRequest:
 
         Raises BadInput if the server cannot be reached, and LoadError if it sends no complete response.
         """
-        return send_once(self.api.origin, self._compile(), self.expect)
+        return send_once(self.api.origin, self._compile(), self.expect, self._expected_text)
 
     def prepare_for_load(self) -> NamedRequest:
         """Return the request in the form that a load generator needs, with the API's current token."""
-        sent_key = self._compiler.compile_json(find_field(self._json, self.sent_key)) if self.sent_key else None
-        writes = self.method != "GET"
-        return NamedRequest(self.name, self._compile(), writes, self.weight, self.expect, self.key, sent_key)
+        sent_key = self._compiler.compile_json(find_field(self._fields, self.sent_key)) if self.sent_key else None
+        return NamedRequest(
+            self.name,
+            self._compile(),
+            not self.read_only,
+            self.weight,
+            self.expect,
+            self.key,
+            sent_key,
+            self._expected_text,
+        )
 
     def _compile(self) -> RequestTemplate:
-        return self.api._compile(self._compiler, self.method, self._path, self._headers, self._json)
+        return self.api._compile(self._compiler, self.method, self._path, self._headers, self._json, self._form)
 
     def _list_option_problems(self) -> list[str]:
         problems = []
@@ -295,19 +369,27 @@ class ApiRequest:
             problems.append(f"name: expected one line of at most {_MAX_NAME_LENGTH} characters")
         if not (isinstance(self.weight, numbers.Real) and 0 < float(self.weight) < math.inf):
             problems.append(f"weight: {self.weight!r:.60} is not a positive number")
+        if self.read_only not in (True, False):
+            problems.append("read_only: expected True or False")
+        if self._expect_body is not None:
+            if not (isinstance(self._expect_body, str) and self._expect_body):
+                problems.append("expect_body: expected the text that a response must contain")
+            headers = {name.lower(): text for name, text in (self.api._headers | self._headers).items()}
+            if problem := responses.describe_unreadable_encoding(headers.get("accept-encoding", "")):
+                problems.append(f"expect_body: {problem}")
         for option, value in {"key": self.key, "sent_key": self.sent_key}.items():
             if value is not None and not (isinstance(value, str) and value):
                 problems.append(f"{option}: expected the name of a JSON field")
-            elif value and self.method == "GET":
-                problems.append(f"{option}: applies only to a write, such as `post`")
+            elif value and self.read_only:
+                problems.append(f"{option}: applies only to a write, such as `post` without `read_only`")
             elif value and SECRET_KEY_FIELD.search(value):
                 problems.append(f"{option}: {value!r} looks like a secret, and keys are stored; name another field")
         if self.key and self.sent_key:
             problems.append("key and sent_key exclude each other; use key if the response has the row's id")
         if isinstance(self.sent_key, str) and self.sent_key:
-            if (sent_value := find_field(self._json, self.sent_key)) is None:
-                fields = ", ".join(list_json_fields(self._json)) or "none"
-                problems.append(f"sent_key: `json` has no field {self.sent_key!r}; its fields are {fields}")
+            if (sent_value := find_field(self._fields, self.sent_key)) is None:
+                fields = ", ".join(list_json_fields(self._fields)) or "none"
+                problems.append(f"sent_key: the body has no field {self.sent_key!r}; its fields are {fields}")
             elif not isinstance(sent_value, str) or None not in self._compiler.compile_json(sent_value).columns:
                 problems.append(f"sent_key: {self.sent_key!r} must differ in every request; put {{n}} into its text")
         return problems

@@ -10,8 +10,9 @@ from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput, ClusterError
 from labkit.kit import reissued_keys
 from labkit.kit.http_api import list_json_fields, send_once
+from labkit.loadgen.http_api.responses import decompress_body, describe_unreadable_encoding
 from labkit.loadgen.http_api.workload import ApiWorkload, NamedRequest
-from labkit.results.key_log import KeyLogFile, read_response_key
+from labkit.results.key_log import WHOLE_BODY, KeyLogFile, read_response_key
 from labkit.results.schema.events import KeyedWritesTarget
 from labkit.results.store import Run
 
@@ -38,20 +39,26 @@ def prepare_key_logging(run: Run, cluster: Cluster, workload: ApiWorkload) -> No
 def _probe_response_key(workload: ApiWorkload, request: NamedRequest, key: str, key_log: KeyLogFile) -> None:
     for _ in range(_PROBE_ATTEMPTS):
         write = key_log.record_sent(request.name)
-        response = send_once(workload.origin, request.template, request.expected_statuses)
-        key_log.record_response(write, response.status, response.ok, response.body, key)
+        response = send_once(workload.origin, request.template, request.expected_statuses, request.expected_text)
+        body = decompress_body(response.body)
+        key_log.record_response(write, response.status, response.ok, body, key)
         if response.ok and response.status < 400:
             break
     else:
         failure = f"status {response.status}: {response.excerpt or 'no body'}"
         raise BadInput(f"key: {request.name} failed {_PROBE_ATTEMPTS} times before the load, last with {failure}")
-    if read_response_key(response.body, key) is None:
+    if read_response_key(body, key) is None:
+        if problem := describe_unreadable_encoding(response.headers.get("Content-Encoding", "")):
+            raise BadInput(f"key: {problem}")
         fields = ""
         with contextlib.suppress(ValueError):
             fields = workload.mask_secrets(", ".join(list_json_fields(response.json())))
         found = f"its fields are {fields:.200}" if fields else "it is not a JSON object with fields"
         remedy = make_text_remedy("name the field with the id, or a unique field of the request as `sent_key`")
-        raise BadInput(f"key: the response to {request.name} has no id in the field {key!r}; {found}", remedy=remedy)
+        if read_response_key(body, WHOLE_BODY) is not None:
+            remedy = make_text_remedy('pass key="." if the whole body is the id, or else use `sent_key`')
+        problem = "is not just an id" if key == WHOLE_BODY else f"has no id in the field {key!r}"
+        raise BadInput(f"key: the response to {request.name} {problem}; {found}", remedy=remedy)
 
 
 def _record_target(run: Run, cluster: Cluster, workload: ApiWorkload) -> None:

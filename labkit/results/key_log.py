@@ -18,7 +18,11 @@ from typing import Any, Literal, NamedTuple
 from labkit.results import digests, layout
 
 Outcome = Literal["ok", "fail", "unknown"]
+WHOLE_BODY = "."
+"""In place of a field's name, the whole body of a response."""
 _MAX_KEY_LENGTH = 1000
+# An id, with or without JSON's quotes. Keys are stored, so a JWT is not accepted.
+_BARE_KEY = re.compile(rb'("?)(?!eyJ|(?:null|true|false)$)([^\s"<>{}\[\]]+)\1')
 _NOT_IN_POSTGRES_TEXT = re.compile("[\\x00\\ud800-\\udfff]")
 
 
@@ -86,8 +90,10 @@ def format_key(value: object) -> str | None:
 
 
 def read_response_key(body: bytes, field: str) -> str | None:
-    """Return the key in a response's JSON body, or None if the body lacks it."""
+    """Return the key in a response's body, or None if the body lacks it."""
     try:
+        if field == WHOLE_BODY and (bare := _BARE_KEY.fullmatch(body.strip())):
+            return format_key(json.loads(bare[0]) if bare[1] else bare[2].decode())
         return format_key(find_field(json.loads(body), field))
     except (ValueError, RecursionError):
         return None

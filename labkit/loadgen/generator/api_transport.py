@@ -17,13 +17,14 @@ from labkit.loadgen.generator.http import FAILED, IDLE_CHECK_NS, SUCCEEDED, Base
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.socket_polling import IN, OUT, Poller, create_poller
 from labkit.loadgen.generator.spec import LoadSpec, Target
-from labkit.loadgen.http_api.secrets import excerpt_body
+from labkit.loadgen.http_api.responses import contains_text, decompress_body, excerpt_response
 from labkit.loadgen.http_api.workload import ApiWorkload, NamedRequest
 from labkit.loadgen.workloads.base import HttpResponse
 from labkit.results.key_log import KeyLogFile
 
 _PROBE_TIMEOUT_S = 1.5
 _FINAL_HEAD = re.compile(rb"^HTTP/\d\.\d [2-9]\d\d.*?\r?\n\r?\n", re.DOTALL | re.MULTILINE)
+_LOCATION_HEADER = re.compile(rb"^location:([^\r\n]*)", re.IGNORECASE | re.MULTILINE)
 _BODY_LENGTH_HEADER = re.compile(rb"^(?:content-length:|transfer-encoding:.*chunked)", re.IGNORECASE | re.MULTILINE)
 
 
@@ -91,6 +92,8 @@ class ApiConnection(BaseHttpConnection):
         self._closing_statuses = transport.closing_statuses
         self._write_number = 0  # the request's number in the key log, or 0
         self.consume, self.send = self._read_and_classify_response, self._send_request
+        if transport.key_log is not None or any(request.expected_text for request in self._requests):
+            self.consume = self._read_response_and_examine_body
 
     @property
     def is_reading_only(self) -> bool:
@@ -158,11 +161,22 @@ class ApiConnection(BaseHttpConnection):
     def _read_and_classify_response(self) -> HttpResponse | None:
         if (response := self._read_response()) is None:
             return None
+        response.status = SUCCEEDED if response.code in self._request.expected_statuses else FAILED
+        return response
+
+    def _read_response_and_examine_body(self) -> HttpResponse | None:
+        """Classify a response by its status and `expect_body`, and record its key."""
+        if (response := self._read_response()) is None:
+            return None
         request = self._request
         is_expected = response.code in request.expected_statuses
+        if is_expected and request.expected_text is not None:
+            _, _, row, number = self.parameters
+            is_expected = contains_text(response.body, request.expected_text.render([row], [number])[0])
         response.status = SUCCEEDED if is_expected else FAILED
         if self._write_number and (key_log := self._transport.key_log) is not None:
-            key_log.record_response(self._write_number, response.code, is_expected, response.body, request.key)
+            body = decompress_body(response.body)
+            key_log.record_response(self._write_number, response.code, is_expected, body, request.key)
         return response
 
     def _end_response_at_close(self) -> None:
@@ -174,13 +188,16 @@ class ApiConnection(BaseHttpConnection):
         self._server_closes = True
 
     def classify_failure(self, result: HttpResponse, now: int) -> RequestFailure:  # noqa: ARG002
-        """Report an unexpected status. A write may have committed, unless the server rejected it with a 4xx status."""
+        """Report an unexpected status or body. A write may have committed, unless it got a 4xx status."""
         request, status, text = self._request, result.code, ""
         if status not in self._transport.quoted_statuses:  # Only the first message of each status is stored.
             self._transport.quoted_statuses.add(status)
             _, _, row, number = self.parameters
             secrets = request.template.list_secrets([row], number)
-            body = "labkit does not follow redirects" if 300 <= status < 400 else excerpt_body(result.body, secrets)
+            header = _LOCATION_HEADER.search(self._failure_head)
+            location = header[1].decode(errors="replace") if header else ""
+            lacks_text = status in request.expected_statuses
+            body = excerpt_response(status, location, result.body, secrets, lacks_text=lacks_text)
             text = f"HTTP status {status}, first for {request.name}: {body or 'no body'}"
         is_rejected = 400 <= status < 500 and status != 408
         outcome = records.UNKNOWN if request.writes and not is_rejected else records.FAIL

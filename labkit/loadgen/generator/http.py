@@ -155,6 +155,7 @@ class BaseHttpConnection(ConnectionSlot):
         "_body_chunks",
         "_body_parser",
         "_closing_statuses",
+        "_failure_head",
         "_family",
         "_feed",
         "_head",
@@ -179,6 +180,7 @@ class BaseHttpConnection(ConnectionSlot):
         self._socket: socket.socket | None = None
         self._response = HttpResponse()
         self._body_chunks: list[bytes] = []
+        self._failure_head = b""  # the start of the latest unsuccessful response, including its headers
         self._closing_statuses: Container[int] = ()  # After these statuses, the connection is not reused.
         self.busy, self.get = self._is_awaiting_response, self._get_no_further_result
         self.flush = self._send_unsent_bytes
@@ -346,7 +348,9 @@ class BaseHttpConnection(ConnectionSlot):
             if len(self._head) < _MAX_HEAD_BYTES:
                 self._head += data
             return None
-        if response.status == SUCCEEDED and not (self._head or self._server_closes):
+        if response.status != SUCCEEDED:
+            self._failure_head = self._head + data
+        elif not (self._head or self._server_closes):
             self._remember_head(data, response)
         self.result, self._head = None, b""
         return response

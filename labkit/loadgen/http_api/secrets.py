@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import contextlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from urllib.parse import unquote
 
 from labkit._internal.secret_masking import (
     MIN_DISTINCTIVE_LENGTH,
@@ -16,6 +17,7 @@ from labkit._internal.secret_masking import (
 )
 
 _PUBLIC_HEADER = re.compile(r"accept.*|content-.*|host|user-agent|connection|cache-control", re.IGNORECASE)
+_OPAQUE_WORD = re.compile(r"(?=[\w%+=~-]{0,31}\d|[\w%+=~-]{32})[\w%+=~-]{16,}")
 _MAX_EXCERPT_CHARS = 200
 _MAX_SCANNED_BYTES = 1 << 16
 
@@ -31,6 +33,25 @@ def list_header_secrets(name: str, value: str) -> list[str]:
             secrets.append(base64.b64decode(credentials).decode().partition(":")[2])
     # The short value of another header, such as `X-Version: 1`, would mask every 1 in a server's log.
     return [secret for secret in secrets if SECRET_HTTP_FIELD.search(name) or len(secret) >= MIN_DISTINCTIVE_LENGTH]
+
+
+def list_cookie_secrets(cookies: Mapping[str, str]) -> list[str]:
+    """List the values of cookies, also as a server decodes them. A short setting, such as `lang=en`, is no secret."""
+    return [
+        secret
+        for name, value in cookies.items()
+        if SECRET_HTTP_FIELD.search(name) or len(value) >= MIN_DISTINCTIVE_LENGTH
+        for secret in (value, unquote(value.strip('"')))
+    ]
+
+
+def mask_redirect_target(location: str, secrets: Iterable[str]) -> str:
+    """Mask a URL's credentials, parameter values and token-like segments, because a redirect may issue a new token."""
+    url = re.sub(r"(?<=//)[^/?#]*@", "", mask_known_secrets(location.strip(), secrets))
+    url = re.sub(r"([?&;#][^=&;#]*=)[^&#]+", r"\1***", url)
+    host = re.match(r"(?:\w+:)?//[^/?#]*", url)
+    start = host.end() if host else 0
+    return excerpt_body((url[:start] + _OPAQUE_WORD.sub("***", mask_tokens(url[start:]))).encode(), ())
 
 
 def excerpt_body(body: bytes, secrets: Iterable[str]) -> str:

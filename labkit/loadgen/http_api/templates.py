@@ -1,4 +1,4 @@
-"""Request templates: `{column}` and `{n}` in a path, a query, a header or a JSON body.
+"""Request templates: `{column}` and `{n}` in a path, a query, a header, a form or a JSON body.
 
 Every value is encoded for its place once, before the load. Rendering a request then costs one or two `%` operations.
 """
@@ -10,7 +10,7 @@ import math
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import date, time
+from datetime import date, datetime, time
 from decimal import Decimal
 from typing import Any
 from urllib.parse import quote, unquote_plus
@@ -22,7 +22,8 @@ from labkit.errors import BadInput
 from labkit.loadgen.http_api.secrets import list_header_secrets
 
 UNIQUE_NUMBER = "n"
-_PLACEHOLDER = re.compile(r"\{(\{[\w.-]+\})\}|\{([^{}]+)\}")
+_DATE_SUFFIX = ":date"
+_PLACEHOLDER = re.compile(r"\{(\{[\w.-]+(?::date)?\})\}|\{([^{}]+)\}")
 _NAME = re.compile(r"[^\W\d][\w.-]*")
 _HEADER_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
@@ -55,6 +56,13 @@ def convert_to_json_value(value: Any) -> Any:
     if isinstance(value, bytes | memoryview):
         return value.hex()
     return value if isinstance(value, str | int) else str(value)
+
+
+def _truncate_to_date(value: Any) -> str | None:
+    try:
+        return None if value is None else datetime.fromisoformat(value).date().isoformat()
+    except (ValueError, TypeError):
+        raise ValueError("is not a date or a timestamp") from None
 
 
 def _encode_json(value: Any) -> str:
@@ -154,8 +162,11 @@ class TemplateCompiler:
         fixed_headers: Mapping[str, str],
         headers: Mapping[str, str],
         body: Any,
+        *,
+        form: Mapping[str, Any] | None = None,
+        cookies: Mapping[str, str] | None = None,
     ) -> RequestTemplate:
-        """Compile a request. `prefix` and `fixed_headers` belong to the API, and are no templates. Raises BadInput."""
+        """Compile a request. The API's `prefix`, `fixed_headers` and `cookies` are no templates. Raises BadInput."""
         self._secrets.clear()
         path, mark, query = path.partition("?")
         parts = [_literal(f"{method} {_quote_url(prefix)}"), self._compile(path, _encode_in_path, _quote_url)]
@@ -164,26 +175,56 @@ class TemplateCompiler:
             if SECRET_HTTP_FIELD.search(name):
                 self._secrets += [value, unquote_plus(value)]
         fixed_secrets: list[Template] = []
-        content_type = {} if body is None else {"Content-Type": "application/json"}
-        by_name = {name.lower(): (name, value) for name, value in {**content_type, **fixed_headers, **headers}.items()}
+        defaults = {} if body is None else {"Content-Type": "application/json"}
+        if cookies:
+            defaults["Cookie"] = ""
+        # A form overrides the API's Content-Type, which is meant for its JSON requests.
+        form_type = {} if form is None else {"Content-Type": "application/x-www-form-urlencoded"}
+        layers = defaults, fixed_headers, form_type, headers
+        by_name = {name.lower(): (name, value) for layer in layers for name, value in layer.items()}
         for name, value in by_name.values():
             self.problems += list_header_problems(name, value)
             if name in headers:
-                parts += [_literal(f"{name}: "), self._compile(value, _encode_in_header), _literal("\r\n")]
+                parts += [_literal(f"{name}: "), self._compile(value, _encode_in_header)]
                 self._secrets += list_header_secrets(name, value)
             else:
-                parts.append(_literal(f"{name}: {value}\r\n"))
+                parts.append(_literal(f"{name}: {value}"))
                 fixed_secrets += map(_literal, list_header_secrets(name, value))
+            if cookies and name.lower() == "cookie":
+                parts.append(_literal(_format_missing_cookies(value, cookies)))
+            parts.append(_literal("\r\n"))
+        if body is not None and form is not None:
+            self.problems.append("json and data exclude each other, because a request has one body")
         compiled_body = None
-        if body is not None:
-            compiled_body = self.compile_json(convert_to_json_value(body))
+        if body is not None or form is not None:
+            compiled_body = self.compile_json(convert_to_json_value(body)) if form is None else self._compile_form(form)
             parts.append(Template(b"Content-Length: %d\r\n\r\n%b", ()))
         else:
             parts.append(_literal("\r\n" if method == "GET" else "Content-Length: 0\r\n\r\n"))
-        secrets = [self._compile(secret, _encode_text) for secret in self._secrets]
+        secrets = [self.compile_text(secret) for secret in self._secrets]
         if self.problems:
             raise BadInput(list(dict.fromkeys(self.problems)), subject="request")
         return RequestTemplate(_join(parts), compiled_body, self.row_count, (*fixed_secrets, *secrets))
+
+    def compile_text(self, text: str) -> Template:
+        """Compile text whose values need no encoding."""
+        return self._compile(text, _encode_text)
+
+    def _compile_form(self, form: object) -> Template:
+        """Compile a URL-encoded form. A list repeats its field."""
+        if not isinstance(form, Mapping):
+            self.problems.append("data: expected a dict of the form's fields and values")
+            return _literal("")
+        fields = []
+        for name, values in convert_to_json_value(form).items():
+            for value in values if isinstance(values, list) else [values]:
+                if isinstance(value, dict | list):
+                    self.problems.append(f"data: a form cannot hold the nested value of {name!r}; use `json`")
+                if SECRET_HTTP_FIELD.search(name) and not isinstance(value, bool):
+                    self._secrets.append(_encode_text(value))
+                encoded = self._compile(_encode_text(value), _encode_in_query, _encode_in_query)
+                fields.append(_join([_literal(f"{_encode_in_query(name)}="), encoded]))
+        return _join(fields, b"&")
 
     def compile_json(self, value: Any, *, is_secret: bool = False) -> Template:
         """Compile a JSON value. A string that is only a placeholder takes the type of the row's value."""
@@ -209,6 +250,8 @@ class TemplateCompiler:
         """Return whether text in braces names a column, or looks meant to, such as `user-id` or ` id `."""
         if self.read_column is None or name is None:
             return False
+        if self.column_names and name not in self.column_names:
+            name = name.removesuffix(_DATE_SUFFIX)
         return bool({name, name.strip()} & {*self.column_names}) or _NAME.fullmatch(name) is not None
 
     def _compile(self, text: str, encode_value: Encoder, encode_literal: Encoder = str) -> Template:
@@ -230,7 +273,8 @@ class TemplateCompiler:
             if name in self.column_names:
                 self.problems.append("{n} is the unique number of a request, but also a column; rename the column")
             return None
-        if self.column_names.count(name) != 1:
+        column = name if name in self.column_names else name.removesuffix(_DATE_SUFFIX)
+        if self.column_names.count(column) != 1:
             known = f"the columns are {', '.join(self.column_names)}" if self.column_names else "pass `rows`"
             self.problems.append(f"{{{name}}}: there is no single column of that name; {known}")
             return None
@@ -238,8 +282,8 @@ class TemplateCompiler:
             assert self.read_column is not None
             encoded = self._encoded[name, encode] = []
             try:
-                for value in self.read_column(name):
-                    encoded.append(encode(convert_to_json_value(value)).encode())
+                for value in map(convert_to_json_value, self.read_column(column)):
+                    encoded.append(encode(value if column == name else _truncate_to_date(value)).encode())
             except ValueError as error:
                 reason = "is not valid Unicode" if isinstance(error, UnicodeError) else error
                 self.problems.append(f"{{{name}}}: the value at position {len(encoded)} of `rows` {reason}")
@@ -253,6 +297,13 @@ def list_header_problems(name: str, value: str) -> list[str]:
     if name.lower() in ("content-length", "transfer-encoding"):
         return [f"headers: omit {name}, because labkit sets the length of the body"]
     return [f"headers: {name} has a line break or another control character"] if _CONTROL.search(value) else []
+
+
+def _format_missing_cookies(header: str, cookies: Mapping[str, str]) -> str:
+    """Return the text that extends a Cookie header by those `cookies` that it does not set itself."""
+    present = {pair.partition("=")[0].strip() for pair in header.split(";")}
+    text = "".join(f"; {name}={value}" for name, value in cookies.items() if name not in present)
+    return text if header else text.removeprefix("; ")
 
 
 def _quote_url(text: str) -> str:

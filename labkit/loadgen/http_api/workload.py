@@ -39,6 +39,7 @@ class NamedRequest:
     expected_statuses: frozenset[int]
     key: str | None = None
     sent_key: Template | None = None
+    expected_text: Template | None = None
 
     @property
     def logs_keys(self) -> bool:
@@ -89,5 +90,5 @@ class ApiWorkload:
             yield map(next, map(rendered.__getitem__, choices.tolist()))
 
     def make_result_checker(self) -> ResultCheck:
-        """Return a check that always passes: the connection compares the status, and any body is accepted."""
+        """Return a check that always passes: the connection checks the status and `expect_body`."""
         return lambda _result, _parameters: True

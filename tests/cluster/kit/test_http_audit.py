@@ -1,6 +1,7 @@
 """`labkit.audit` for rows that are written through an HTTP API, on real servers."""
 
 import contextlib
+import gzip
 import json
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -61,6 +62,9 @@ class Handler(BaseHTTPRequestHandler):
         status, response = self.server.insert(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["name"])
         body = json.dumps(response).encode()
         self.send_response(status)
+        if self.headers["Accept-Encoding"] == "gzip":
+            body = gzip.compress(body)
+            self.send_header("Content-Encoding", "gzip")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -220,3 +224,12 @@ def test_unusable_keys_are_refused_before_the_load(cluster, backend):
         with pytest.raises(BadInput):
             labkit.load_test(cluster, backend.api.post("/register", json={"name": "Ann"}, **key), **BRIEF)
     assert len(backend.acknowledged) == 1
+
+
+def test_a_compressed_body_is_the_key_unless_it_lacks_the_expected_text(cluster, backend):
+    backend.respond = lambda row: (200, str(row[1])) if row[0] % 3 else (202, "error")
+    register = backend.register(key=".", expect_body="-", headers={"Accept-Encoding": "gzip"})
+    audit = labkit.audit(labkit.load_test(cluster, register, **BRIEF), on=cluster, table=TABLE, column="Uuid")
+    assert audit.passed, audit.reason
+    assert set(map(str, audit.acknowledged_keys)) == {str(row[1]) for row in backend.acknowledged}
+    assert audit.unknown == len(backend.failed_after_commit) > 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import socket
 import subprocess
@@ -207,3 +208,33 @@ def test_a_kill_explains_5xx_errors_and_a_load_starts_while_the_primary_is_down(
     log = (later.run.path / "logs" / f"{primary.name}.log").read_text(encoding="utf-8")
     assert "starting PostgreSQL" in log
     assert "hunter2" not in log, "a later run cannot recognize the password of the first"
+
+
+def test_cookies_forms_and_body_checks_work_in_several_processes(cluster: Cluster, server: ApiServer) -> None:
+    server.responses = {
+        "/session": (303, b"", ["Set-Cookie: sid=c00kie%3Avalue", "Location: /"]),
+        "/user/1": (200, gzip.compress(b"user 1"), ["Content-Encoding: gzip"]),
+        "/user/2": (200, gzip.compress(b"user 2"), ["Content-Encoding: gzip"]),
+        "/error": (200, gzip.compress(f"expired: c00kie:value {PASSWORD}".encode()), ["Content-Encoding: gzip"]),
+        "/old": (302, b"x" * 200_000, [f"Location: /new?ticket={TOKEN}"]),
+    }
+    api = labkit.http(server.url).login("/session", data={"password": PASSWORD})
+    expected = {
+        api.get("/user/{id}", USERS[:2], expect_body="user {id}"): ("ok", ""),
+        api.get("/error", expect_body="user"): ("fail", "LK200"),
+        api.post("/error", expect_body="user"): ("unknown", "LK200"),
+        api.post("/status/500", data={"password": PASSWORD}, read_only=True): ("fail", "LK500"),
+        api.post("/drop", read_only=True): ("fail", "08006"),
+        api.get("/old"): ("fail", "LK302"),
+    }
+    server.received.clear()
+    with labkit.background_load(cluster, list(expected), vus=4, processes=2) as load:
+        wait_until(lambda: len(server.received) > 200, 60, "200 requests")
+    outcomes = {key for key in count_outcomes(load.run) if key[0]}
+    assert outcomes == {(request.name, *end) for request, end in expected.items()}
+    assert {request.headers["Cookie"] for request in server.received} == {"sid=c00kie%3Avalue"}
+    messages = " ".join(labkit.frames.errors(load.run)["message"])
+    assert "/new?ticket=***" in messages
+    assert "expired: *** ***" in messages
+    stored = b"".join(path.read_bytes() for path in load.run.path.rglob("*") if path.is_file())
+    assert not [secret for secret in ("hunter2", "c00kie", TOKEN) if secret.encode() in stored]

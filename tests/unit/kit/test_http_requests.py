@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import socket
 import traceback
 import uuid
+import zlib
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from typing import Any
@@ -22,6 +24,7 @@ import labkit
 from labkit.errors import BadInput
 from labkit.kit.http_api import HttpApi
 from labkit.loadgen.http_api.secrets import excerpt_body
+from labkit.results.key_log import read_response_key
 
 ROWS = pd.DataFrame({"id": [1, 2]})
 
@@ -88,6 +91,15 @@ def test_a_value_that_would_change_the_path_is_refused(value: object) -> None:
         (lambda api: api.get("/", weight=0, expect="ok"), "(?s)expect.*weight"),
         (lambda api: api.get("/", wieght=2), "wieght"),
         (lambda api: api.post("/", {"a": 1}), "json="),
+        (lambda api: api.post("/", json={}, data={}), "exclude"),
+        (lambda api: api.post("/", data="a=1"), "data"),
+        (lambda api: api.post("/", data={"a": {"b": 1}}), "nested"),
+        (lambda api: api.post("/", read_only=True, key="id"), "only to a write"),
+        (lambda api: api.post("/", read_only="no", expect_body=""), "(?s)read_only.*expect_body"),
+        (lambda api: api.get("/", ROWS, expect_body="{idd}"), "columns are id"),
+        (lambda api: api.get("/", expect_body="a", headers={"accept-encoding": "gzip, br"}), "encoding br"),
+        (lambda api: api.get("/{id:date}", ROWS), "not a date"),
+        (lambda api: api.get("/{idd:date}", ROWS), "columns are id"),
         (lambda _: labkit.http("localhost:8080"), "base_url"),
         (lambda _: labkit.http("https://127.0.0.1", verify="missing.pem"), "verify"),
     ],
@@ -150,3 +162,99 @@ def test_nested_passwords_and_tokens_in_responses_are_masked() -> None:
     body = b'{"echo": "hunter22", "jwt": "opaque-1", "sessionId": "opaque-2", "name": "Anna"}'
     excerpt = excerpt_body(body, request.prepare_for_load().template.list_secrets())
     assert json.loads(excerpt) == {"echo": "***", "jwt": "***", "sessionId": "***", "name": "Anna"}
+
+
+SET_COOKIE = "Set-Cookie: sid=abcdef; Path=/; Partitioned"
+DELETE_COOKIES = ["Set-Cookie: a=x; Max-Age=0", "Set-Cookie: b=x; expires=Thu, 01-Jan-1970 00:00:01 GMT"]
+
+
+@pytest.mark.parametrize(
+    ("response", "options", "authorization", "cookie"),
+    [
+        ((200, b"abcdef123456\n", []), {}, "Bearer abcdef123456", None),
+        ((200, b'"abcdef123456"', []), {"scheme": "Token"}, "Token abcdef123456", None),
+        ((200, b"word", []), {"token": "."}, "Bearer word", None),
+        ((200, b'{"token": "Basic YTpi"}', []), {}, "Basic YTpi", None),
+        ((200, b'{"token": "abc"}', [SET_COOKIE]), {"scheme": ""}, "abc", "sid=abcdef"),
+        ((200, gzip.compress(b'{"token": "abc"}'), ["Content-Encoding: gzip"]), {}, "Bearer abc", None),
+        ((200, zlib.compress(b'{"token": "abc"}'), ["Content-Encoding: deflate"]), {}, "Bearer abc", None),
+        ((200, b"{}", [SET_COOKIE, *DELETE_COOKIES, "Set-Cookie: c={n}%b"]), {}, None, "sid=abcdef; c={n}%b"),
+        ((200, b"Login successful", [SET_COOKIE]), {}, None, "sid=abcdef"),
+        ((200, b'{"jwt": "abc"}', [SET_COOKIE]), {"token": None}, None, "sid=abcdef"),
+        ((302, b"", [SET_COOKIE, "Location: /"]), {}, None, "sid=abcdef"),
+    ],
+)
+def test_login_finds_tokens_and_cookies(
+    server: ApiServer, response: Any, options: dict[str, Any], authorization: str | None, cookie: str | None
+) -> None:
+    server.responses["/session"] = response
+    labkit.http(server.url).login("/session", data={"password": "{n} &"}, **options).get("/me").send()
+    login, request = server.received[-2:]
+    assert parse_qs(login.body.decode()) == {"password": ["{n} &"]}
+    assert (request.headers.get("Authorization"), request.headers.get("Cookie")) == (authorization, cookie)
+
+
+@pytest.mark.parametrize(
+    ("response", "message"),
+    [
+        ((200, b"Unauthorized", []), "no token"),
+        ((200, b"{}", DELETE_COOKIES), "no token"),
+        ((200, b'{"access_token": "abcdef"}', [SET_COOKIE]), "access_token"),
+        ((200, b"\x0b\x02", ["Content-Encoding: br"]), "encoding br"),
+        ((302, b"", [SET_COOKIE, "Location: /session"]), "to /session"),
+        ((302, b"", [SET_COOKIE, "Location: /login?error"]), "to /login"),
+        ((307, b"", [SET_COOKIE, "Location: /v2/abcdef"]), "to /v2"),
+        ((302, b"", ["Location: https://me:abcdef@localhost/a;sid=abcdef?c=abcdef#t=abcdef"]), "https://localhost/a"),
+        ((302, b"", ["Location: /confirm/abcdef0123456789/hunter2"]), "to /confirm"),
+        ((401, b"hunter2 is wrong", []), "is wrong"),
+    ],
+)
+def test_a_login_without_a_session_is_refused(server: ApiServer, response: Any, message: str) -> None:
+    server.responses["/session"] = response
+    with pytest.raises(BadInput, match=message) as caught:
+        labkit.http(server.url).login("/session", data={"password": "hunter2"})
+    assert not [secret for secret in ("abcdef", "hunter2") if secret in str(caught.value)]
+
+
+def test_cookies_of_the_latest_login_extend_the_cookie_header(server: ApiServer) -> None:
+    api = labkit.http(server.url, headers={"cookie": "lang=ru"})
+    requests = {"lang=ru; sid=second": api.get("/"), "sid=1": api.get("/", ROWS[:1], headers={"cookie": "sid={id}"})}
+    for session in ("first", "second"):
+        server.responses["/session"] = 204, b"", [f"Set-Cookie: sid={session}"]
+        api.login("/session")
+    for cookie, request in requests.items():
+        request.send()
+        assert server.received[-1].headers["cookie"] == cookie
+
+
+def test_a_form_encodes_its_values_and_masks_its_password(server: ApiServer) -> None:
+    api = labkit.http(server.url, headers={"content-type": "application/json"})
+    rows = pd.DataFrame({"name": ["Я&a=+%b"], "word": [PASSWORD]})
+    form = {"a b": "{name} {n}", "tag": [1, 2], "password": "{word}"}
+    response = api.post("/status/400", rows, data=form, sent_key="a b").send()
+    fields = parse_qs(server.received[-1].body.decode())
+    assert (fields["a b"][0].split()[0], fields["tag"], fields["password"]) == ("Я&a=+%b", ["1", "2"], [PASSWORD])
+    assert server.received[-1].headers["Content-Type"] == "application/x-www-form-urlencoded"
+    assert "hunter2" not in repr(response)
+
+
+def test_a_timestamp_is_sent_as_a_date_only_on_request(server: ApiServer) -> None:
+    rows = pd.DataFrame({"born": pd.to_datetime(["2017-02-01"]), "nat": [pd.NaT]})
+    body = ["{born:date}", "{born}", "{nat:date}", "{{born:date}}"]
+    labkit.http(server.url).post("/{born:date}", rows, json=body).send()
+    assert server.received[-1].path == "/2017-02-01"
+    assert json.loads(server.received[-1].body) == ["2017-02-01", "2017-02-01T00:00:00", None, "{born:date}"]
+
+
+@pytest.mark.parametrize(("text", "ok"), [("name", True), ("Иван", True), ('"id": {id}', True), ("city", False)])
+def test_expect_body_searches_the_decoded_body(server: ApiServer, text: str, ok: bool) -> None:
+    user = {"id": 1, "name": "Иван"}
+    server.responses["/user"] = 200, gzip.compress(json.dumps(user).encode()), ["Content-Encoding: gzip"]
+    response = labkit.http(server.url).get("/user", ROWS[:1], expect_body=text).send()
+    assert (response.ok, response.json()) == (ok, user)
+
+
+def test_the_whole_body_is_a_key_only_if_it_is_an_id() -> None:
+    assert [read_response_key(body, ".") for body in (b"7\n", b'"a-1"', b"12e3", b"007")] == ["7", "a-1", "12e3", "007"]
+    for body in (b"", b'""', b"null", b'{"id":1}', b"[1]", b"<html>", b"user created", b'"eyJhbGciOi.a.b"', b"\xff"):
+        assert read_response_key(body, ".") is None
