@@ -84,7 +84,7 @@ class AnalysisMixin:
         latency_ms: float, from the intended send time; NaN if the request's end was not recorded.
         outcome: category, `ok`, `fail` or `unknown`; for a write also `ok-with-warning`.
         second: float, the intended send time, counted as if the arm's rounds had run back to back. A request of the
-            warm-up is included if it failed after the warm-up or starved, so the time can be negative.
+        warm-up is included if it failed after the warm-up or starved, so the time can be negative.
         phase: category, anything else that distinguishes the blocks of an arm, such as a scenario; mostly empty.
         vus, offered_per_s: float, the virtual users or the request rate of a read load; else NaN.
         in_table: bool, whether `table()` counts the request.

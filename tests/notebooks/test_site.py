@@ -124,9 +124,10 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
         patch.setattr(paths, "sample_runs_folder", lambda: folder / "sample")
         patch.setenv("LABKIT_DATA", str(folder / "data"))
         said = invoke("site", str(folder / "class"), "-o", str(folder / "link"), "--own", "ann")
-    truncated, page = (
+    truncated, *warnings, page = (
         line for line in said.output.splitlines() if not line.startswith(("rendering runs", "writing rep"))
     )
+    assert not warnings, said.output
     assert truncated.startswith(f"ben, {MEASURED.parent.name}/{MEASURED.name}: cannot be read: run.json is not JSON")
     assert page == f"site  {folder / 'out' / 'index.html'}"
     return folder / "out"
