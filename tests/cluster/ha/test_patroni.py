@@ -197,7 +197,8 @@ def test_switchover_promotes_the_requested_node_and_haproxy_follows(managed: Pat
             20,
             "HAProxy to know roles",
         )
-        assert (new := managed.switchover("pg3")) == managed.leader() == managed.primary().name == "pg3"
+        new = managed.switchover("pg3")
+        assert new == managed.leader() == managed.primary().name == "pg3"
         assert new.role() == "primary"
         managed.wait_healthy()
         wait_until(
