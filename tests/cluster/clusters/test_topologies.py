@@ -164,10 +164,10 @@ def test_a_subscriber_has_unknown_lag_until_its_table_copy_succeeds(make_cluster
         status = read_cluster_status(cluster)["nodes"][1]
         assert (status["replication"], status["lag_bytes"], status["lag_s"]) == ("copying", None, None)
         cluster.wait_for_catchup()
-        assert "copy of notes" in caplog.text
+        assert "copy of public.notes" in caplog.text
         run = labkit.load_test(cluster, "SELECT 1", rate=20, duration_s=0.5, warmup_s=0)
         assert frames.resources(run).query("metric in ('lag_s', 'lag_bytes')").empty
-        assert "copy of notes" in run.record.not_measured["subscriber"]["lag_s"]
+        assert "copy of public.notes" in run.record.not_measured["subscriber"]["lag_s"]
         connection.execute("DELETE FROM notes")
     wait_until(lambda: get_lag(cluster, "subscriber").lag_s == 0, 60, "the table copy")
     assert read_status(cluster, "replication")[1] == ("streaming",)
