@@ -166,9 +166,11 @@ def test_load_records_usage_and_operations_across_a_restart_of_the_primary(
 ) -> None:
     primary = stack.primary()
     with pytest.raises(ClusterError):  # The server logs a failed statement.
-        primary.sql(f"CREATE ROLE replicator PASSWORD 'other-s3cret' /* {AWKWARD.password} */")
+        primary.sql("SELECT 1 / 0, 'the s3cret of an earlier load'")
     script = "SELECT count(*) FROM users;"
     with labkit.background_load(stack, script, on="db-slave1", rate=20, sample_interval_s=0.2) as load:
+        with pytest.raises(ClusterError):
+            primary.sql(f"CREATE ROLE replicator PASSWORD 'other-s3cret' /* {AWKWARD.password} */")
         stack.containers["postgres-exporter"].kill()
         primary.kill()
         without_primary = labkit.compose(project.name)
