@@ -59,7 +59,12 @@ def test_shards_on_two_dask_workers_merge_into_one_run(
     assert len(shards) == 2
     assert all(shard.host and shard.requests > 0 for shard in shards)
     assert merged.requests == len(ops)
-    assert sum((ops["start_ns"] == shard.from_ns).sum() for shard in shards) == 7, "the first request of each user"
+    first_starts_ns = [
+        shard.from_ns + int(arrivals.compute_start_delay_s(user) * 1e9)
+        for shard, arrivals in zip(shards, uneven.arrivals.split(2), strict=True)
+        for user in range(arrivals.users)
+    ]
+    assert ops["start_ns"].isin(first_starts_ns).sum() == 7, "the first request of each user"
 
     p = ReadScaling.build(
         {"cluster": "shared", "users": DATA.users, "locale": DATA.locale, "vus": 8, "connections": 4, "processes": 2}

@@ -66,8 +66,9 @@ def test_a_slow_healthy_load_gains_no_errors_when_it_stops(cluster):
 def test_scripts_that_hang_at_the_end_of_a_timed_load_count_with_their_waiting_time(cluster, tmp_path):
     scripts = [tmp_path / "a.sql", tmp_path / "b.sql"]
     for script in scripts:
-        script.write_text("SELECT pg_sleep(60 * :client_id)")
-    load = {"vus": 4, "think_s": 0.05, "duration_s": 0.5, "warmup_s": 0, "timeout_s": 2}
+        script.write_text("SELECT pg_sleep(0.05 + 60 * :client_id)")
+    # Without a think time, the users start together, so each takes a connection of its own.
+    load = {"vus": 4, "duration_s": 0.5, "warmup_s": 0, "timeout_s": 2}
     run = labkit.load_test(cluster, ",".join(map(str, scripts)), **load)
     row, by_script = run.table().iloc[0], frames.scripts(run)
     assert row.errors == 3 == round((by_script.error_share * by_script.requests).sum())

@@ -79,7 +79,8 @@ INSERT INTO noted VALUES (:client_id, 'wrong');
 \endif
 END;
 """
-    result, ops = run(tmp_path, accounts, text)
+    # Without a think time, the users start together, so each takes a connection of its own.
+    result, ops = drive_until(replace(load(tmp_path, accounts, text), arrivals=ClosedLoop(4)), 60)
     written = take_noted_rows(accounts)
     assert not result.problems
     assert {client for client, _, _ in written} == {0, 1, 2, 3}
