@@ -98,12 +98,20 @@ class SyncReplicationSetting(str):
         return {name: "sync" if position < self.k else "potential" for position, name in enumerate(replicas)}
 
     def check_satisfiable(
-        self, replicas: int, down: Sequence[str] = (), cut: Sequence[str] = (), cascaded: Sequence[str] = ()
+        self,
+        replicas: int,
+        down: Sequence[str] = (),
+        cut: Sequence[str] = (),
+        cascaded: Sequence[str] = (),
+        *,
+        disconnected: Sequence[str] = (),
+        not_streaming: Sequence[str] = (),
+        frozen: Sequence[str] = (),
     ) -> None:
         """Raise BadInput if the setting is invalid, or if commits would wait for more replicas than are available.
 
         `replicas` is the number of available replicas. `down`, `cut` and `cascaded` name the stopped, the partitioned
-        and the cascaded ones, for the error message.
+        and the cascaded ones, for the error message. The keyword arguments name the other unavailable replicas.
         """
         problems = []
         if self.mode not in MODES:
@@ -126,6 +134,11 @@ class SyncReplicationSetting(str):
                 available += f" (a cascaded replica cannot acknowledge commits: {', '.join(cascaded)})"
                 repoint = f"repoint {', '.join(cascaded)} to the primary"
                 alternative = f"{alternative}, or {repoint}" if down or cut else repoint
+            fixes = [f"reconnect {name}" for name in disconnected] + [f"resume {name}" for name in frozen]
+            fixes += [f"see in its log why {name} runs but does not stream from the primary" for name in not_streaming]
+            if fixes:
+                available = available if cascaded else format_quantity(replicas, "streaming replica")
+                alternative = ", or ".join([alternative, *fixes] if down or cut or cascaded else fixes)
             excess = f"{self.mode} {self.k} asks for more than the {available}"
             problems.append(f"k: {excess}; no commit would complete. Lower k, or {alternative}")
         if problems:

@@ -45,6 +45,8 @@ from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 if TYPE_CHECKING:
+    import pandas as pd
+
     from labkit.ha.failover.steps import FailoverSteps
 
 
@@ -201,6 +203,18 @@ class Cluster(UserFacing):
         roles = self.roles()
         return [node for node in self.member_nodes if roles[node.name] == "replica"]
 
+    def replication_setup(self) -> pd.DataFrame:
+        """Return a DataFrame that shows how the cluster replicates, with a column for each node.
+
+            cluster.replication_setup().loc["synchronous_standby_names"]
+
+        The rows are role, upstream, the replication settings, the physical slots and pg_hba.conf's replication lines.
+        Passwords are masked. An unresponsive node, and a value that the login may not read, are marked as such.
+        """
+        from labkit.clusters.replication_setup import tabulate_replication_setup  # loads pandas
+
+        return tabulate_replication_setup(self.nodes)
+
     @connection_reuse.reuse_connections()
     def read_pg_stat_replication(self) -> list[dict[str, Any]]:
         """Return the primary's pg_stat_replication, one dict per connected replica. Raises ClusterError."""
@@ -264,8 +278,8 @@ class Cluster(UserFacing):
         Sets synchronous_standby_names and reloads every running node. A node that is down gets the new setting
         when it rejoins. Waits until earlier commits have reached k replicas too, then returns each replica's
         sync_state from pg_stat_replication. A cascaded replica cannot acknowledge commits, and stays `async`. Raises
-        BadInput if k exceeds the number of running direct standbys, and ClusterError if a server fails. On a timeout,
-        it restores the previous settings and raises WaitTimeout.
+        BadInput if k exceeds the number of streaming direct standbys, and ClusterError if a server fails. On a
+        timeout, it restores the previous settings and raises WaitTimeout.
 
         With `wait=False`, it returns {} at once and applies the setting even if too few replicas are running. Commits
         then hang.

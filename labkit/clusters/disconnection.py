@@ -118,9 +118,9 @@ def reconnect(node: Node, deadline_s: float) -> None:
         with announce_operation(node, f"reconnect {node.name}"):
             restore_slot_setting(connection)
             sql.reload_configuration(connection)
-        wait_until(lambda: not has_disconnect_setting(connection), _CATCHUP_S, "the configuration reload", node)
-        if upstream:
-            _wait_for_missed_wal(node, connection, upstream, deadline_s)
+            wait_until(lambda: not has_disconnect_setting(connection), _CATCHUP_S, "the configuration reload", node)
+            if upstream:
+                _wait_for_missed_wal(node, connection, upstream, deadline_s)
     release_held_slots(node.cluster_nodes, [node])
 
 
@@ -145,12 +145,18 @@ def _read_sendable_lsn(source: sql.Connection) -> int:
     return position.flushed or position.replayed or 0
 
 
+def find_named_upstream(node: Node, primary_conninfo: str) -> Node | None:
+    """Return the other node that a replica's primary_conninfo names, with or without the default port."""
+    with_port = make_conninfo("port=5432", **conninfo_to_dict(primary_conninfo))
+    return topology.find_upstream(with_port, (other for other in node.cluster_nodes if other.name != node.name))
+
+
 def _find_responsive_upstream(node: Node, connection: sql.Connection) -> Node | None:
     """Return the node that a replica is configured to stream from; None if it is unresponsive or unknown."""
-    if not (keywords := conninfo_to_dict(sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"])):
+    if not (conninfo := sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"]):
         return None
     others = [other for other in node.cluster_nodes if other.name != node.name]
-    named = topology.find_upstream(make_conninfo("port=5432", **keywords), others)
+    named = find_named_upstream(node, conninfo)
     # primary_conninfo may name an alias or a proxy. Then look for the replica's slot or its WAL sender.
     slot, roles = read_own_slot(connection) or format_held_slot_name(node.name), {}
     for other in [named] if named else others:

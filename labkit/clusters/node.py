@@ -356,9 +356,16 @@ class Node(UserFacing):
 
         psycopg's minimum `connect_timeout` is two seconds; a shorter one works here if it is the only keyword. Raises
         ClusterError with the server's message if the server is unreachable or rejects the connection.
+
+        The text of an SQL_ASCII database is read as UTF-8; with `client_encoding="SQL_ASCII"`, as bytes.
         """
         try:
-            return self._open_connection(self.own_conninfo(user), **kwargs)
+            connection = self._open_connection(self.own_conninfo(user), **kwargs)
+            encodings = {connection.pgconn.parameter_status(name) for name in (b"server_encoding", b"client_encoding")}
+            if encodings != {b"SQL_ASCII"} or "client_encoding" in kwargs:
+                return connection
+            connection.close()  # psycopg would return all text as bytes, and RESET ALL would undo a SET
+            return self._open_connection(self.own_conninfo(user, client_encoding="UTF8"), **kwargs)
         except psycopg.OperationalError as error:
             raise ClusterError(f"no connection to port {self.port}: {error}".rstrip(), node=self.name) from error
 

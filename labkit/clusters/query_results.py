@@ -116,6 +116,8 @@ def _suggest_fix(error: psycopg.Error, text: str) -> str:
         return "\nThe SQL contains no-break spaces, as text from web pages often does. Replace them with spaces."
     if isinstance(error, errors.ActiveSqlTransaction | errors.InvalidTransactionTermination):
         return "\nRun that statement in a call of its own, without BEGIN."
+    if isinstance(error, errors.CharacterNotInRepertoire):
+        return "\nTo read stored text that is not UTF-8 as bytes, begin with: SET client_encoding = 'SQL_ASCII';"
     if isinstance(error, errors.DuplicateTable | errors.DuplicateObject):
         return "\nIf an earlier run created it, DROP it first, or skip this statement."
     return ""

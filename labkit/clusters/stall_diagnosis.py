@@ -37,7 +37,7 @@ def check_enough_sync_replicas(primary: Node, deadline_s: float = GRACE_PERIOD_S
             f"(synchronous_standby_names = '{names}'), "
             f"and the primary has {count_standbys() or 'none'} of them",
             remedy=[
-                make_text_remedy("start the replicas that are missing"),
+                make_text_remedy("start, resume or reconnect the replicas that do not stream"),
                 make_text_remedy("change synchronous_standby_names"),
             ],
         )

@@ -11,7 +11,7 @@ from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
 from labkit._internal.sync_replication_setting import ASYNC, REMOTE_LEVELS, SyncReplicationSetting
-from labkit.clusters import node_log, server_log, sql, topology
+from labkit.clusters import disconnection, node_log, server_log, sql, topology
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -20,6 +20,37 @@ _SHORT_STATEMENT_S = 1.0
 SYNC_STANDBY_LOG_LINE = re.compile(
     r'standby "(.*)" is now a (?:synchronous standby with priority \d+|candidate for quorum.*)'
 )
+
+
+def check_enough_replicas(
+    wanted: SyncReplicationSetting,
+    replicas: Sequence[Node],
+    available: Collection[str],
+    cut: Collection[str] = (),
+    cascaded: Sequence[str] = (),
+) -> None:
+    """Raise BadInput if `wanted` is invalid or needs more than the `available` replicas; name each other one's fix."""
+    down, frozen, disconnected, not_streaming = [], [], [], []
+    for node in replicas:
+        if node.name in (*available, *cut, *cascaded):
+            continue
+        if not node.control.running():
+            down.append(node.name)
+        elif node.is_frozen():
+            frozen.append(node.name)
+        elif disconnection.is_disconnected(node):
+            disconnected.append(node.name)
+        else:
+            not_streaming.append(node.name)
+    wanted.check_satisfiable(
+        len(available),
+        down,
+        sorted(cut),
+        cascaded,
+        disconnected=disconnected,
+        not_streaming=not_streaming,
+        frozen=frozen,
+    )
 
 
 def apply_sync_setting(
@@ -37,8 +68,8 @@ def apply_sync_setting(
     earlier commits have reached k replicas, where `wanted` is FIRST k or ANY k.
 
     `cut` names the replicas that are partitioned from the primary. They are configured too, but come last in
-    synchronous_standby_names, and are neither counted nor waited for. Nor are cascaded replicas, which cannot
-    acknowledge commits. They are listed all the same, so that they count once they stream from a primary.
+    synchronous_standby_names, and are neither counted nor waited for. Nor are cascaded or disconnected replicas, which
+    cannot acknowledge commits. They are listed all the same, so that they count once they stream from a primary.
 
     Return the sync_state of each reachable replica. Raises BadInput if fewer than k direct standbys are reachable, and
     ClusterError if a server fails. Raises WaitTimeout, after restoring the previous settings, if the primary does not
@@ -49,8 +80,10 @@ def apply_sync_setting(
     replicas = [node for node in running if node is not primary]
     others = [node for node in nodes if node is not primary]
     cascaded = [node.name for node in replicas if topology.read_upstream(node, others)]
-    names = [node.name for node in replicas if node.name not in (*cut, *cascaded)]
-    wanted.check_satisfiable(len(names), [node.name for node in nodes if node not in running], sorted(cut), cascaded)
+    names = [
+        node.name for node in replicas if node.name not in (*cut, *cascaded) and not disconnection.is_disconnected(node)
+    ]
+    check_enough_replicas(wanted, others, names, cut, cascaded)
     expected = wanted.expected_sync_states(names)
     all_states = {node.name: expected.get(node.name, ASYNC) for node in replicas if node.name not in cut}
     deadline = time.monotonic() + deadline_s

@@ -199,7 +199,7 @@ class _ExplainSession:
             "BEGIN READ ONLY",
             f"SET LOCAL statement_timeout = {round(1000 * timeout_s)}",
             "SET LOCAL lock_timeout = 1000",  # keep lock waits short: other sessions queue behind a waiting statement
-            *(["SET LOCAL client_encoding = 'UTF8'"] if has_encoding else []),
+            f"SET LOCAL client_encoding = {'UTF8' if has_encoding else 'SQL_ASCII'}",
         ]
         # Some platforms do not support client_connection_check_interval.
         with contextlib.suppress(BadInput), self._read_only_transaction(_SET_CONNECTION_CHECK):

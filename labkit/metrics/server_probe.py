@@ -155,6 +155,7 @@ class ServerStatisticsProbe(Probe):
             connect_timeout=2,
             tcp_user_timeout=5000,
             target_session_attrs="any",
+            client_encoding="UTF8",
         )
         self._conninfo = self._build_conninfo()
         self._connection: psycopg.AsyncConnection[Any] | None = None

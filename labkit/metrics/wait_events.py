@@ -138,7 +138,7 @@ class _NodePoller(threading.Thread):
             application_name=APPLICATION_NAME, connect_timeout=2, tcp_user_timeout=5000, target_session_attrs="any"
         )
         with (
-            contextlib.closing(psycopg.connect(conninfo, autocommit=True)) as connection,
+            contextlib.closing(psycopg.connect(conninfo, autocommit=True, client_encoding="UTF8")) as connection,
             socket.socket(fileno=os.dup(connection.fileno())) as self._socket,
         ):
             cursor = connection.execute(sql.PIN_SEARCH_PATH)

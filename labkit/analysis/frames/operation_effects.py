@@ -56,6 +56,7 @@ _UNDONE_BY = {
     **{verb: (fault.heal, "start", "rejoin") for verb, fault in _FAULT_BY_VERB.items()},
     "partition": ("heal", "rejoin"),
     "delay": ("delay", "heal", "rejoin"),
+    "disconnect": ("reconnect", "repoint", "rejoin", "failover", "switchover"),
     "limit": ("limit", "lift"),
     "synchronous": ("synchronous",),
 }
@@ -148,7 +149,7 @@ def _derive_effects(
     if verb == "configure":
         for setting in _ERRORS_BY_SETTING.keys() & re.findall(r"\w+", operation.what.lower()):
             yield OperationEffect(nodes, from_ns, _NEVER, _ERRORS_BY_SETTING[setting])
-    disturbs_replication = verb in (*_FAULT_BY_VERB, "partition", "delay", "limit", "promote", "repoint")
+    disturbs_replication = verb in (*_FAULT_BY_VERB, "partition", "delay", "limit", "promote", "repoint", "disconnect")
     if (disturbs_replication or verb in ("rejoin", "configure")) and _may_wait_for_replicas(run, earlier):
         yield OperationEffect(_list_node_names(run), from_ns, _NEVER if verb == "promote" else to_ns, _TIMEOUTS)
 

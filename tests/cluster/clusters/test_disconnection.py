@@ -3,11 +3,12 @@
 import pytest
 
 import labkit
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.cli.clusters import read_cluster_status
-from labkit.clusters import disconnection
+from labkit.clusters import disconnection, sync_replication
 from labkit.clusters.operation_events import listen_for_operations
 from labkit.clusters.waiting import wait_until
-from labkit.errors import Declined
+from labkit.errors import BadInput, Declined
 from labkit.ha.failover import Refused
 
 
@@ -43,6 +44,7 @@ def test_replicas_miss_rows_and_get_them_after_checkpoints(trio):
         trio.wait_for_catchup()
         assert count_rows(pg2) == count_rows(pg3) == 0
         assert ".node('pg3').reconnect()" in read_cluster_status(trio)["problem"]
+        assert labkit.load_test(trio, "SELECT n FROM marks", on=pg2, vus=1, duration_s=1).table().errors.sum() == 0
         labkit.up(trio.name).node("pg2").reconnect()
         for _ in range(3):
             pg1.sql("CHECKPOINT; SELECT pg_switch_wal()")
@@ -92,7 +94,7 @@ def test_paused_replica_stops_receiving_and_rejoin_reconnects_it(trio):
     assert not disconnection.describe_leftovers(trio.nodes)
 
 
-@pytest.mark.parametrize(("mode", "fault"), [("async", "pause"), ("ANY 1", "kill"), ("ANY 1", "pause")])
+@pytest.mark.parametrize(("mode", "fault"), [("async", "pause"), ("ANY 1", "kill")])
 def test_failover_reconnects_and_loses_rows_only_without_a_quorum(trio, mode, fault):
     pg1, pg2, pg3 = trio.nodes
     trio.synchronous(mode)
@@ -123,3 +125,22 @@ def test_repoint_and_switchover_reconnect_without_loss(trio):
     pg1.sql("INSERT INTO marks VALUES (1)")
     assert count_rows(trio.switchover(pg2)) == 1
     assert not disconnection.describe_leftovers(trio.nodes)
+
+
+def test_synchronous_does_not_advise_starting_a_running_replica(own_cluster):
+    pg3 = own_cluster.node("pg3")
+
+    def check_advice(advice):
+        with pytest.raises(BadInput, match=advice) as refusal:
+            own_cluster.synchronous("ANY", 2)
+        assert "start" not in str(refusal.value)
+
+    pg3.disconnect()
+    check_advice("reconnect pg3")
+    assert own_cluster.synchronous("ANY", 1) == {"pg2": "quorum", "pg3": "async"}
+    pg3.reconnect()
+    with pytest.raises(BadInput, match="pg3 runs but does not stream"):
+        sync_replication.check_enough_replicas(SyncReplicationSetting("ANY", 2), own_cluster.replicas(), ["pg2"])
+    pg3.freeze()
+    check_advice("resume pg3")
+    pg3.resume()

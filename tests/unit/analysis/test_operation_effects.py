@@ -79,6 +79,8 @@ def build_load_test(
         ({5: "partition pg2"}, "LK001", False),
         ({1: "synchronous async", 5: "delay pg2 500 ms"}, "LK001", False),
         ({1: "synchronous ANY 2", 5: "partition pg2"}, "LK001", True),
+        ({5: "disconnect pg2"}, "LK001", False),
+        ({1: "synchronous ANY 2", 5: "disconnect pg2"}, "LK001", True),
         ({5: "switchover"}, "25006", True),
         ({5: "switchover"}, "08006", False),
         ({5: "heal"}, "08006", False),

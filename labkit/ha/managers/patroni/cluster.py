@@ -16,7 +16,7 @@ from typing import Any
 from labkit._internal import names
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
-from labkit.clusters import sql
+from labkit.clusters import sql, sync_replication
 from labkit.clusters.capabilities import StopMode
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import query_role_or_none
@@ -220,7 +220,7 @@ class PatroniCluster(ManagedCluster):
         primary = self.primary()
         others = [node for node in self.nodes if node is not primary]
         running = [node.name for node in others if query_role_or_none(node) is not None]
-        wanted.check_satisfiable(len(running), [node.name for node in others if node.name not in running])
+        sync_replication.check_enough_replicas(wanted, others, running)
         before, change = self._get_from_rest_api("/config"), configuration.build_sync_config(wanted)
         self._patch_config(change)
         sync_states: dict[str, str] = {}

@@ -14,7 +14,7 @@ from typing import Any
 
 from labkit._internal import names
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
-from labkit.clusters import sql
+from labkit.clusters import sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.relays.control import Relays
@@ -184,7 +184,7 @@ class PgAutoFailoverCluster(ManagedCluster):
         primary = self.primary()
         others = [node.name for node in self.nodes if node is not primary]
         responding = [name for name in others if query_role_or_none(self.node(name)) is not None]
-        wanted.check_satisfiable(len(responding), [name for name in others if name not in responding])
+        sync_replication.check_enough_replicas(wanted, [self.node(name) for name in others], responding)
         if problem := PG_AUTO_FAILOVER.why_sync_unsupported(wanted, len(others)):
             raise BadInput(f"mode: {problem}", subject="synchronous replication")
         deadline = time.monotonic() + deadline_s

@@ -82,6 +82,7 @@ def build_session_settings(connection: Connection, timeout_s: float, *, writes: 
     in_utf8 = pgconn.parameter_status(b"client_encoding") == b"UTF8"
     return (
         *(["SET client_encoding = 'UTF8'"] if has_encoding and not in_utf8 else []),
+        *([] if has_encoding else ["SET client_encoding = 'SQL_ASCII'"]),
         *([] if writes else ["SET default_transaction_read_only = on"]),
         f"SET statement_timeout = {round(1000 * timeout_s)}",
         *([_SET_CONNECTION_CHECK] if can_check_client else []),
