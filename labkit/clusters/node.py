@@ -112,6 +112,14 @@ class Node(UserFacing):
         """Whether this is an added node that has never streamed from the cluster, such as a subscriber."""
         return getattr(self.control, "is_standalone", False)
 
+    def _read_undo_time(self) -> float:
+        """Return the Unix time of the last `undo_failover` of this node's cluster; 0 if there was none."""
+        return 0.0
+
+    def _describe_psql_command(self) -> str:
+        """Return the shell command that opens psql on this node."""
+        return f"labkit psql {self.name}"
+
     def _check_not_removed(self) -> None:
         """Raise ClusterError for a removed node: its port and its folder may belong to another server by now."""
         if getattr(self.control, "is_removed", False) is True:
@@ -181,7 +189,8 @@ class Node(UserFacing):
         from labkit.clusters.query_results import query_to_frame  # imported late, because it loads pandas
 
         with contextlib.closing(self.connect()) as connection:
-            return query_to_frame(connection, query, params, self.name, self._list_replicas_on_same_disk())
+            replicas = self._list_replicas_on_same_disk()
+            return query_to_frame(connection, query, params, self.name, replicas, self._describe_psql_command)
 
     def _list_replicas_on_same_disk(self) -> list[str]:
         from labkit.clusters.providers.embedded.server import EmbeddedServer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import pandas as pd
@@ -45,17 +45,19 @@ def query_to_frame(
     params: Params,
     node: str,
     local_replicas: Sequence[str] = (),
+    describe_psql: Callable[[], str] = lambda: "psql",
 ) -> pd.DataFrame | None:
     """Execute `query`, and return its last result set; None if no statement produces one.
 
     The server's notices are printed to stderr as they arrive. `connection` must be new, and is of no use afterwards.
-    `local_replicas` names the replicas that share the node's file system. Raises ClusterError.
+    `local_replicas` names the replicas that share the node's file system, and `describe_psql` returns the command
+    that opens psql on the node. Raises ClusterError.
     """
     if isinstance(query, Composable):
         query = query.as_string(connection)
     text = (query.decode() if isinstance(query, bytes) else query).removeprefix("\N{BYTE ORDER MARK}")
     statements = query_text.split_statements(text)
-    if problems := query_text.find_unsupported_statements(statements, node):
+    if problems := query_text.find_unsupported_statements(statements, describe_psql):
         raise ClusterError("nothing was run: " + "\n  ".join(problems), node=node)
     if local_replicas and any(_TABLESPACE_IN_FOLDER.match(statement.tokens) for statement in statements):
         _print_message(node, _SHARED_TABLESPACE.format(replicas=", ".join(local_replicas)))

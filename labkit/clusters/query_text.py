@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from labkit._internal.sql_tokens import TOKEN, StatementNesting, find_end_of_block_comment
@@ -111,13 +112,13 @@ def _cannot_run_in_transaction(statement: Statement) -> bool:
     return _NOT_IN_TRANSACTION.match(statement.tokens) is not None
 
 
-def find_unsupported_statements(statements: list[Statement], node: str) -> list[str]:
+def find_unsupported_statements(statements: list[Statement], describe_psql: Callable[[], str]) -> list[str]:
     """Describe each statement that only psql or an open connection can run, and name the alternative."""
     problems = []
     for statement in statements:
         if statement.text.startswith("\\"):
             problem = f"{statement.text.split()[0]} is a command of psql, not SQL"
-            problems.append(f"line {statement.line}: {problem}; remove it, or run `labkit psql {node}` in a shell")
+            problems.append(f"line {statement.line}: {problem}; remove it, or run `{describe_psql()}` in a shell")
         elif re.match(r"\w+ = (?:\* )?[#>] ", statement.tokens):
             problems.append(f"line {statement.line}: {statement.text.split()[0]} is psql's prompt; remove it")
         elif copy := _CLIENT_COPY.match(statement.tokens):

@@ -12,6 +12,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit.clusters import disconnection, sql
+from labkit.clusters.full_text_frame import FullTextFrame
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 
@@ -27,20 +28,6 @@ SELECT type, database, user_name, address, netmask, auth_method, options FROM pg
 WHERE 'replication' = ANY(database) AND error IS NULL"""
 
 
-class SetupTable(pd.DataFrame):
-    """A DataFrame that shows every cell in full; by default pandas truncates text after 50 characters."""
-
-    @property
-    def _constructor(self) -> type[pd.DataFrame]:
-        return type(self)
-
-    def _repr_html_(self) -> str:
-        return str(self.to_html())
-
-    def __repr__(self) -> str:
-        return str(self.to_string(line_width=pd.get_option("display.width")))
-
-
 def tabulate_replication_setup(nodes: Sequence[Node]) -> pd.DataFrame:
     """Return a table of strings with a column for each node. An unresponsive node has only a role."""
     columns = {node.name: {"role": "does not respond"} for node in nodes}
@@ -48,7 +35,7 @@ def tabulate_replication_setup(nodes: Sequence[Node]) -> pd.DataFrame:
         with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
             columns[node.name] = _describe_node(node, connection)
     rows = dict.fromkeys(["role", "upstream", *_SETTINGS, *(row for column in columns.values() for row in column)])
-    return SetupTable({name: [column.get(row, "") for row in rows] for name, column in columns.items()}, list(rows))
+    return FullTextFrame({name: [column.get(row, "") for row in rows] for name, column in columns.items()}, list(rows))
 
 
 def _describe_node(node: Node, connection: sql.Connection) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -22,6 +23,11 @@ from labkit.results.checkers.audit import Keys, audit_writes
 from labkit.results.run_selection import RunReference, open_run
 from labkit.results.schema.events import InsertWorkloadTarget, KeyedWritesTarget
 from labkit.results.store import Run
+
+_UNDO_WARNING = (
+    "a failover was undone after this load began, which brought any lost rows back and discarded later ones, "
+    "so this audit does not show what the failover lost"
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -120,6 +126,9 @@ def audit(
             result = _audit_inserts(run, target, node, connection)
     if result.lost and lag_warning:
         result = replace(result, reason=f"{result.reason}; {lag_warning}", warnings=(*result.warnings, lag_warning))
+    if node._read_undo_time() > dt.datetime.fromisoformat(run.record.epoch.utc).timestamp():
+        warnings = (*result.warnings, _UNDO_WARNING)
+        result = replace(result, passed=False, reason=f"{result.reason}; {_UNDO_WARNING}", warnings=warnings)
     for warning in result.warnings:  # A program that reads only the counts must not miss these.
         log.warning("%s: %s", run.id, warning)
     return result

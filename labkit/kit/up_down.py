@@ -174,7 +174,9 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
     Raises ClusterError while an experiment is using the cluster.
     """
     if provider == COMPOSE.name or getattr(name, "provider", None) == COMPOSE.name:
-        remedy = make_text_remedy(f"run `docker compose -p {getattr(name, 'name', name)} down`")
+        remedy = make_text_remedy(
+            "run `docker compose down` in its folder, or `docker rm` for containers of `docker run`"
+        )
         raise Declined("labkit never takes down or deletes your Compose project", remedy=remedy)
     cluster_provider = providers.get_provider(provider)
     provider_name = cluster_provider.declaration.name

@@ -5,17 +5,23 @@ from __future__ import annotations
 import contextlib
 from functools import cached_property
 
+from psycopg.conninfo import conninfo_to_dict
+
 from labkit._internal import files
+from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
+from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.compose import managers, primaries, replication
+from labkit.clusters.providers.compose import checks, managers, primaries, records, replication, replication_access
 from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.clusters.waiting import becomes_true_within
+from labkit.errors import ClusterError
 from labkit.ha.failover import progress_journal
 from labkit.ha.failover.steps import FailoverSteps
+from labkit.results import failover_steps
 
 _RECEIVER_EXIT_S = 2.0
 
@@ -27,13 +33,45 @@ class ComposeFailoverSteps(FailoverSteps):
     def _standby_names(self) -> dict[str, str | None]:
         return replication.read_standby_names(self.cluster.nodes)
 
+    def promote(self) -> Node:
+        """Record what `undo_failover` needs, and promote the candidate."""
+        if failover_steps.FENCE.name in self.times_ns:  # otherwise the step reports what must come first
+            session = self._get_session(self._require_chosen_replica())
+            timeline = sql.read_newest_timeline(session) - int(sql.read_role(session) == "primary")
+            controls = [replication.get_control(node) for node in self.cluster.nodes]
+            is_resumed = self._promoted is not None or self._progress.promoting is not None
+            records.record_promotion(controls, self.old.name, timeline, is_resumed=is_resumed)
+        return super().promote()
+
     def repoint(self) -> list[str]:
-        """Point the other replicas at the new primary, and explain how to keep the old primary down."""
+        """Let the other replicas in, point them at the new primary, and explain how to keep the old primary down."""
+        for name in self._followers.eligible_replica_names:
+            with contextlib.suppress(ClusterError):  # the repoint names the cause if the replica is still refused
+                self._admit_replica(self.cluster.node(name), self._require_chosen_replica())
         followers = super().repoint()
-        primaries.warn_about_return(self.old.name, is_fenced=replication.get_control(self.old).starts_as_replica())
+        primaries.warn_about_return(self.old, is_fenced=replication.get_control(self.old).starts_as_replica())
+        new = replication.get_control(self._require_chosen_replica())
+        if hazard := new.find_start_hazard():
+            log.warning("do not restart %s while it is the primary: %s", new.name, hazard)
         return followers
 
+    def _admit_replica(self, replica: Node, new: Node) -> None:
+        """Copy the old primary's replication lines to the new primary, if its pg_hba.conf refuses `replica`."""
+        keywords = conninfo_to_dict(replica.settings(["primary_conninfo"])["primary_conninfo"])
+        keywords |= replication.find_upstream_address(new)
+        if replication_access.HBA_FILE not in replication_access.find_refusal(
+            replication.get_control(replica), keywords
+        ):
+            return
+        if lines := replication_access.copy_replication_lines(*map(replication.get_control, (self.old, new))):
+            new.reload()
+            cause = f"the pg_hba.conf of {new.name} refused {replica.name}"
+            log.warning(
+                "%s, so labkit added these lines of %s: %s", cause, self.old.name, redact_passwords("; ".join(lines))
+            )
+
     def _prepare_nodes(self) -> None:
+        records.StackRecords.of(replication.get_control(self.cluster.nodes[0])).check_no_undo_is_unfinished()
         if error := primaries.describe_several_primaries(self.cluster.nodes):
             raise error
         managers.check_unmanaged(self.cluster.nodes, "promotion")
@@ -74,6 +112,10 @@ class ComposeFailoverSteps(FailoverSteps):
     def _run_preflight_checks(self, new: Node) -> tuple[list[str], list[Remedy]]:
         """Also refuse a candidate whose commits would hang, because labkit cannot lower its synchronous setting."""
         problems, remedies = super()._run_preflight_checks(new)
+        if mounted := list(checks.find_mount_problems(replication.get_control(new))):
+            problems = [problem for problem in problems if "mount point" not in problem]
+            problems += [f"{new.name}: {problem.problem}" for problem in mounted]
+            remedies += [make_text_remedy(problem.remedy) for problem in mounted]
         session, name = self._get_session(new), "synchronous_standby_names"
         if replication.is_set_on_command_line(session, name) and (value := sql.read_settings(session, [name])[name]):
             listed = {standby.lower() for standby in list_standby_names(value)}

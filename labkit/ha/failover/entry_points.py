@@ -12,6 +12,7 @@ from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql, sync_replication, topology
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
+from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.errors import ClusterError
 from labkit.ha.failover import (
     FailoverSteps,
@@ -114,6 +115,8 @@ def _check_no_primary_responds(cluster: Cluster) -> None:
             make_text_remedy("kill, freeze or partition it first"),
             make_text_remedy("`cluster.switchover()` replaces it"),
         ]
+        if cluster.provider == COMPOSE.name:
+            remedies = [make_text_remedy("kill or freeze it first")]
         raise ClusterError(
             "the node is primary and responds: there is nothing to fail over", node=serving, remedy=remedies
         )

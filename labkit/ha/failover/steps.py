@@ -453,7 +453,7 @@ class FailoverSteps(UserFacing):
         else:
             return
         reason = f"labkit does not adopt the manually promoted {new.name}, which lacks {missing} under {setting}"
-        remedy = make_text_remedy(f"start {self.old.name} again, and rejoin {new.name} after saving its own rows")
+        remedy = make_text_remedy(f"start {self.old.name} again, and make {new.name} a replica after saving its rows")
         self._undo_and_refuse(
             [FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason)], overridable=True, remedies=[remedy]
         )

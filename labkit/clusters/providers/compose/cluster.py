@@ -6,32 +6,38 @@ import contextlib
 import math
 import time
 from collections.abc import Callable
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
+from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.operations import Operation
-from labkit.clusters.providers.compose import managers, primaries, replication
+from labkit.clusters.providers.compose import checks, managers, primaries, replication
 from labkit.clusters.providers.compose.containers import ServiceContainer
+from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.node import ComposeNode
+from labkit.clusters.providers.compose.operable_node import OperableNode
 from labkit.clusters.providers.compose.project import ProjectEngine
+from labkit.clusters.providers.compose.records import FailoverRecord, StackRecords
+from labkit.clusters.providers.compose.servers import Server
 from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.clusters.sql import Role
-from labkit.errors import ClusterError, Declined
+from labkit.errors import BadInput, ClusterError, Declined
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 _WARNING_INTERVAL_S = 10.0
-_REBUILD_BY_HAND = (
-    "stop {node}, empty its data directory, fill it with `pg_basebackup -R` from the primary, and start {node} again"
-)
 _REMEDIES = {
     "up": "call `start()` on each stopped node",
     "failover": "call `failover()` to promote a replica",
     "status": "compare the rows on each primary with `sql()`",
-    "rejoin": _REBUILD_BY_HAND,
-    "rebuild": _REBUILD_BY_HAND,
+    "rejoin": "start or resume {node}, and call its `repoint(stack.primary())`, which says if it needs a rebuild",
+    "rebuild": replication.REBUILD_ADVICE,
+    "down": "if you do not need the data, remove the containers with their volumes",
 }
 """Replacements for the remedies that name a labkit command, because the commands do not accept a Compose project."""
 
@@ -51,6 +57,7 @@ class ComposeCluster(Cluster):
     ) -> None:
         super().__init__(project, COMPOSE.name, [*nodes], binaries=image, version=version)
         self.database, self._engine, self._compose_nodes = database, source, nodes
+        self._records = StackRecords(project, nodes[0].control.server.system_identifier)
         self._warned_at = -math.inf
         self._containers: dict[str, ServiceContainer] = {}
 
@@ -89,6 +96,23 @@ class ComposeCluster(Cluster):
                 )
         frozen = [name for name, container in self.containers.items() if container.is_paused()]
         return [*sentences, *(f"{name} is frozen; `.containers[{name!r}].start()` resumes it." for name in frozen)]
+
+    def check(self) -> pd.DataFrame:
+        """Find what would stop a failover, a loss experiment or an undo. Nothing is changed.
+
+            stack.check()
+
+        Returns a DataFrame with the columns node, problem and remedy, which is empty if all is well.
+        """
+        from labkit.clusters.full_text_frame import FullTextFrame  # imported late, because it loads pandas
+
+        problems = checks.find_dropped_nodes(self.nodes, self._engine.containers(self.name))
+        if (record := self._records.read_failover()) and record.connection:
+            problems = [checks.Problem(record.old, "an undo is unfinished", f"call {checks.UNDO_CALL}")]
+        else:
+            problems += checks.find_problems(self.nodes)
+        rows = [(problem.node, problem.problem, problem.remedy) for problem in problems]
+        return FullTextFrame(rows, columns=["node", "problem", "remedy"])
 
     def node(self, name: str | Node) -> Node:
         """Return the node of that name. Raises ClusterError if there is none, BadInput for another cluster's node."""
@@ -158,11 +182,13 @@ class ComposeCluster(Cluster):
             new = stack.failover()
 
         Fencing kills the old primary and creates standby.signal in its data directory, so that it can restart only as a
-        read-only server. No data is deleted or rewound.
+        read-only server. No data is deleted or rewound. If the new primary's pg_hba.conf refuses a replica, it gets the
+        old primary's replication lines, unless the file is mounted from your folder. `undo_failover` goes back.
 
         If an HA manager such as Patroni runs the cluster, this only waits until the manager has promoted a node, and
         returns that node. `lost_commits` is then None, and `to` is refused.
         """
+        self._records.check_no_undo_is_unfinished()
         if error := primaries.describe_several_primaries(self.nodes):
             raise error
         if manager := managers.find_manager(self.nodes):
@@ -177,15 +203,64 @@ class ComposeCluster(Cluster):
             return new
         return super().failover(to, accept_data_loss=accept_data_loss, old=old, fence=fence, on_promoted=on_promoted)
 
+    def undo_failover(self, *, discard_writes: bool = False, deadline_s: float = 300.0) -> Node:
+        """Make the old primary the primary again, with all other nodes as its replicas, and return it.
+
+            stack.undo_failover(discard_writes=True)
+
+        This replaces the data of the other nodes with a base backup of the old primary, and so discards everything that
+        was written on the promoted node. The old primary's data is never replaced. If the undo is interrupted, a second
+        call completes it, also from another process. `deadline_s` limits each wait for a server.
+
+        Raises Declined without `discard_writes=True`, under an HA manager, or if labkit has not failed this stack over.
+        Raises ClusterError if a step fails; until the base backup is complete, the undo is then rolled back.
+        """
+        from labkit.ha.failover.compose_undo import FailoverUndo
+
+        if not isinstance(deadline_s, int | float) or not deadline_s > 0:
+            raise BadInput(f"deadline_s: {deadline_s!r} is not a number of seconds")
+        managers.check_unmanaged(self.nodes, "promotion")
+        if (record := self._records.read_failover()) is None:
+            if self._records.read_undo_time() and None not in self.roles().values():
+                print_notice("The last failover is already undone.")
+                return self.primary()
+            reason = f"{COMPOSE.root()} has no record of a `failover()` or `promote()` of this stack to undo"
+            raise Declined(reason, remedy=make_text_remedy("if the primary was only killed, call its `start()`"))
+        if discard_writes is not True:
+            others = ", ".join(name for name in record.nodes if name != record.old)
+            raise Declined(
+                f"an undo replaces the data of {others} with that of {record.old}, and so discards everything that was "
+                "written since the failover",
+                remedy=make_text_remedy(f"call {checks.UNDO_CALL}"),
+            )
+        self._add_recorded_nodes(record)
+        with self._operation("undo failover"):
+            return FailoverUndo(self, record, deadline_s).run()
+
+    def _add_recorded_nodes(self, record: FailoverRecord) -> None:
+        """Add the nodes that `labkit.compose` did not recognize, because their data is gone or partly replaced."""
+        first = self._compose_nodes[0]
+        for name in sorted(record.nodes.keys() - {node.name for node in self.nodes}):
+            saved = record.nodes[name]
+            server = Server(self._records.system_identifier, saved.data_directory, saved.port, "0", {})
+            control = ServerControlWithFiles(self._engine, self.name, name, server, first.control.list_secrets())
+            control.container()  # raises if it has been removed
+            node = OperableNode(control, first._login, self.database)
+            node.cluster_nodes = self.nodes
+            self._compose_nodes.append(node)
+            self.nodes.append(node)
+        self.nodes.sort(key=lambda node: node.name)
+
     def rejoin(self, node: Node | str) -> str:
-        """Raise Declined with the steps to take by hand: labkit never rewinds or replaces your data directories."""
+        """Raise Declined with the steps to take by hand: labkit never rewinds your data directories."""
         name = self.node(node).name
         raise Declined(
-            "rejoin may discard data, and labkit never deletes or rewinds the data directories of your Compose project",
+            "rejoin may discard data, and labkit does not rewind the data directories of your Compose project",
             node=name,
             remedy=[
                 make_text_remedy("if it was a replica, start or resume it, and call its `repoint(stack.primary())`"),
-                self.make_remedy("rejoin", node=name),
+                make_text_remedy(f"call {checks.UNDO_CALL} to go back to the old primary"),
+                self.make_remedy("rebuild", node=name),
             ],
         )
 

@@ -17,12 +17,12 @@ from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.providers.compose import logins
-from labkit.clusters.providers.compose.project import ProjectEngine, find_address, list_ip_addresses
+from labkit.clusters.providers.compose.project import LISTED_PROJECT, ProjectEngine, find_address, list_ip_addresses
 from labkit.clusters.providers.compose.servers import Server
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.providers.provider_metadata import COMPOSE
-from labkit.errors import ClusterError
+from labkit.errors import ClusterError, Declined
 
 _SERVER_STOP_TIMEOUT_S = 30
 
@@ -45,6 +45,7 @@ class ServiceControl(ContainerControl):
         if scope != "tree":
             reason = "in a Compose project, labkit kills only whole containers"
             raise ClusterError(reason, node=self.name, remedy=make_text_remedy("call `kill()`"))
+        self._check_survives_exit()
         is_restarting = self.container().status == "restarting"
         container = self.container() if is_restarting else self._require_running_container()
         requested_ns = time.monotonic_ns()
@@ -56,8 +57,20 @@ class ServiceControl(ContainerControl):
 
     def stop(self, mode: StopMode = "fast") -> None:  # noqa: ARG002
         """Run `docker stop`, with the container's own stop signal and grace period. Raises ClusterError."""
+        self._check_survives_exit()
         mark_effect()
         self._stop_container(None)
+
+    def _check_survives_exit(self) -> None:
+        if self.container().attrs["HostConfig"].get("AutoRemove"):
+            reason = "it was started with --rm, so Docker would delete the container when it exits"
+            raise Declined(reason, node=self.name, remedy=make_text_remedy("run it without --rm"))
+
+    def describe_recreation(self) -> str:
+        """Return how the user applies an edit of this container's options."""
+        if self.cluster == LISTED_PROJECT:
+            return "recreate the container with `docker rm -f` and `docker run`"
+        return f"run `docker compose up -d --build --no-deps {self.container().labels[engine.SERVICE_LABEL]}`"
 
     def _stop_container(self, timeout_s: int | None) -> None:
         container = self.container()
@@ -127,11 +140,16 @@ class ServerControl(ServiceControl):
     ) -> None:
         super().__init__(source, project, name, secrets)
         self.server = server
+        self.last_addresses: list[str] = []
+        """The server's addresses in the project's networks when labkit last saw it running."""
 
     def find_address(self) -> tuple[str, int] | None:
         """Return the server's current address for this machine; None if it has none, because it is down."""
-        container = self._engine.find_container(self.cluster, self.name)
-        return find_address(self._engine.find_network_owner(container), self.server.port) if container else None
+        if (container := self._engine.find_container(self.cluster, self.name)) is None:
+            return None
+        owner = self._engine.find_network_owner(container)
+        self.last_addresses = list_ip_addresses(owner) or self.last_addresses
+        return find_address(owner, self.server.port)
 
     def list_ip_addresses(self) -> list[str]:
         """Return the server's current addresses in the project's networks."""
@@ -140,6 +158,7 @@ class ServerControl(ServiceControl):
 
     def stop(self, mode: StopMode = "fast") -> None:  # noqa: ARG002
         """Stop the container, with a fast shutdown of its server. Raises ClusterError."""
+        self._check_survives_exit()
         mark_effect()
         with ThreadPoolExecutor(1) as pool:
             stopping = pool.submit(self._stop_container, _SERVER_STOP_TIMEOUT_S)

@@ -5,17 +5,21 @@ from __future__ import annotations
 import contextlib
 import io
 import posixpath
+import re
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
+from labkit._internal.remedies import make_text_remedy
+from labkit.clusters.providers.compose import entrypoints, servers
 from labkit.clusters.providers.compose.containers import ServerControl
 from labkit.clusters.providers.compose.project import read_environment
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import ClusterError, Declined
 
+AUTO_CONF = "postgresql.auto.conf"
 # A sidecar removes itself after this time, in case labkit is killed.
 _SIDECAR_LIFETIME_S = 600
 # A sidecar sees only volumes, so check that it sees the data directory. $1 is the folder of PostgreSQL's programs.
@@ -34,6 +38,55 @@ class ServerControlWithFiles(ServerControl):
     @property
     def data_directory_path(self) -> str:
         return self.server.data_directory
+
+    def locate_data(self) -> str:
+        """Return a name for the data directory that is the same in all containers that share it."""
+        return servers.locate_on_host(self.container(), self.data_directory_path)
+
+    def list_mounted_entries(self) -> list[str]:
+        """Return the files and folders of the data directory that are mount points, or contain one."""
+        prefix, paths = (
+            f"{self.data_directory_path}/",
+            [each["Destination"] for each in self.container().attrs["Mounts"]],
+        )
+        return sorted({path.removeprefix(prefix).partition("/")[0] for path in paths if path.startswith(prefix)})
+
+    def has_timeline(self, timeline: int) -> bool:
+        """Return whether pg_wal has the history file of a timeline above 1."""
+        return bool(engine.read_stat(self.container(), f"{self.data_directory_path}/pg_wal/{timeline:08X}.history"))
+
+    def find_start_hazard(self) -> entrypoints.StartHazard | None:
+        return entrypoints.find_hazard(self.container(), self.data_directory_path)
+
+    def find_hazard_to_primary(self) -> entrypoints.StartHazard | None:
+        """Return what a start may do to this server as a primary.
+
+        A server that was never promoted has started as a primary before, so it skips a shared script's replica part.
+        """
+        hazard = self.find_start_hazard()
+        return hazard if hazard and (self.has_timeline(2) or not hazard.makes_replica) else None
+
+    def check_may_restart(self) -> None:
+        """Raise Declined if this is a promoted server that its entrypoint may destroy or demote."""
+        if self.has_timeline(2) and not self.has_standby_signal() and (hazard := self.find_start_hazard()):
+            remedies = ["call `undo_failover(discard_writes=True)` to go back", hazard.describe_edit()]
+            reason = f"labkit does not restart this promoted node, because {hazard}"
+            raise Declined(reason, node=self.name, remedy=[*map(make_text_remedy, remedies)])
+
+    def start(self) -> None:
+        """Start or unpause the container. Raises Declined if its entrypoint may harm a promoted server."""
+        if not self.running():
+            self.check_may_restart()
+        super().start()
+
+    def find_programs_folder(self) -> str:
+        return posixpath.dirname(self._read_server_command(self.container())[1][0])
+
+    def find_hba_file(self) -> str:
+        """Return hba_file. Try the command line first: a sidecar sees no configuration file outside the volumes."""
+        _, command = self._read_server_command(self.container())
+        options = re.findall(r"hba[-_]file=(/.*)", "\n".join(command))
+        return options[-1] if options else self.read_setting("hba_file")
 
     def write_file(self, name: str, text: str, *, append: bool = False) -> None:
         container = self.container()
@@ -66,14 +119,16 @@ class ServerControlWithFiles(ServerControl):
         output = self.run_program("postgres", "-C", name, "-D", self.data_directory_path, *command[1:])
         return output.removesuffix("\n").rpartition("\n")[2]  # warnings about the configuration come first
 
-    def run_program(self, name: str, *arguments: str, password: str = "") -> str:  # noqa: ARG002
+    def run_program(self, name: str, *arguments: str, password: str = "") -> str:
         """Run a program in the data directory as the server's user, and return its output. Raises ClusterError."""
         container = self.container()
         owner, server_command = self._read_server_command(container)
         programs = posixpath.dirname(server_command[0])
         command = ["sh", "-c", _RUN_IN_DATA_DIRECTORY, self.data_directory_path, programs, name, *arguments]
         if container.status == "running":
-            return engine.execute_in_container(container, command, str(owner))
+            return engine.execute_in_container(
+                container, command, str(owner), {"PGPASSWORD": password} if password else {}
+            )
         with self.reuse_sidecar() as sidecars:
             if container.id not in sidecars:
                 sidecars[container.id] = _start_sidecar(container)
@@ -122,20 +177,25 @@ class ServerControlWithFiles(ServerControl):
         raise Declined("labkit never deletes the data directories of your Compose project", node=self.name)
 
 
+def build_sidecar_options(container: Container) -> dict[str, Any]:
+    """Return the SDK's options for a sidecar with the image and volumes of `container`, which removes itself."""
+    return {
+        "image": container.attrs["Image"],
+        "volumes_from": [str(container.id)],
+        # An image that Compose has built carries the service's labels, and the sidecar is not that service.
+        "labels": {"com.docker.compose.oneoff": "True", engine.SIDECAR_LABEL: str(container.name)},
+        "healthcheck": {"test": ["NONE"]},
+        "network_mode": "none",
+        "network_disabled": True,
+        "auto_remove": True,
+        "detach": True,
+    }
+
+
 def _start_sidecar(container: Container) -> Container:
     assert container.client is not None
     with engine.translate_errors():
         sidecar: Container = container.client.containers.run(
-            container.attrs["Image"],
-            [str(_SIDECAR_LIFETIME_S)],
-            entrypoint=["sleep"],
-            volumes_from=[str(container.id)],
-            # An image that Compose has built carries the service's labels, and the sidecar is not that service.
-            labels={"com.docker.compose.oneoff": "True", engine.SIDECAR_LABEL: str(container.name)},
-            healthcheck={"test": ["NONE"]},
-            network_mode="none",
-            network_disabled=True,
-            auto_remove=True,
-            detach=True,
+            command=[str(_SIDECAR_LIFETIME_S)], entrypoint=["sleep"], **build_sidecar_options(container)
         )
     return sidecar

@@ -11,9 +11,9 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import sql
+from labkit.clusters import disconnection, sql
 from labkit.clusters.providers.attach.provider import MIN_MAJOR
-from labkit.clusters.providers.compose import logins, primaries
+from labkit.clusters.providers.compose import checks, logins, primaries
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.containers import ServerControl
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
@@ -21,6 +21,7 @@ from labkit.clusters.providers.compose.logins import DEFAULT_USER, Login
 from labkit.clusters.providers.compose.node import ComposeNode
 from labkit.clusters.providers.compose.operable_node import OperableNode
 from labkit.clusters.providers.compose.project import ProjectEngine, list_host_names
+from labkit.clusters.providers.compose.records import UNFINISHED_UNDO, StackRecords
 from labkit.clusters.providers.compose.servers import Server, find_servers
 from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import BadInput, ClusterError
@@ -35,7 +36,7 @@ SELECT EXISTS (
 
 
 def compose(
-    project: str | os.PathLike[str],
+    project: str | os.PathLike[str] | Sequence[str],
     database: str | None = None,
     user: str | None = None,
     password: str | None = None,
@@ -48,10 +49,13 @@ def compose(
         stack.containers["backend"].stop()
 
     Args:
-        project: the project's name, as in `docker compose ls`, or its folder.
+        project: the project's name, as in `docker compose ls`, or its folder. For containers of `docker run`, a list of
+            their names; labkit touches no others.
         database: by default, the one that has tables.
         user, password: by default, the superuser that the servers' variables, secrets or Patroni configuration name.
         service: any server of the wanted cluster. By default, the only cluster, or the only one that has replicas.
+
+    Prints a line for each problem that would make a failover fail; `stack.check()` lists all problems.
 
     The nodes have their service names, and include servers that are down. Raises BadInput, which lists what was found
     and names the argument to pass, if the project, cluster, login or database is unclear. Raises ClusterError if no
@@ -59,8 +63,9 @@ def compose(
     """
     optional = {"database": database, "user": user, "password": password, "service": service}
     problems = [f"{name}: must be a string" for name, value in optional.items() if not isinstance(value, str | None)]
-    if not isinstance(project, str | os.PathLike) or not project:
-        problems.insert(0, "project: must be the name or the folder of a Compose project")
+    is_list = isinstance(project, list | tuple) and all(isinstance(name, str) for name in project)
+    if not (is_list or isinstance(project, str | os.PathLike)) or not project:
+        problems.insert(0, "project: must be the name or the folder of a Compose project, or a list of container names")
     if problems:
         raise BadInput(problems, subject="arguments")
     source = ProjectEngine()
@@ -72,6 +77,13 @@ def compose(
     mentioned = _list_logins(members, servers.values(), clients)
     secrets = {password or "", *(login.password for login in mentioned)}
     controls = [ServerControlWithFiles(source, name, member, server, secrets) for member, server in servers.items()]
+    records = StackRecords.of(controls[0])
+    if (record := records.read_failover()) and (saved := record.connection):
+        print_notice(f"{name}: {UNFINISHED_UNDO}")
+        login, database = Login(saved["user"], saved["password"]), database or saved["dbname"]
+        found: list[ComposeNode] = [OperableNode(control, login, database) for control in controls]
+        image = members[0].attrs["Config"]["Image"]
+        return ComposeCluster(source, name, found, database=database, image=image, version=saved["version"])
     control, login, first_database = _log_in(controls, _apply_arguments(mentioned, user, password), database)
     with ComposeNode(control, login, first_database).own_session() as connection:
         version = _check_version(connection)
@@ -85,10 +97,18 @@ def compose(
     _inspect_nodes(nodes)
     image = containers[control.name].attrs["Config"]["Image"]
     cluster = ComposeCluster(source, name, nodes, database=database, image=image, version=version)
-    for sentence in cluster.describe_hindered_containers():
-        print_notice(sentence)
-    primaries.warn_about_several_primaries(nodes)
+    _print_problems(cluster, containers)
+    records.write_members(sorted({*servers, *(containers.keys() & records.read_members())}))
     return cluster
+
+
+def _print_problems(cluster: ComposeCluster, containers: Mapping[str, Container]) -> None:
+    """Print what an earlier process has left behind, the nodes that have dropped out, and what stops a failover."""
+    nodes = cluster.nodes
+    problems = [*checks.find_dropped_nodes(nodes, containers), *checks.find_problems(nodes, failover_only=True)]
+    for sentence in (*cluster.describe_hindered_containers(), *disconnection.describe_leftovers(nodes), *problems):
+        print_notice(str(sentence))
+    primaries.warn_about_several_primaries(nodes)
 
 
 def _choose_cluster(project: str, containers: Mapping[str, Container], service: str | None) -> dict[str, Server]:
@@ -102,7 +122,12 @@ def _choose_cluster(project: str, containers: Mapping[str, Container], service: 
         remedy = make_text_remedy("start the project, and wait until its servers accept connections")
         raise ClusterError(f"project {project} has no PostgreSQL server among {listing}", remedy=remedy)
     if service is None:
-        wanted = [cluster for cluster in clusters if len(cluster) > 1] or clusters
+        # A cluster that had replicas counts even if they have all dropped out.
+        wanted = [
+            cluster
+            for identifier, cluster in by_identifier.items()
+            if len({*cluster, *StackRecords(project, identifier).read_members()}) > 1
+        ] or clusters
         problem = f"project {project} has {len(clusters)} PostgreSQL clusters"
     else:
         wanted = [cluster for cluster in clusters if service in cluster]
@@ -163,7 +188,7 @@ def _log_in(
             f"password: the servers refuse every login that was tried ({listing}); pass `user` and `password`"
         )
     remedies = [
-        make_text_remedy("start the servers, or unpause them with `docker compose unpause`"),
+        make_text_remedy("start the servers, or unpause them with `docker unpause`"),
         make_text_remedy("publish their ports, because container addresses are reachable only on Linux"),
     ]
     raise ClusterError(f"no server responds: {'; '.join(dict.fromkeys(failures))}", remedy=remedies)

@@ -65,5 +65,5 @@ def wait_for_promotion(nodes: Sequence[Node], manager: str, old: Node | None) ->
     try:
         return wait_until(find_new_primary, PROMOTION_DEADLINE_S, f"{manager} to promote a replica", interval_s=0.2)
     except WaitTimeout as error:
-        error.remedies = (make_text_remedy("`docker compose logs` shows the manager's reasons"),)
+        error.remedies = (make_text_remedy("`docker logs` of a replica shows the manager's reasons"),)
         raise

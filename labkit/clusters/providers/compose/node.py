@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Hashable
 from typing import Any
 
@@ -30,6 +31,7 @@ class ComposeNode(AttachedNode):
     def __init__(self, control: ServerControl, login: Login, database: str) -> None:
         super().__init__(control.name, make_conninfo(user=login.user, password=login.password, dbname=database))
         self.control, self.peer = control, (control.name, control.server.port)
+        self._login = login
         self._update_address()
 
     @property
@@ -39,6 +41,16 @@ class ComposeNode(AttachedNode):
     def list_client_addresses(self) -> list[str]:
         """Return the container's IP addresses, which identify a replica even if it has no application_name."""
         return self.control.list_ip_addresses()
+
+    def _describe_psql_command(self) -> str:
+        login = [
+            "-U",
+            self._login.user,
+            "-p",
+            str(self.control.server.port),
+            str(conninfo_to_dict(self._dsn)["dbname"]),
+        ]
+        return shlex.join(["docker", "exec", "-it", str(self.control.container().name), "psql", *login])
 
     def _update_address(self) -> None:
         # Never keep a stopped container's address: Docker gives it to the next container that starts.

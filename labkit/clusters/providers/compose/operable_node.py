@@ -11,9 +11,9 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import reconfiguration, sql
 from labkit.clusters.node import Node, query_role_or_none
-from labkit.clusters.providers.compose import managers, primaries, replication
+from labkit.clusters.providers.compose import entrypoints, managers, primaries, records, replication, servers
 from labkit.clusters.providers.compose.node import ComposeNode
-from labkit.errors import BadInput, ClusterError
+from labkit.errors import BadInput, ClusterError, Declined
 
 _MANAGED_SETTINGS: Mapping[str, managers.Task] = {
     "synchronous_standby_names": "synchronous",
@@ -28,10 +28,42 @@ class OperableNode(ComposeNode):
     def start(self, deadline_s: float = 60.0, **options: Any) -> None:
         """Start the container, and wait up to `deadline_s` until its server is ready. Raises ClusterError.
 
-        Warns if the node comes back as a second primary, or as a replica that follows no primary.
+        Warns if the node comes back as a second primary, or as a replica that follows no primary. Raises Declined if
+        the container's entrypoint may destroy data that it cannot get back, and ClusterError if it has done so.
         """
-        super().start(deadline_s, **options)
+        control = replication.get_control(self)
+        if not control.running():
+            self._check_may_restart()
+        identifier, was_replica = self._read_identifier(), control.has_standby_signal()
+        try:
+            super().start(deadline_s, **options)
+        finally:
+            if identifier and self._read_identifier() != identifier:
+                reason = "its entrypoint has emptied or replaced the data directory, so it is no longer in the cluster"
+                raise ClusterError(reason, node=self.name, log_tail=control.log_tail())
+        role = query_role_or_none(self)
+        if identifier and role and (role == "replica") != was_replica and not managers.find_manager([self]):
+            log.warning("%s has changed its role: its entrypoint has started it as a %s", self.name, role)
         self._warn_unless_following()
+
+    def _read_undo_time(self) -> float:
+        return records.StackRecords.of(replication.get_control(self)).read_undo_time()
+
+    def _read_identifier(self) -> int:
+        return servers.read_system_identifier(self.control.container(), self.control.server.data_directory)
+
+    def _check_may_restart(self) -> None:
+        """Raise Declined if the entrypoint may harm a promoted node, or empty a replica whose first primary is gone."""
+        control = replication.get_control(self)
+        control.check_may_restart()
+        if not control.has_standby_signal() or (hazard := control.find_start_hazard()) is None:
+            return
+        has_primary = any(query_role_or_none(node) == "primary" for node in self.cluster_nodes)
+        if hazard.action == entrypoints.EMPTIES and (
+            not has_primary or records.StackRecords.of(control).read_failover()
+        ):
+            reason = f"labkit does not restart this node while its first primary is gone, because {hazard}"
+            raise Declined(reason, node=self.name, remedy=make_text_remedy(hazard.describe_edit()))
 
     def resume(self) -> None:
         """Resume a frozen server, with the warnings of `start`. Raises ClusterError if it is not running."""
@@ -44,7 +76,8 @@ class OperableNode(ComposeNode):
         with self.own_session() as connection:  # Only a privileged role sees this setting.
             row = connection.execute("SELECT setting FROM pg_settings WHERE name = 'primary_conninfo'").fetchone()
         conninfo = row[0] if row else None
-        stopped = replication.find_stopped_upstream(self, conninfo or "")
+        named = replication.find_upstream(self, conninfo or "")
+        stopped = named if named and not named.control.running() else None
         has_primary = stopped and any(query_role_or_none(node) == "primary" for node in self.cluster_nodes)
         if (conninfo == "" or has_primary) and not managers.find_manager([self]):
             upstream = f"{stopped.name}, which is down" if stopped else "no primary"
@@ -58,17 +91,32 @@ class OperableNode(ComposeNode):
     def configure(self, settings: Mapping[str, reconfiguration.SettingValue], *, restart: bool = False) -> None:
         """Change `settings` with ALTER SYSTEM, and reload, as `Node.configure` does. `restart` restarts the container.
 
-        Under an HA manager, raises Declined for a restart and for the replication settings.
+        Under an HA manager, raises Declined for a restart and for the replication settings. Also raises Declined for
+        a restart in which the container's entrypoint may destroy or demote the server.
         """
         for name in settings if isinstance(settings, Mapping) else ():
             if task := _MANAGED_SETTINGS.get(str(name).strip().lower()):
                 managers.check_unmanaged(self.cluster_nodes, task)
         if restart:
             managers.check_unmanaged(self.cluster_nodes, "restart")
+            self._check_may_restart()
+            hazard = replication.get_control(self).find_hazard_to_primary() if self.role() == "primary" else None
+            if hazard:
+                reason = f"labkit does not restart this primary, because {hazard}"
+                raise Declined(reason, node=self.name, remedy=make_text_remedy(hazard.describe_edit()))
         with replication.hide_passwords():
             messages = reconfiguration.configure_node(self, settings, restart=restart)
+        if restart and (discarded := self._list_discarded_settings(settings)):
+            messages.append(f"{self.name}: its entrypoint has discarded the new {', '.join(discarded)} at the restart")
         for message in messages:
             warnings.warn(message, stacklevel=2)
+
+    def _list_discarded_settings(self, settings: Mapping[str, reconfiguration.SettingValue]) -> list[str]:
+        query = "SELECT lower(name) FROM pg_file_settings WHERE sourcefile LIKE '%/postgresql.auto.conf'"
+        with self.own_session() as connection:
+            kept = {name for (name,) in connection.execute(query)}
+        values, _ = reconfiguration.format_settings(settings)
+        return [name for name, value in values.items() if value and name not in kept]
 
     def promote(self, deadline_s: float = 30.0) -> None:
         """Promote this replica, without the safety rules of `failover()`, and warn if that makes a second primary.
@@ -76,11 +124,18 @@ class OperableNode(ComposeNode):
         Raises Declined under an HA manager, ClusterError if the preflight checks find a problem, and WaitTimeout.
         """
         managers.check_unmanaged(self.cluster_nodes, "promotion")
+        controls = [replication.get_control(node) for node in self.cluster_nodes]
+        records.StackRecords.of(controls[0]).check_no_undo_is_unfinished()
+        former = [control.name for control in controls if not control.has_standby_signal()]
+        with self.own_session() as connection:
+            timeline = sql.read_newest_timeline(connection)
         Node.promote(self, deadline_s)
+        if len(former) == 1:
+            records.record_promotion(controls, former[0], timeline)
         primaries.warn_about_several_primaries(self.cluster_nodes)
         for node in self.cluster_nodes:
             if query_role_or_none(node) is None and not replication.get_control(node).has_standby_signal():
-                primaries.warn_about_return(node.name, is_fenced=False)
+                primaries.warn_about_return(node, is_fenced=False)
 
     def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
         """Make this replica stream from `to`, and wait until it does. Only the address in primary_conninfo changes.
@@ -93,7 +148,7 @@ class OperableNode(ComposeNode):
             raise BadInput(f"to: {to!r} is not another node of this cluster, such as `stack.primary()`")
         managers.check_unmanaged(self.cluster_nodes, "upstream")
         if self.role() == "primary":
-            remedy = make_text_remedy(f"rebuild it with `pg_basebackup -R` from {to.name}")
+            remedy = make_text_remedy(replication.REBUILD_ADVICE.format(node=self.name))
             raise ClusterError("a primary cannot be repointed", node=self.name, remedy=remedy)
         Node.repoint(self, to, deadline_s)
         replication.read_standby_names([node for node in self.cluster_nodes if node.control.running()])

@@ -10,6 +10,8 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.node import Node
+from labkit.clusters.providers.compose.project import LISTED_PROJECT
+from labkit.clusters.providers.compose.replication import get_control
 from labkit.errors import ClusterError
 
 
@@ -39,16 +41,19 @@ def warn_about_several_primaries(nodes: Iterable[Node]) -> bool:
     return error is not None
 
 
-def warn_about_return(old: str, *, is_fenced: bool) -> None:
+def warn_about_return(old: Node, *, is_fenced: bool) -> None:
     """Explain how to keep the old primary `old` down. `is_fenced` means that it has a standby.signal file."""
     role = (
         "a read-only server with outdated rows (labkit has created standby.signal in its data directory)"
         if is_fenced
         else "a second primary"
     )
+    if get_control(old).cluster == LISTED_PROJECT:
+        log.warning("`docker start %s` would start it again, as %s", old.name, role)
+        return
     log.warning(
         "`docker compose up -d` would start %s again, as %s. To keep it down, name the services to start: "
         "`docker compose up -d --no-deps SERVICE`",
-        old,
+        old.name,
         role,
     )

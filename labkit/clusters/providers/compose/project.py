@@ -1,27 +1,40 @@
-"""The containers of a Compose project, found by their labels, and what their configuration says."""
+"""The containers of a stack, found by Compose's labels or by their names, and what their configuration says."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL, Container, Engine, translate_errors
 from labkit.errors import BadInput, ClusterError
 
 PROJECT_LABEL = "com.docker.compose.project"
+LISTED_PROJECT = "docker.run"
+"""The name of a stack that is a list of containers. No Compose project can have a dot in its name."""
 _LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class ProjectEngine(Engine):
     """A connection to the Docker engine that looks containers up by Compose project and service name."""
 
-    def resolve_project(self, project: str | os.PathLike[str]) -> str:
-        """Return the name of the project with this name, folder or Compose file. Raises BadInput."""
-        with translate_errors():
-            listed = self._client.api.containers(all=True, filters={"label": PROJECT_LABEL})
-        labels = [container["Labels"] for container in listed]
+    _listed_names: Sequence[str] = ()
+
+    def resolve_project(self, project: str | os.PathLike[str] | Sequence[str]) -> str:
+        """Return the name of the project with this name, folder or Compose file. Raises BadInput.
+
+        A list of container names becomes the project LISTED_PROJECT.
+        """
+        existing = self._list_by_name()
+        if not isinstance(project, str | os.PathLike):
+            if unknown := [name for name in project if name not in existing]:
+                listing = f"{' or '.join(map(repr, unknown))}; it has {', '.join(sorted(existing)) or 'none'}"
+                raise BadInput(f"project: Docker has no container {listing}")
+            self._listed_names = list(project)
+            return LISTED_PROJECT
+        labels = [summary["Labels"] for summary in existing.values() if PROJECT_LABEL in (summary["Labels"] or ())]
         names = sorted({label_set[PROJECT_LABEL] for label_set in labels})
         if isinstance(project, str) and project in names:
             return project
@@ -31,11 +44,25 @@ class ProjectEngine(Engine):
             return matches[0]
         if matches:
             raise BadInput(f"project: {path} has the projects {', '.join(matches)}; pass one of these names")
+        if project in existing:
+            remedy = f"list all containers of the stack, as in `labkit.compose([{project!r}, …])`"
+            if owner := (existing[str(project)]["Labels"] or {}).get(PROJECT_LABEL):
+                remedy = f"call `labkit.compose({owner!r})`"
+            raise BadInput(f"project: {project} is a container, not a Compose project", remedy=make_text_remedy(remedy))
         raise BadInput(
             f"project: no Compose project has the name or folder {os.fspath(project)!r}; "
             f"Docker has {', '.join(names) or 'no projects'}",
-            remedy=make_text_remedy("start the project with `docker compose up -d`"),
+            remedy=[
+                make_text_remedy("start the project with `docker compose up -d`"),
+                make_text_remedy("for containers of `docker run`, pass a list of their names"),
+            ],
         )
+
+    def _list_by_name(self) -> dict[str, dict[str, Any]]:
+        """Return the summary of every container by its name. The further names that `--link` adds have two slashes."""
+        with translate_errors():
+            summaries = self._client.api.containers(all=True)
+        return {name[1:]: each for each in summaries for name in each["Names"] or () if name.count("/") == 1}
 
     def containers(self, cluster: str) -> dict[str, Container]:
         """Return the project's containers, running or not, by service name, without those of `docker compose run`.
@@ -44,7 +71,8 @@ class ProjectEngine(Engine):
         """
         with translate_errors():
             labelled = self._list_labelled_containers(f"{PROJECT_LABEL}={cluster}")
-        by_name = {}
+            listed = self._list_by_name().keys() & self._listed_names if self._listed_names else ()
+            by_name = {name: self._client.containers.get(name) for name in listed}
         # While Compose recreates a service, it has two containers. The newer one wins.
         for container in sorted(labelled, key=lambda container: container.attrs["Created"]):
             labels = container.labels
@@ -58,14 +86,18 @@ class ProjectEngine(Engine):
         """Return a service's container. Raises ClusterError if it has been removed."""
         if container := self.find_container(cluster, node):
             return container
+        if cluster == LISTED_PROJECT:
+            remedy = make_text_remedy("repeat its `docker run`, and include it in the list of `labkit.compose()`")
+            raise ClusterError("the stack has no container of this name", node=node, remedy=remedy)
         remedy = make_text_remedy(f"run `docker compose up -d --no-deps {node}`")
         raise ClusterError(f"project {cluster} no longer has a container for this service", node=node, remedy=remedy)
 
     def find_network_owner(self, container: Container) -> Container:
         """Return the container whose network `container` uses: itself, except with `network_mode: service:NAME`."""
         kind, _, owner_id = container.attrs["HostConfig"]["NetworkMode"].partition(":")
-        others = self.containers(container.labels[PROJECT_LABEL]).values() if kind == "container" else ()
-        return next((other for other in others if other.id == owner_id), container)
+        project = LISTED_PROJECT if self._listed_names else container.labels[PROJECT_LABEL]
+        others = self.containers(project).values() if kind == "container" else ()
+        return next((other for other in others if owner_id in (other.id, other.name)), container)
 
 
 def _list_paths(labels: Mapping[str, str]) -> set[str]:
@@ -80,6 +112,27 @@ def read_environment(container: Container) -> dict[str, str]:
     return {name: value for name, _, value in (variable.partition("=") for variable in variables)}
 
 
+def find_mount(container: Container, path: str) -> Mapping[str, Any] | None:
+    """Return the innermost mount that holds `path`; None if the path is in the container's own file system."""
+    temporary = container.attrs["HostConfig"].get("Tmpfs") or ()
+    mounts = [*({"Type": "tmpfs", "Source": "", "Destination": each} for each in temporary), *container.attrs["Mounts"]]
+    holders = [mount for mount in mounts if f"{path}/".startswith(f"{mount['Destination']}/")]
+    return max(holders, key=lambda mount: len(mount["Destination"]), default=None)
+
+
+def find_path_on_host(container: Container, path: str) -> str:
+    """Return the host's path of a file that is mounted from a folder of the user; empty for any other file."""
+    if (mount := find_mount(container, path)) is None:
+        return ""
+    source = mount["Source"]
+    if mount["Type"] == "volume":  # driver_opts can make a named volume a bind mount
+        assert container.client is not None
+        with translate_errors():
+            options = container.client.api.inspect_volume(mount["Name"]).get("Options") or {}
+        source = options.get("device", "") if "bind" in options.get("o", "") else ""
+    return f"{source}{path.removeprefix(mount['Destination'])}" if source else ""
+
+
 def list_ip_addresses(container: Container) -> list[str]:
     """Return a container's addresses in its networks. A stopped container has none."""
     networks = container.attrs["NetworkSettings"]["Networks"] or {}
@@ -90,8 +143,8 @@ def list_host_names(container: Container) -> set[str]:
     """Return the lower-case names under which other containers reach this one."""
     networks = container.attrs["NetworkSettings"]["Networks"] or {}
     aliases = [alias for network in networks.values() for alias in network.get("Aliases") or ()]
-    names = (container.labels[SERVICE_LABEL], container.name, container.attrs["Config"]["Hostname"], *aliases)
-    return {str(name).lower() for name in names}
+    names = (container.labels.get(SERVICE_LABEL), container.name, container.attrs["Config"]["Hostname"], *aliases)
+    return {str(name).lower() for name in names if name}
 
 
 def find_address(container: Container, port: int) -> tuple[str, int] | None:

@@ -13,16 +13,21 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import sql, sync_replication, timeline_history
+from labkit.clusters import disconnection, sql, sync_replication, timeline_history
 from labkit.clusters.node import Node, query_role_or_none
+from labkit.clusters.providers.compose import replication_access
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.project import list_host_names, read_environment
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL
 from labkit.clusters.streaming_check import StreamingCheck, describe_divergence
 from labkit.clusters.waiting import wait_until
-from labkit.errors import ClusterError
+from labkit.errors import ClusterError, WaitTimeout
 
 DEFAULT_STANDBY_NAME = "walreceiver"
+REBUILD_ADVICE = (
+    'rebuild {node} with the commands under "After a failover" in docs/own_stack.md, which run pg_basebackup first'
+)
+_PROBE_INTERVAL_S = 1.0
 _NAME_SETTINGS = ("primary_conninfo", "cluster_name")
 
 
@@ -98,8 +103,9 @@ def apply_sync_setting(
 
     with primary.own_session() as connection:
         streaming = list(_read_sync_states(replicas, connection))
-        absent = [node.name for node in nodes if node is not primary and node.name not in streaming]
-        wanted.check_satisfiable(*((len(streaming), absent) if wait else (len(nodes) - 1,)))
+        standbys = [node for node in nodes if node is not primary]
+        available = streaming if wait else [node.name for node in standbys]
+        sync_replication.check_enough_replicas(wanted, standbys, available)
         with (
             sync_replication.restore_sync_settings_on_timeout([*replicas, primary]) as previous,
             sync_replication.restore_primary_on_abort(primary, replicas),
@@ -160,19 +166,21 @@ def point_replica_at(node: Node, to: Node, connection: sql.Connection, source: s
     # A diverged replica would report the end of its own WAL, and so acknowledge commits that it has not received.
     replayed = sql.read_wal_position(connection).replayed or 0
     if problem := describe_divergence(replayed, timeline_history.find_common_wal_end(source, connection), to.name):
-        remedy = make_text_remedy(f"rebuild it with `pg_basebackup -R` from {to.name}")
+        remedy = make_text_remedy(REBUILD_ADVICE.format(node=node.name))
         raise ClusterError(problem, node=node.name, remedy=remedy)
     if is_set_on_command_line(connection, "primary_conninfo"):
-        remedy = make_text_remedy(f"change its host to {to.name} in the Compose file")
+        remedy = make_text_remedy(f"change its host there to {to.name}, and {get_control(node).describe_recreation()}")
         raise ClusterError("its command line sets primary_conninfo", node=node.name, remedy=remedy)
-    own = sql.read_settings(connection, ["primary_conninfo", "primary_slot_name"])
+    own = sql.read_settings(connection, ["primary_conninfo"])
     keywords = conninfo_to_dict(own["primary_conninfo"]) or _borrow_conninfo(node)
     keywords.pop("hostaddr", None)
-    conninfo = make_conninfo("", **keywords | _find_upstream_address(to))
-    if own["primary_slot_name"]:
-        sql.create_slot(source, own["primary_slot_name"])
+    conninfo = make_conninfo("", **keywords | find_upstream_address(to))
+    if slot := disconnection.read_own_slot(connection):
+        sql.create_slot(source, slot)
     with hide_passwords():
-        sql.alter_system_and_reload(connection, {"primary_conninfo": conninfo})
+        sql.alter_system(connection, "primary_conninfo", conninfo)
+    disconnection.restore_slot_setting(connection)  # in the same reload, so it fetches nothing from its former upstream
+    sql.reload_configuration(connection)
     if "password" in keywords and conninfo != own["primary_conninfo"]:
         log.warning("%s: PostgreSQL logs the new primary_conninfo, so `docker logs` now shows its password", node.name)
 
@@ -187,26 +195,29 @@ def _borrow_conninfo(node: Node) -> dict[str, str | int | None]:
     raise ClusterError("no node has a primary_conninfo with the replication login", node=node.name, remedy=remedy)
 
 
-def _find_upstream_address(to: Node) -> dict[str, str | int]:
+def find_upstream_address(to: Node) -> dict[str, str | int]:
     """Return the keywords `host` and `port` with which the project's other containers reach `to`."""
     container, (service, port) = get_control(to).container(), to.peer
     if container.attrs["HostConfig"]["NetworkMode"] == "host":
         return {"host": "127.0.0.1", "port": port}
+    if list(container.attrs["NetworkSettings"]["Networks"]) == ["bridge"]:  # Docker's default network has no DNS
+        return {"host": get_control(to).last_addresses[0], "port": port}
     # The name of a scaled service resolves to any of its containers, and the further ones have no name of their own.
     labels = [
-        get_control(node).container().labels[SERVICE_LABEL] for node in to.cluster_nodes if node.control.running()
+        get_control(node).container().labels.get(SERVICE_LABEL) for node in to.cluster_nodes if node.control.running()
     ]
-    is_scaled = labels.count(container.labels[SERVICE_LABEL]) > 1
+    is_scaled = labels.count(container.labels.get(SERVICE_LABEL)) > 1
     is_unique = service.lower() in list_host_names(container) and not is_scaled
     return {"host": service if is_unique else str(container.name), "port": port}
 
 
-def find_stopped_upstream(node: Node, primary_conninfo: str) -> Node | None:
-    """Return the stopped node that a replica's primary_conninfo names; None if it names no such node."""
+def find_upstream(node: Node, primary_conninfo: str) -> Node | None:
+    """Return the node that a replica's primary_conninfo names; None if it names none."""
     host = str(conninfo_to_dict(primary_conninfo).get("host")).lower()
     for other in node.cluster_nodes:
         with contextlib.suppress(ClusterError):  # its container may have been removed
-            if not other.control.running() and host in list_host_names(get_control(other).container()):
+            control = get_control(other)
+            if host in (*list_host_names(control.container()), *control.last_addresses):
                 return other
     return None
 
@@ -218,13 +229,30 @@ def wait_until_following(
 
     Only the replica is queried, because the primary's pg_stat_replication may show one name for several replicas.
     """
-    host, port = _find_upstream_address(to).values()
+    host, port = find_upstream_address(to).values()
     check, target = StreamingCheck(node.name, connection, source, set()), sql.read_wal_position(source)
 
+    keywords = conninfo_to_dict(sql.read_settings(connection, ["primary_conninfo"])["primary_conninfo"])
+    probe_at, last_refusal = time.monotonic() + _PROBE_INTERVAL_S, ""
+    retry = f"call `.node({node.name!r}).repoint(stack.node({to.name!r}))`"
+
     def is_streaming() -> bool:
+        nonlocal probe_at, last_refusal
         if problem := check.explain_failure(to.name):
-            raise ClusterError(problem, node=node.name, log_tail=node.control.log_tail())
+            remedy = make_text_remedy(REBUILD_ADVICE.format(node=node.name))
+            raise ClusterError(problem, node=node.name, remedy=remedy, log_tail=node.control.log_tail())
+        if time.monotonic() >= probe_at and sql.read_upstream_address(connection) is None:
+            refusal = replication_access.find_refusal(get_control(node), keywords | {"host": host, "port": port})
+            if refusal and refusal == last_refusal:  # a single failure may be transient
+                edit = replication_access.describe_edit(refusal, get_control(to), [], str(keywords.get("user", "all")))
+                remedy = make_text_remedy(f"{edit}; then {retry}")
+                raise ClusterError(f"{to.name} does not let it replicate: {refusal}", node=node.name, remedy=remedy)
+            probe_at, last_refusal = time.monotonic() + _PROBE_INTERVAL_S, refusal
         has_wal = sql.read_wal_position(connection).highest_lsn >= (target.flushed or target.replayed or 0)
         return has_wal and sql.read_upstream_address(connection) == (host, port)
 
-    wait_until(is_streaming, deadline_s, f"WAL streaming from {to.name}", node)
+    try:
+        wait_until(is_streaming, deadline_s, f"WAL streaming from {to.name}", node)
+    except WaitTimeout as error:
+        error.remedies = (make_text_remedy(f"remove the cause that its log names, and {retry}"),)
+        raise

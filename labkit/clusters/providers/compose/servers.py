@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-from labkit.clusters.providers.compose.project import read_environment
+from labkit.clusters.providers.compose.project import find_mount, read_environment
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import ClusterError
@@ -22,6 +22,8 @@ _CHECKPOINTER = re.compile(r"^postgres: (.*: )?checkpointer")
 _STARTER = re.compile(r"patroni|pg_autoctl|repmgrd|^\S*postgres( |$)")
 """The processes of a running container whose server may be down or starting."""
 _DATA_VARIABLES = ("PGDATA", "PATRONI_POSTGRESQL_DATA_DIR", "POSTGRESQL_DATA_DIR")
+_MAX_SCRIPT_BYTES = 2**17
+_DIRECTORY_BIT = 1 << 31  # Docker reports file modes as Go defines them
 _PORT_VARIABLES = ("PGPORT", "POSTGRESQL_PORT_NUMBER")
 # A server process works in the data directory, and pg_control begins with the system identifier. In a container, even
 # root cannot see the working directory of another user's process, so the script may print only the user's ID.
@@ -62,11 +64,11 @@ def find_servers(containers: Mapping[str, Container]) -> dict[str, Server]:
             for name, container in containers.items()
             if name not in servers and (container.status != "running" or any(map(_STARTER.search, commands[name][1:])))
         }
-    taken = {_locate_on_host(containers[name], server.data_directory) for name, server in servers.items()}
+    taken = {locate_on_host(containers[name], server.data_directory) for name, server in servers.items()}
     # A job that ran pg_basebackup shares its volume with a server. The server is the one that started later.
     for name in sorted(others, key=lambda name: containers[name].attrs["State"]["StartedAt"], reverse=True):
         server = others[name].result()
-        if server and (location := _locate_on_host(containers[name], server.data_directory)) not in taken:
+        if server and (location := locate_on_host(containers[name], server.data_directory)) not in taken:
             servers[name] = server
             taken.add(location)
     return dict(sorted(servers.items()))
@@ -98,6 +100,18 @@ def read_file(container: Container, path: str) -> bytes:
     with contextlib.suppress(ClusterError):
         return engine.read_bytes(container, _make_absolute(container, path)) or b""
     return b""
+
+
+def read_small_file(container: Container, path: str) -> bytes:
+    """Read a file as `read_file` does, unless it is a folder or is larger than any script."""
+    stat = engine.read_stat(container, _make_absolute(container, path))
+    is_small_file = stat and stat["size"] <= _MAX_SCRIPT_BYTES and not stat["mode"] & _DIRECTORY_BIT
+    return read_file(container, path) if is_small_file else b""
+
+
+def read_system_identifier(container: Container, directory: str) -> int:
+    """Return the system identifier in a data directory's pg_control; 0 if that file cannot be read."""
+    return int.from_bytes(read_file(container, f"{directory}/global/pg_control")[:8], sys.byteorder)
 
 
 def _make_absolute(container: Container, path: str) -> str:
@@ -132,7 +146,7 @@ def _inspect_data_directories(
     for directory in dict.fromkeys(_make_absolute(container, path) for path in candidates if path):
         # A base backup has no postmaster.opts until a server has started on it.
         options = read_file(container, f"{directory}/postmaster.opts").decode(errors="replace")
-        if options and (control := read_file(container, f"{directory}/global/pg_control")):
+        if options and (identifier := read_system_identifier(container, directory)):
             ports = [
                 *read_file(container, f"{directory}/postmaster.pid").decode(errors="replace").splitlines()[3:4],
                 *re.findall(r'(?:"-p" "|\bport=)(\d+)', options),
@@ -140,7 +154,7 @@ def _inspect_data_directories(
                 *(environment.get(name, "") for name in _PORT_VARIABLES),
             ]
             port = next((int(port) for port in ports if port.isdecimal()), 5432)
-            return Server(int.from_bytes(control[:8], sys.byteorder), directory, port, "0", patroni)
+            return Server(identifier, directory, port, "0", patroni)
     return None
 
 
@@ -150,8 +164,7 @@ def _read_configured_ports(container: Container, directory: str) -> list[str]:
     return re.findall(r"(?m)^\s*port\s*=?\s*'?(\d+)", text.decode(errors="replace"))[::-1]
 
 
-def _locate_on_host(container: Container, directory: str) -> str:
+def locate_on_host(container: Container, directory: str) -> str:
     """Return a name for a directory that is the same in all containers that share it."""
-    mounts = [mount for mount in container.attrs["Mounts"] if f"{directory}/".startswith(f"{mount['Destination']}/")]
-    mount = max(mounts, key=lambda mount: len(mount["Destination"]), default={"Source": "", "Destination": ""})
+    mount = find_mount(container, directory) or {"Source": "", "Destination": ""}
     return f"{mount['Source'] or container.id}{directory.removeprefix(mount['Destination'])}"

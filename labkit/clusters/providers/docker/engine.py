@@ -31,6 +31,7 @@ from docker.tls import TLSConfig
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters.providers.docker.container_limits import EngineCapacity
 from labkit.clusters.system.external_commands import FIXED_LOCALE
+from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, ProviderUnavailable
 
 __all__ = ["CLUSTER_LABEL", "USE_EMBEDDED_REMEDY", "Container", "Engine", "translate_errors"]
@@ -204,10 +205,12 @@ class Engine:
             client.close()
 
 
-def execute_in_container(container: Container, command: list[str], user: str = "postgres") -> str:
+def execute_in_container(
+    container: Container, command: list[str], user: str = "postgres", variables: Mapping[str, str] | None = None
+) -> str:
     """Run a command as `user` in a running container, and return its output. Raises ClusterError."""
     with translate_errors():
-        code, output = container.exec_run(command, user=user, environment=FIXED_LOCALE)
+        code, output = container.exec_run(command, user=user, environment={**FIXED_LOCALE, **(variables or {})})
     assert isinstance(output, bytes)
     text = output.decode("utf-8", "replace")
     if code:
@@ -265,6 +268,25 @@ def _run_sidecar(container: Container, command: list[str], **options: Any) -> st
     return output
 
 
+def remove_temporary_volume(container: Container, name: str) -> None:
+    """Remove one of labkit's volumes from the engine of `container`, with the sidecars that use it, if it exists."""
+    assert container.client is not None
+    api = container.client.api
+    with translate_errors():
+        for sidecar in api.containers(all=True, filters={"volume": name, "label": SIDECAR_LABEL}):
+            with contextlib.suppress(APIError):  # it is removing itself
+                api.remove_container(sidecar["Id"], v=True, force=True)
+
+        def is_removed() -> bool:
+            try:
+                api.remove_volume(name)
+            except APIError as error:
+                return isinstance(error, NotFound)  # otherwise a sidecar has not released it yet
+            return True
+
+        wait_until(is_removed, TIMEOUT_S, f"`docker volume rm {name}` to succeed", interval_s=0.1)
+
+
 def file_exists(container: Container, path: str) -> bool:
     """Return whether a file exists in a container, running or not."""
     with translate_errors(), contextlib.suppress(NotFound):
@@ -279,16 +301,19 @@ def read_stat_signature(container: Container, path: str) -> str | None:
     Return None if that is unreliable: for a missing path, a symbolic link, or a modification time in whole seconds.
     Raises ClusterError.
     """
+    stat = read_stat(container, path)
+    return json.dumps(stat) if stat and "." in stat["mtime"] and not stat.get("linkTarget") else None
+
+
+def read_stat(container: Container, path: str) -> dict[str, Any]:
+    """Return a path's name, size, mode, mtime and linkTarget; empty if it does not exist. Raises ClusterError."""
     assert container.client is not None
     api = container.client.api
     with translate_errors():
         url = f"{api.base_url}/containers/{container.id}/archive"
         response = api.head(url, params={"path": path}, timeout=TIMEOUT_S)
     header: str = response.headers.get("X-Docker-Container-Path-Stat", "")
-    if not header:
-        return None
-    stat = json.loads(base64.b64decode(header))
-    return header if "." in stat["mtime"] and not stat.get("linkTarget") else None
+    return dict(json.loads(base64.b64decode(header))) if header else {}
 
 
 def write_file(container: Container, folder: str, name: str, text: str, owner: int = 0) -> None:

@@ -1,0 +1,239 @@
+"""`stack.check()`: the traits of a stack that would stop a failover, a loss experiment or an undo."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+from psycopg.conninfo import conninfo_to_dict
+
+from labkit.clusters import disconnection, replay_blockers, sql
+from labkit.clusters.node import Node, query_role_or_none
+from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
+from labkit.clusters.providers.compose.data_directory import AUTO_CONF, ServerControlWithFiles
+from labkit.clusters.providers.compose.project import find_mount, list_host_names, read_environment
+from labkit.clusters.providers.compose.records import StackRecords
+from labkit.clusters.providers.compose.replication import get_control
+from labkit.clusters.providers.docker.engine import Container
+from labkit.errors import ClusterError
+
+UNDO_CALL = "`undo_failover(discard_writes=True)`"
+_OVERRIDDEN_CALLS = {
+    "primary_conninfo": "it cannot follow a new primary",
+    "primary_slot_name": "`disconnect()` cannot change it",
+    "synchronous_standby_names": "`synchronous()` and `failover()` cannot change it",
+    "synchronous_commit": "`synchronous()` cannot change it",
+}
+_MAKES_REPLICA = re.compile(r"pg_basebackup(?:.|\\\n)*(?: -\w*R|--write-recovery-conf)|standby\.signal|_MODE=slave")
+
+
+@dataclass(frozen=True)
+class Problem:
+    """A row of `check()`. `stops_failover` means that a promotion would fail, or that a replica could not follow."""
+
+    node: str
+    problem: str
+    remedy: str
+    stops_failover: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.node}: {self.problem}; {self.remedy}"
+
+
+def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list[Problem]:
+    """Inspect all nodes at once, without changing them. `failover_only` selects the problems that stop a failover."""
+    is_managed = bool(managers.find_manager(nodes))
+
+    def inspect(node: Node) -> list[Problem]:
+        control, found = get_control(node), list[Problem]()
+        try:
+            found += find_mount_problems(control)
+            if roles[node] is None:
+                found.append(_describe_unresponsive(node))
+            elif not is_managed:
+                found += _inspect_server(node, roles)
+            if not is_managed and not failover_only:
+                found += find_storage_problems(control)
+                found += _inspect_entrypoint(control, is_replica=roles[node] == "replica")
+        except ClusterError as error:
+            found.append(Problem(node.name, f"it could not be checked: {error.reason}", "call `check()` again"))
+        return found
+
+    with ThreadPoolExecutor(8) as pool:
+        roles = dict(zip(nodes, pool.map(query_role_or_none, nodes), strict=True))
+        problems = [problem for found in pool.map(inspect, nodes) for problem in found]
+    if len(nodes) == 1:
+        problems.append(Problem(nodes[0].name, "it has no replica", "add one, and call `labkit.compose()` again"))
+    if len(primaries := [node.name for node in nodes if roles[node] == "primary"]) > 1:
+        problems += [Problem(name, "it is one of several primaries", "stop all but one") for name in primaries]
+    return [problem for problem in problems if problem.stops_failover or not failover_only]
+
+
+def find_mount_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
+    """Yield the files that PostgreSQL must replace or delete, but cannot because they are mount points."""
+    container = control.container()
+    for name, consequence, addition in (
+        ("standby.signal", "the promotion would crash when it deletes the file", ""),
+        (AUTO_CONF, "ALTER SYSTEM fails", "move its settings to postgresql.conf, "),
+    ):
+        path = f"{control.data_directory_path}/{name}"
+        if (mount := find_mount(container, path)) and mount["Destination"] == path:
+            remedy = f"{addition}remove {name} from the volumes of {control.name}, and {control.describe_recreation()}"
+            yield Problem(control.name, f"{name} is a mounted file, so {consequence}", remedy, stops_failover=True)
+    if container.attrs["HostConfig"].get("AutoRemove"):
+        problem = "it was started with --rm, so a kill would delete the container"
+        yield Problem(control.name, problem, "run it without --rm", stops_failover=True)
+
+
+def find_storage_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
+    """Yield the reasons why an undo cannot reach or replace a node's data."""
+    mount = find_mount(control.container(), control.data_directory_path)
+    if mount is None or mount["Type"] == "tmpfs":
+        problem = "its data is not on a volume, so labkit can neither count lost commits nor undo a failover"
+        remedy = f"save its data with pg_dump, mount a volume at {control.data_directory_path}, and "
+        yield Problem(control.name, problem, remedy + control.describe_recreation())
+    for name in control.list_mounted_entries():
+        if name in ("base", "global", "pg_wal", "pg_tblspc"):
+            problem = f"{name} is a separate mount, so labkit cannot undo a failover"
+            yield Problem(control.name, problem, "keep the whole data directory on one volume")
+
+
+def find_dropped_nodes(nodes: Sequence[Node], containers: Mapping[str, Container]) -> list[Problem]:
+    """Return the containers that were members, or are set up as replicas, but do not have this cluster's data."""
+    records, names = StackRecords.of(get_control(nodes[0])), {node.name for node in nodes}
+    hosts = {host for name in names & containers.keys() for host in list_host_names(containers[name])}
+    earlier, problems = records.read_members(), []
+    for name in sorted({*earlier, *containers} - names):
+        if name not in containers:
+            problem = "it was a node of this cluster, but is no longer among the containers"
+            problems.append(Problem(name, problem, "add it again, unless that is intended"))
+        elif name in earlier or _is_set_up_as_replica(containers[name], hosts):
+            problem = "it is not in the cluster: its data directory is empty, incomplete or that of another cluster"
+            remedy = f"`docker logs {containers[name].name}` shows why"
+            if (record := records.read_failover()) and name in record.nodes.keys() - {record.old}:
+                remedy += f", and {UNDO_CALL} refills it"
+            problems.append(Problem(name, problem, f"{remedy}; call `labkit.compose()` again once it runs"))
+    return problems
+
+
+def find_replaced_data(control: ServerControlWithFiles) -> Iterator[Problem]:
+    """Yield a problem if the node's data directory no longer belongs to the cluster."""
+    identifier = servers.read_system_identifier(control.container(), control.data_directory_path)
+    if identifier != control.server.system_identifier:
+        state = "holds a new database" if identifier else "is empty"
+        remedy = f"`docker logs {control.container().name}` shows why"
+        yield Problem(control.name, f"it has dropped out of the cluster: its data directory {state}", remedy)
+
+
+def _is_set_up_as_replica(container: Container, hosts: set[str]) -> bool:
+    environment = read_environment(container)
+    is_finished_job = container.status == "exited" and container.attrs["State"]["ExitCode"] == 0
+    if is_finished_job or environment.keys().isdisjoint(("PGDATA", "POSTGRESQL_REPLICATION_MODE")):
+        return False
+    text = "\n".join([*entrypoints.read_scripts(container).values(), *map("=".join, environment.items())])
+    return bool(_MAKES_REPLICA.search(text)) and not hosts.isdisjoint(
+        re.findall(r"(?:-h ?|host[= ])['\"]?([\w.-]+)", text.lower())
+    )
+
+
+def _describe_unresponsive(node: Node) -> Problem:
+    control = get_control(node)
+    if replaced := next(find_replaced_data(control), None):
+        return replaced
+    if (record := StackRecords.of(control).read_failover()) and record.old == node.name:
+        return Problem(node.name, "a failover has replaced this primary", f"{UNDO_CALL} goes back to it")
+    if node.is_frozen():
+        return Problem(node.name, "it is frozen", f"call `.node({node.name!r}).resume()`")
+    if not control.running():
+        return Problem(node.name, "it is down", f"call `.node({node.name!r}).start()`")
+    remedy = f"publish its port {control.server.port}, or see `docker logs {control.container().name}`"
+    return Problem(node.name, "its container runs, but labkit cannot connect to the server", remedy)
+
+
+def _inspect_entrypoint(control: ServerControlWithFiles, *, is_replica: bool) -> Iterator[Problem]:
+    hazard = control.find_start_hazard() if is_replica else control.find_hazard_to_primary()
+    if hazard:
+        problem = f"{hazard}, so it must not be restarted as a primary"
+        yield Problem(control.name, problem, hazard.describe_edit())
+
+
+def _inspect_server(node: Node, roles: Mapping[Node, sql.Role | None]) -> Iterator[Problem]:
+    control = get_control(node)
+    replicas = [other for other, role in roles.items() if role == "replica"]
+    with node.own_session() as connection:
+        if connection.info.parameter_status("is_superuser") != "on":
+            problem = f"the role {connection.info.user} is not a superuser, so it cannot promote or configure"
+            remedy = "pass a superuser as `user` and `password` to `labkit.compose()`"
+            if "BITNAMI_APP_NAME" in read_environment(control.container()):
+                remedy = "set POSTGRESQL_POSTGRES_PASSWORD on the primary before its first start, or " + remedy
+            if node not in replicas:
+                yield Problem(node.name, problem, remedy, stops_failover=bool(replicas))
+            return
+        yield from find_replaced_data(control)
+        for name, consequence in _OVERRIDDEN_CALLS.items():
+            is_relevant = node in replicas or not name.startswith("primary")
+            if is_relevant and replication.is_set_on_command_line(connection, name):
+                scripts = entrypoints.read_scripts(control.container())
+                source = next((source for source, text in scripts.items() if name in text), entrypoints.COMMAND)
+                remedy = f"move {name} from {source} to postgresql.conf, and {control.describe_recreation()}"
+                stops_failover = node in replicas and name in ("primary_conninfo", "synchronous_standby_names")
+                yield Problem(node.name, f"its command line sets {name}, so {consequence}", remedy, stops_failover)
+        if node in replicas:
+            yield from _inspect_replica(node, connection, has_primary="primary" in roles.values())
+        elif connection.execute("SELECT FROM pg_tablespace WHERE spcname !~ '^pg_'").rowcount:
+            problem = "it has tablespaces, so labkit cannot undo a failover"
+            yield Problem(node.name, problem, "move their tables to pg_default, and drop them")
+    if node in replicas and len(replicas) > 1:
+        primary = next((other for other, role in roles.items() if role == "primary"), None)
+        yield from _inspect_access(replicas[replicas.index(node) - 1], node, primary)
+
+
+def _inspect_replica(node: Node, connection: sql.Connection, *, has_primary: bool) -> Iterator[Problem]:
+    control, call = get_control(node), f".node({node.name!r})"
+    names = (*replay_blockers.RECOVERY_TARGET_SETTINGS, "restore_command", "archive_mode")
+    settings = sql.read_settings_fast(connection, names)
+    if not control.has_standby_signal():
+        remedy = f"run `docker exec {control.container().name} touch {control.data_directory_path}/standby.signal`"
+        yield Problem(node.name, "standby.signal is gone, so the promotion would crash", remedy, stops_failover=True)
+    for name in replay_blockers.RECOVERY_TARGET_SETTINGS:
+        if settings[name]:
+            remedy = f"call `{call}.configure({{{name!r}: ''}}, restart=True)`"
+            yield Problem(node.name, f"{name} is set, so it cannot be promoted safely", remedy, stops_failover=True)
+    if sql.is_replay_paused(connection):
+        remedy = f"call `{call}.sql('SELECT pg_wal_replay_resume()')`"
+        if too_low := replay_blockers.find_settings_lower_than_pg_control(control, connection):
+            remedy = f"call `{call}.configure({too_low}, restart=True)`"
+        yield Problem(node.name, "its WAL replay is paused, so it cannot be promoted", remedy, stops_failover=True)
+    if settings["restore_command"] and settings["archive_mode"] != "off":
+        problem = "it reads a WAL archive, in which it would find the discarded timeline after an undo"
+        yield Problem(node.name, problem, f"call `{call}.configure({{'restore_command': ''}})`")
+    if disconnection.has_disconnect_setting(connection):
+        yield Problem(node.name, "it is disconnected", f"call `{call}.reconnect()`")
+    elif has_primary and sql.read_upstream_address(connection) is None:
+        remedy = f"call `{call}.repoint(stack.primary())`, which repairs that or names the cause"
+        yield Problem(node.name, "it does not stream", remedy)
+
+
+def _inspect_access(follower: Node, candidate: Node, primary: Node | None) -> Iterator[Problem]:
+    """Yield a problem if `follower` could not stream from `candidate` after its promotion."""
+    keywords: dict[str, Any] = {}
+    with contextlib.suppress(ClusterError):  # the follower has a row of its own then
+        keywords = conninfo_to_dict(follower.settings(["primary_conninfo"])["primary_conninfo"])
+    address, control = replication.find_upstream_address(candidate), get_control(candidate)
+    if keywords and (refusal := replication_access.find_refusal(get_control(follower), keywords | address)):
+        model = replication_access.read_replication_lines(get_control(primary)) if primary else []
+        remedy = replication_access.describe_edit(refusal, control, model, str(keywords.get("user", "all")))
+        is_repairable = (
+            replication_access.HBA_FILE in refusal
+            and "rejects" not in refusal
+            and not replication_access.find_mounted_hba_file(control)
+            and (primary is None or not set(model) <= set(replication_access.read_replication_lines(control)))
+        )
+        if is_repairable:
+            remedy = f"`failover()` copies the primary's lines; to do that yourself, {remedy}"
+        problem = f"as a primary, it would refuse {follower.name}: {refusal}"
+        yield Problem(candidate.name, problem, remedy, stops_failover=not is_repairable)

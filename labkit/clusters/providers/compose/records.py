@@ -1,0 +1,130 @@
+"""What labkit remembers about a stack between processes: its members, and how to undo its last failover.
+
+The files are named after the cluster's system identifier, so a project with new data does not inherit them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from labkit._internal import files
+from labkit.clusters import private_folders
+from labkit.clusters.providers.compose import servers
+from labkit.clusters.providers.compose.data_directory import AUTO_CONF, ServerControlWithFiles
+from labkit.clusters.providers.provider_metadata import COMPOSE
+from labkit.errors import ClusterError, Declined
+
+UNFINISHED_UNDO = "an undo of the failover is unfinished; `undo_failover(discard_writes=True)` completes it"
+
+
+@dataclass
+class SavedNode:
+    """A node before the failover. `auto_conf` is its postgresql.auto.conf, decoded as Latin-1 to keep every byte."""
+
+    data_directory: str
+    port: int
+    addresses: list[str]
+    auto_conf: str = field(repr=False)
+
+
+@dataclass
+class FailoverRecord:
+    """The state before a promotion, and the progress of its undo. The field names are the keys of the file.
+
+    Attributes:
+        old: the primary to go back to.
+        timeline: the timeline of `old`.
+        connection: the user, password, database and server version while an undo is unfinished, and otherwise empty.
+            `labkit.compose` needs them then, because no server may respond.
+        is_replacing: whether an undo has begun to replace data, after which it cannot be rolled back.
+        restored: the replicas that stream from `old` again.
+    """
+
+    old: str
+    timeline: int
+    nodes: dict[str, SavedNode]
+    connection: dict[str, str] = field(default_factory=dict, repr=False)
+    is_replacing: bool = False
+    restored: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class StackRecords:
+    """The files of one cluster. Only their owner can read them, because they hold passwords."""
+
+    project: str
+    system_identifier: int
+
+    @classmethod
+    def of(cls, control: ServerControlWithFiles) -> StackRecords:
+        return cls(control.cluster, control.server.system_identifier)
+
+    def read_failover(self) -> FailoverRecord | None:
+        if not (fields := self._read("failover")):
+            return None
+        return FailoverRecord(**fields | {"nodes": {name: SavedNode(**node) for name, node in fields["nodes"].items()}})
+
+    def write_failover(self, record: FailoverRecord) -> None:
+        self._write("failover", asdict(record))
+
+    def remove_failover(self) -> None:
+        self._get_path("failover").unlink(missing_ok=True)
+
+    def check_no_undo_is_unfinished(self) -> None:
+        """Raise Declined if an undo is running or was killed."""
+        if (record := self.read_failover()) and record.connection:
+            raise Declined(UNFINISHED_UNDO)
+
+    def read_undo_time(self) -> float:
+        """Return the Unix time at which the last undo began to replace data; 0 if there was none."""
+        return float(self._read("undo") or 0)
+
+    def write_undo_time(self) -> None:
+        self._write("undo", time.time())
+
+    def read_members(self) -> list[str]:
+        return list(self._read("members") or ())
+
+    def write_members(self, names: Sequence[str]) -> None:
+        with contextlib.suppress(OSError):  # finding a cluster needs no writable folder
+            self._write("members", names)
+
+    def _get_path(self, kind: str) -> Path:
+        return COMPOSE.root() / self.project / f"{self.system_identifier}.{kind}.json"
+
+    def _read(self, kind: str) -> Any:
+        with contextlib.suppress(OSError, ValueError):
+            return json.loads(self._get_path(kind).read_text(encoding="utf-8"))
+        return None
+
+    def _write(self, kind: str, content: object) -> None:
+        private_folders.create_private_folder(self._get_path(kind).parent)
+        files.write_atomically(self._get_path(kind), json.dumps(content), mode=0o600)
+
+
+def record_promotion(
+    controls: Sequence[ServerControlWithFiles], old: str, timeline: int, *, is_resumed: bool = False
+) -> None:
+    """Save what an undo needs, before a replica of `old` is promoted.
+
+    After several failovers in a row, the first record stays, unless its primary has become a replica since.
+    """
+    records = StackRecords.of(controls[0])
+    if earlier := records.read_failover():
+        first = next((control for control in controls if control.name == earlier.old), None)
+        is_repeated = earlier.old == old and is_resumed
+        if is_repeated or (earlier.old != old and first and not first.has_timeline(earlier.timeline + 1)):
+            return
+    nodes = {}
+    for control in controls:
+        with contextlib.suppress(ClusterError):  # its container may have been removed
+            server = control.server
+            auto_conf = servers.read_file(control.container(), f"{server.data_directory}/{AUTO_CONF}").decode("latin-1")
+            nodes[control.name] = SavedNode(server.data_directory, server.port, control.last_addresses, auto_conf)
+    records.write_failover(FailoverRecord(old, timeline, nodes))

@@ -1,0 +1,103 @@
+"""Whether a replica may open a replication connection to another node, and the pg_hba.conf lines that allow it."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Mapping
+
+from psycopg.conninfo import make_conninfo
+
+from labkit._internal.secret_masking import redact_passwords
+from labkit.clusters.providers.compose import servers
+from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
+from labkit.clusters.providers.compose.project import find_path_on_host
+from labkit.clusters.providers.docker import engine
+from labkit.errors import ClusterError
+
+HBA_FILE = "pg_hba.conf"
+"""The server names this file in its refusals, in every language and whatever hba_file is."""
+_HBA_LINE = re.compile(r'(\S+)\s+((?:"[^"]*"|,\s*|[^\s",])+)\s+(.*)')
+_BEFORE_COMMENT = re.compile(r'(?:"[^"]*"|[^"#])*')
+
+
+def find_refusal(replica: ServerControlWithFiles, keywords: Mapping[str, str | int | None]) -> str:
+    """Run IDENTIFY_SYSTEM from a replica's container with these libpq keywords, and return the error; empty if none."""
+    login = {name: value for name, value in keywords.items() if name not in ("password", "hostaddr")}
+    conninfo = make_conninfo(
+        "", **login | {"replication": "true", "connect_timeout": 3, "application_name": "labkit_check"}
+    )
+    try:
+        replica.run_program("psql", "-Xwc", "IDENTIFY_SYSTEM", conninfo, password=str(keywords.get("password") or ""))
+    except ClusterError as error:
+        message = error.reason.partition("psql: error: ")[2].partition("\n")[0]
+        # The entrypoint may have given the server a password or a user name that `docker exec` does not get.
+        if not re.search("no password supplied|local user with ID", message):
+            return " ".join(message.rpartition("FATAL:")[2].split())
+    return ""
+
+
+def select_replication_lines(text: str) -> list[str]:
+    """Return the lines of a pg_hba.conf that decide on physical replication over TCP, including those that reject it.
+
+    The list ends before any line that depends on another file, because the later lines alone could allow more.
+    """
+    lines = []
+    for raw_line in text.replace("\r", "").replace("\\\n", "").split("\n"):
+        line = next(_BEFORE_COMMENT.finditer(raw_line))[0].strip()
+        if line.startswith("include"):
+            break
+        if (fields := _HBA_LINE.fullmatch(line)) and fields[1] != "local":
+            is_replication = "replication" in re.split(r",\s*", re.sub(r'"[^"]*"', '""', fields[2]))
+            if "@" in fields[2] or (is_replication and re.search(r"(^|[\s,])(@|map=)", fields[3])):
+                break
+            if is_replication:
+                lines.append(" ".join([fields[1], "replication", *re.findall(r'(?:"[^"]*"|\S)+', fields[3])]))
+    return lines
+
+
+def read_replication_lines(control: ServerControlWithFiles) -> list[str]:
+    """Return the replication lines of a server, running or not; empty if its pg_hba.conf cannot be read."""
+    with contextlib.suppress(ClusterError):
+        return select_replication_lines(
+            servers.read_file(control.container(), control.find_hba_file()).decode(errors="replace")
+        )
+    return []
+
+
+def find_mounted_hba_file(control: ServerControlWithFiles) -> str:
+    """Return the host's path of a running server's pg_hba.conf if it is in the user's folder, and otherwise ""."""
+    path = control.run_program("readlink", "-f", control.find_hba_file()).strip()
+    return find_path_on_host(control.container(), path)
+
+
+def copy_replication_lines(old: ServerControlWithFiles, new: ServerControlWithFiles) -> list[str]:
+    """Append the replication lines that `new` lacks to its pg_hba.conf, and return them. Raises ClusterError.
+
+    A file in the user's folder is left alone.
+    """
+    present = read_replication_lines(new)
+    lines = [line for line in read_replication_lines(old) if line not in present]
+    if not lines or find_mounted_hba_file(new):
+        return []
+    text = "\n".join(["", f"# labkit copied these lines from {old.name} in a failover.", *lines, ""])
+    command = ["sh", "-c", 'printf %s "$HBA_LINES" >>"$0"', new.find_hba_file()]
+    engine.execute_in_container(new.container(), command, "0", {"HBA_LINES": text})
+    return lines
+
+
+def describe_edit(refusal: str, upstream: ServerControlWithFiles, model: list[str], user: str) -> str:
+    """Return the edit that ends a refusal by `upstream`. `model` has the replication lines of a working primary."""
+    if HBA_FILE in refusal:
+        present = read_replication_lines(upstream)
+        lines = [line for line in model if line not in present] or [f"host replication {user} samenet md5"]
+        path = find_mounted_hba_file(upstream) or f"{upstream.find_hba_file()} in the container of {upstream.name}"
+        listing = redact_passwords(" and ".join(f"`{line}`" for line in lines))
+        return f"add {listing} to {path}, above any line that rejects it, and call `.node({upstream.name!r}).reload()`"
+    if "Connection refused" in refusal:
+        return f"set listen_addresses = '*' on {upstream.name}, and restart it"
+    if "max_wal_senders" in refusal:
+        return "raise max_wal_senders on every node, the replicas first"
+    if re.search("translate host name|timeout expired|No route|unreachable", refusal):
+        return "put all servers on one Docker network"
+    return f"correct the login in the replica's primary_conninfo, or the role {user} on the primary"
