@@ -1,6 +1,7 @@
-"""The three programs of docs/own_stack.md, on Compose projects that differ as students' projects do.
+"""The programs of docs/own_stack.md, on Compose projects that differ as students' projects do.
 
-Only names, sizes and durations are replaced. tests/notebooks/test_labs.py runs lab 4 on the example stack.
+Only names, sizes and durations are replaced. tests/notebooks/test_labs.py runs lab 4 on the example stack, and
+tests/cluster/ha/test_compose_undo.py the program that goes back after a failover.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from labkit.clusters.waiting import wait_until
 pytestmark = [needs("docker"), pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(600)]
 
 _BLOCKS = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")
-READS, WRITES, OWN_TOOL = (code for language, code in _BLOCKS if language == "python")
+READS, WRITES, _, OWN_TOOL = (code for language, code in _BLOCKS if language == "python")
 SETUP = READS.partition("before = ")[0]
 MOVE_READS = "# Now switch your backend to the replicas, and restart it."
 K6_SCRIPT = """
