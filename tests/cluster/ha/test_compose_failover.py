@@ -166,7 +166,9 @@ def test_patroni_promotes_and_labkit_waits(tmp_path: Path) -> None:
     with running(PATRONI, tmp_path) as project:
         stack = labkit.compose(project.name)
         old, replica = stack.primary(), stack.replicas()[0]
-        for call in (replica.promote, lambda: replica.repoint(old), stack.synchronous, lambda: stack.failover(replica)):
+        assert stack.check().empty
+        calls = (replica.promote, replica.disconnect, stack.undo_failover, stack.synchronous)
+        for call in (*calls, lambda: replica.repoint(old), lambda: stack.failover(replica)):
             with pytest.raises(Declined, match="patronictl"):
                 call()
         old.stop()  # After a kill, Patroni would wait 20 s for the leader key to expire.

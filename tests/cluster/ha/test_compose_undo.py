@@ -1,0 +1,293 @@
+"""check, failover and undo_failover on stacks with the traits of tutorials. psql in the containers checks them."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from fixtures import manual_pages
+from fixtures.compose_stacks import READY_S, SERVER_SCRIPT, UNPUBLISHED, running
+from fixtures.optional_programs import needs
+
+import labkit
+from labkit.clusters.providers.compose import base_backup
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, ClusterError, Declined
+
+pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(900)]
+
+_BLOCKS = [code for _, code in manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")]
+CYCLE = next(code for code in _BLOCKS if "undo_failover" in code)
+REBUILD = next(code for code in _BLOCKS if "pg_basebackup" in code)
+# The replicas copy a pg_hba.conf without the replication line. Logs are in GMT, PostgreSQL's default.
+PRIMARY_SCRIPT = SERVER_SCRIPT.replace(
+    "exec postgres",
+    """[ -e /tmp/hba ] || cp "$PGDATA/pg_hba.conf" /tmp/hba
+sed -i '/^host replication all all/d' "$PGDATA/pg_hba.conf"
+sed -i /^log_timezone/d "$PGDATA/postgresql.conf"
+exec postgres -c hba_file=/tmp/hba""",
+)
+CLONE = """until pg_basebackup -d "$COPY_FROM" -D "$PGDATA" -R -N -c fast ${SLOT:+-C -S $SLOT}; do sleep 0.5; done
+exec postgres"""
+KILLED_UNDO = """
+import os, signal, sys, labkit
+from labkit.clusters.providers.compose import base_backup
+from labkit.ha.failover.compose_undo import FailoverUndo
+
+def die(*_):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+stack = labkit.compose(sys.argv[1])
+exec(sys.argv[2])
+stack.undo_failover(discard_writes=True)
+"""
+
+
+def docker(*words):
+    return subprocess.check_output(["docker", *words], text=True, timeout=READY_S).strip()
+
+
+def list_problems(stack):
+    return [f"{row.node}: {row.problem}; {row.remedy}" for row in stack.check().itertuples()]
+
+
+def assert_problems(stack, *patterns):
+    problems = list_problems(stack)
+    assert len(problems) == len(patterns), problems
+    for pattern in patterns:
+        assert any(re.match(pattern, problem) for problem in problems), (pattern, problems)
+
+
+def run_cycle(stack, after_failover=lambda: None):
+    """Run the manual's program with the workload "insert". Its pauses last until 30 more rows are written."""
+    old, audits, slots = stack.primary(), [], "SELECT slot_name FROM pg_replication_slots ORDER BY 1"
+    slots_before = old.sql(slots)
+
+    def wait_for_rows(_):
+        count = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::int"
+        wanted = old.sql(count).iloc[0, 0] + 30
+        wait_until(lambda: old.sql(count).iloc[0, 0] > wanted, READY_S, "more rows", interval_s=0.2)
+
+    def record(audit):
+        audits.append((variables["writes"].run, audit))
+        assert list(stack.primary().sql("SELECT state FROM pg_stat_replication").state) == ["streaming"]
+        stack.primary().sql("CREATE TABLE discarded ()")
+        after_failover()
+
+    variables = {"labkit": labkit, "stack": stack, "register": "insert", "pause": wait_for_rows, "print": record}
+    program = CYCLE.replace(', table="users", column="id"', "").replace("time.sleep", "pause")
+    exec(program.replace("vus=10", "rate=50, connections=2"), variables)
+    (run, asynchronous), (_, quorum) = audits
+    assert 20 <= asynchronous.lost < asynchronous.acknowledged
+    assert quorum.passed, quorum
+    assert stack.lost_commits == 0
+    assert stack.primary() is old
+    assert [lag.state for lag in stack.lag()] == ["streaming", "streaming"]
+    assert old.sql(slots).equals(slots_before)
+    assert all(node.sql("SELECT to_regclass('discarded') IS NULL").iloc[0, 0] for node in stack.nodes)
+    later = labkit.audit(run, on=stack.replicas()[0])
+    assert (later.lost, later.passed) == (0, False)
+    assert "undone" in str(later)
+
+
+def test_cycle_with_replicas_that_clone_at_every_start_and_refuse_each_other(tmp_path, caplog):
+    (tmp_path / "replica.sh").write_text(f'rm -rf "$PGDATA"/*\n{CLONE}\n')
+
+    def edit(services):
+        services["pgmaster"]["command"][-1] = PRIMARY_SCRIPT
+        services["pgslave"] |= {"command": ["sh", "/replica.sh"], "volumes": ["./replica.sh:/replica.sh:ro"]}
+        services["pgasyncslave"]["command"][-1] = CLONE
+
+    def refuse_restart():
+        with pytest.raises(Declined, match="does not restart this promoted node"):
+            stack.primary().configure({"shared_buffers": "8MB"}, restart=True)
+        assert project.psql(stack.primary().name, 'SELECT count(*) FROM "user"') == "200"
+
+    with running(UNPUBLISHED, tmp_path, edit=edit) as project:
+        stack = labkit.compose(project.name)
+        assert_problems(
+            stack,
+            "pgslave: its script /replica.sh empties the data directory",
+            "pgasyncslave: its command runs pg_basebackup",
+            "pgslave: .*refuse pgasyncslave.*`host replication all all scram-sha-256`",
+            "pgasyncslave: .*refuse pgslave.*copies",
+        )
+        run_cycle(stack, refuse_restart)
+        assert "added these lines of pgmaster: host replication all all scram-sha-256\n" in caplog.text
+
+        guard = re.search(r"`(if .*? fi)`", "".join(list_problems(stack)))[1]
+        preparation = f'rm -rf "$PGDATA"/*\n{CLONE.removesuffix("exec postgres")}'
+        (tmp_path / "replica.sh").write_text(guard.replace("…", preparation) + "\nexec postgres\n")
+        assert "replica.sh" not in "".join(list_problems(stack))
+        stack.node("pgslave").configure({"shared_buffers": "8MB"}, restart=True)
+        assert project.psql("pgslave", "SHOW shared_buffers") == "8MB"
+
+
+@pytest.fixture
+def run_container(tmp_path, docker_engine):
+    """Yield a function that recreates a container with `docker run`. Its only tools are busybox's."""
+    network, names = f"labkit-test-run-{os.getpid()}", set()
+    (tools := tmp_path / "bin").mkdir()
+    shutil.copy(shutil.which("busybox"), tools)
+    for applet in set(subprocess.check_output(["busybox", "--list"], text=True).split()) - {"busybox"}:
+        (tools / applet).symlink_to("busybox")
+    (tmp_path / "passwd").write_text("root:x:0:0::/:\nalpine:x:70:70::/tmp:\nbitnami:x:1001:1001::/tmp:\n")
+
+    def run(suffix, uid, script, *options):
+        name, folder = f"{network}-{suffix}", tmp_path / suffix
+        if name in names:
+            docker("rm", "--force", "--volumes", name)
+        names.add(name)
+        folder.mkdir(exist_ok=True)
+        os.chown(folder, uid, uid)
+        mounts = [f"-v{folder}:/pg", f"-v{tools}:/usr/bin:ro", f"-v{tmp_path}/passwd:/etc/passwd:ro"]
+        variables = ["-ePGDATA=/pg/data", "-ePOSTGRES_PASSWORD=run-s3cret"]
+        common = [f"--name={name}", f"--network={network}", f"--user={uid}:{uid}", "--dns-option=ndots:1"]
+        docker("run", "-dit", *common, *mounts, *variables, *options, docker_engine, "sh", "-euc", script)
+        is_ready = ["docker", "exec", name, "pg_isready", "-qh", "127.0.0.1"]
+        wait_until(lambda: subprocess.call(is_ready) == 0, READY_S, name, interval_s=0.3)
+        return name
+
+    docker("network", "create", network)
+    yield run
+    docker("rm", "--force", "--volumes", *names)
+    docker("network", "rm", network)
+
+
+@needs("busybox")
+def test_cycle_on_containers_of_docker_run_after_the_edits_that_check_names(run_container, tmp_path, capsys):
+    master = run_container("master", 70, PRIMARY_SCRIPT.replace("shared_buffers", "max_wal_senders=2 shared_buffers"))
+    conninfo = f"host={master} user=postgres password=run-s3cret"
+    script, source = SERVER_SCRIPT.replace(" -R ", " -R -X fetch "), f"-eCOPY_FROM={conninfo}"
+    first = run_container("first", 70, script, source)
+    (tmp_path / "signal").touch()
+    run_container("first", 70, script, f"-v{tmp_path}/signal:/pg/data/standby.signal")
+    options = f" -c primary_conninfo='{conninfo}' -c synchronous_standby_names='*'"
+    second = run_container("second", 1001, script.rstrip() + options, source)
+    with pytest.raises(BadInput, match="list all containers"):
+        labkit.compose(master)
+    with pytest.raises(BadInput, match="no container 'absent' or 'missing'"):
+        labkit.compose([master, "absent", "missing"])
+    assert [node.name for node in labkit.compose([first, master]).nodes] == [first, master]
+    stack = labkit.compose([master, first, second])
+    assert "standby.signal is a mounted file" in "".join(capsys.readouterr())
+    stack.wait_for_catchup()
+    assert_problems(
+        stack,
+        f"{first}: standby.signal is a mounted file.*volumes.*docker run",
+        f"{second}: its command line sets primary_conninfo",
+        f"{second}: its command line sets synchronous_standby_names",
+        f"{first}: .*refuse {second}",
+        f"{second}: .*refuse {first}",
+    )
+    run_container("first", 70, script)
+    run_container("second", 1001, script)
+    edits = re.findall(r"add `(.*?)` to (\S+),.*?`(\.node.*?)`", "\n".join(list_problems(stack)))
+    assert len(edits) == 2
+    before = [Path(path).read_text() for _, path, _ in edits]
+
+    # Without these edits, the failover names the cause, and leaves the user's files alone.
+    stack.primary().kill()
+    steps = labkit.FailoverSteps(stack, master)
+    steps.run()
+    steps.close()
+    (error,) = steps.left_behind.values()
+    assert "no pg_hba.conf entry" in error.reason
+    assert not re.search("rebuild|empty", str(error))
+    stack.undo_failover(discard_writes=True)
+    assert [Path(path).read_text() for _, path, _ in edits] == before
+
+    for (line, path, call), text in zip(edits, before, strict=True):
+        Path(path).write_text(f"{text}{line}\n")
+        exec(f"stack{call}", {"stack": stack})
+    assert_problems(stack)
+    run_cycle(stack)
+    assert {path.stat().st_uid for path in (tmp_path / "second/data/base").rglob("*")} == {1001}
+
+
+def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_path, monkeypatch, capsys):
+    names = {"primary": "db-primary", "replicas": ("db-replica-1", "db-replica-2"), "application_names": {}}
+    with running(dataclasses.replace(UNPUBLISHED, user="postgres", slots=False, **names), tmp_path) as project:
+        stack = labkit.compose(project.name)
+        old = stack.primary()
+        assert_problems(stack)
+        with pytest.raises(Declined, match="no record"):
+            stack.undo_failover(discard_writes=True)
+        for call in (stack.failover, lambda: old.sql("\\dt")):
+            with pytest.raises(ClusterError) as refused:
+                call()
+            assert not re.search("switchover|partition|labkit psql", str(refused.value))
+        stack.node("db-replica-2").configure({"application_name": "it's Я \\ %s"})
+        settings = project.psql("db-replica-2", "SELECT pg_read_file('postgresql.auto.conf')")
+        stack.node("db-replica-2").disconnect()
+        labkit.compose(project.name)
+        assert ".reconnect()" in "".join(capsys.readouterr())
+        old.kill()
+        new = stack.failover("db-replica-1")
+        new.sql("CREATE TABLE promoted ()")
+        failed_over = stack.roles()
+
+        def write_and_fail(*_):
+            old.sql("CREATE TABLE IF NOT EXISTS meanwhile ()")
+            raise ClusterError("the backup failed")
+
+        with pytest.raises(Declined, match="discards"):
+            stack.undo_failover()
+        for owner, name, value, message in (
+            (base_backup, "_MARGIN_KIB", 2**50, "MiB free"),
+            (base_backup.BaseBackup, "take", write_and_fail, r"rolled back.*only on db-primary \(\d+ write"),
+        ):
+            with monkeypatch.context() as patch:
+                patch.setattr(owner, name, value)
+                with pytest.raises(ClusterError, match=message):
+                    stack.undo_failover(discard_writes=True)
+            assert stack.roles() == failed_over
+            assert old.control.has_standby_signal()
+        assert project.psql(new.name, "SELECT count(*) FROM promoted") == "0"
+
+        for kill_point in (
+            "stack.node('db-primary').control.start = die",  # no server responds
+            "base_backup._REFILL = base_backup._REFILL.removesuffix('copy global'); FailoverUndo._start_replica = die",
+            "stack.node('db-replica-2').control.start = die",
+            "FailoverUndo._finish = die",
+        ):
+            assert subprocess.call([sys.executable, "-c", KILLED_UNDO, project.name, kill_point]) == -signal.SIGKILL
+        with pytest.raises(Declined, match="unfinished"):
+            stack.failover()
+        assert stack.undo_failover(discard_writes=True) is old
+        assert stack.undo_failover(discard_writes=True) is old
+        assert_problems(stack)
+        tables = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM pg_stat_user_tables"
+        assert {project.psql(node.name, tables) for node in stack.nodes} == {"meanwhile user"}
+        assert project.psql(old.name, "SELECT count(*) FROM pg_replication_slots") == "0"
+        assert project.psql("db-replica-2", "SELECT pg_read_file('postgresql.auto.conf')") == settings
+        assert base_backup.BaseBackup(old.control)._volume not in docker("volume", "ls", "--quiet")
+
+        def rebuild(password):
+            return subprocess.call(["sh", "-c", REBUILD], cwd=tmp_path, env=os.environ | {"PGPASSWORD": password})
+
+        old.kill()
+        stack.failover("db-replica-1")
+        assert rebuild("wrong") != 0
+        old.start()
+        assert project.psql(old.name, 'SELECT pg_is_in_recovery(), count(*) FROM "user"') == "t|200"
+        assert rebuild(UNPUBLISHED.password) == 0
+        project.wait_for_replicas(new.name, 2)
+        with pytest.raises(Declined, match="has followed the new primary"):
+            stack.undo_failover(discard_writes=True)
+
+        # Without its marker file, this entrypoint empties the data directory, and waits for the stopped db-primary.
+        old.stop()
+        stack.node("db-replica-2").control.remove_file("ready")
+        stack.node("db-replica-2").stop()
+        with pytest.raises(ClusterError, match="its entrypoint has emptied"):
+            stack.node("db-replica-2").start(deadline_s=5)
+        labkit.compose(project.name)
+        assert "db-replica-2: it is not in the cluster" in "".join(capsys.readouterr())
