@@ -92,6 +92,7 @@ def _render_follow_up_card(follow_up: FollowUp, anchor: Callable[[str], str]) ->
     section_id = anchor(follow_up.section) if follow_up.section else ""
     link = tag("a", "More", href=f"#{section_id}", title=follow_up.section) if section_id else ""
     command = tag("code", follow_up.command) if follow_up.command else ""
-    return tag(
-        "section", tag("b", follow_up.question), tag("p", render_inline_code(follow_up.answer), " ", command, " ", link)
-    )
+    text = tag("p", render_inline_code(follow_up.answer), " ", command, " ", link)
+    # A longer text gets a wider card, which keeps the row of cards low.
+    characters = len(follow_up.question) + len(follow_up.answer) + len(follow_up.command)
+    return tag("section", tag("b", follow_up.question), text, style=f"flex-grow:{characters}")
