@@ -236,6 +236,9 @@ def _read_login_token(response: ApiResponse, token: str, cookies: Mapping[str, s
         raise BadInput(f"login: {problem}")
     if value := logins.find_token(response.text, token):
         return value
+    if logins.is_refusal(response.text):
+        excerpt = excerpt_body(response.text.encode(), secrets)
+        raise BadInput(f"login: the response has no token, and reports a failure: {excerpt}")
     names: list[str] = []
     with contextlib.suppress(ValueError):
         names = list_json_fields(response.json())

@@ -14,7 +14,11 @@ from labkit.results.key_log import WHOLE_BODY, find_field
 DEFAULT_TOKEN_FIELD = "token"
 _TOKEN_WITH_SCHEME = re.compile(r"([A-Za-z][\w-]*) +(\S+)")
 # A body such as "OK" or "Login successful" is a message, not a token.
-_LIKELY_TOKEN = re.compile(r"(?i)(?:bearer|basic) \S+|(?:token |jwt )?(?=\S*\d|\S{20})[\w.~+/=|:$%-]{8,}", re.ASCII)
+_LIKELY_TOKEN = re.compile(
+    r"(?i)(?:bearer|basic) \S+|(?:token |jwt )?(?=\S*\d|\S*[a-z]{20})[\w.~+/=|:$%-]{8,}", re.ASCII
+)
+_REFUSAL = re.compile(r"(?i)(?<![a-z])(error|fail(ed|ure)?|invalid|wrong|incorrect|unauthori[sz]ed|denied)(?![a-z])")
+_MAX_MESSAGE_LENGTH = 100
 _COOKIE = re.compile(r"\s*([^\s=;]+)\s*=\s*([^;\x00-\x1f\x7f]*)")
 
 
@@ -28,6 +32,16 @@ def find_token(body: str, field: str) -> str:
         return value.strip() if isinstance(value, str) else ""
     text = (document if isinstance(document, str) else body).strip()
     return text if field == WHOLE_BODY or (field == DEFAULT_TOKEN_FIELD and _LIKELY_TOKEN.fullmatch(text)) else ""
+
+
+def is_refusal(body: str) -> bool:
+    """Return whether the body of a successful response says that the login has failed."""
+    with contextlib.suppress(ValueError):
+        if isinstance(document := json.loads(body), dict):
+            has_failed = any(document.get(name) is False for name in ("success", "ok", "status"))
+            message = f"{document.get('status')} {document.get('message')}"
+            return bool(has_failed or document.get("error") or document.get("errors") or _REFUSAL.search(message))
+    return len(body) < _MAX_MESSAGE_LENGTH and bool(_REFUSAL.search(body))
 
 
 def format_authorization(token: str, scheme: str | None) -> str:
@@ -57,5 +71,5 @@ def _is_cookie_expired(header: str) -> bool:
 def is_redirect_after_login(status: int, location: str, login_path: str) -> bool:
     """Return whether a response redirects as a successful form login does: not to an error, or back to the form."""
     target, form = (re.split("[?#;]", url)[0].rstrip("/").rpartition("/")[2] for url in (location, login_path))
-    is_refusal = target == form or re.search(r"(?i)error|fail|(?:log|sign)[_-]?in(?:\.\w+)?/?(?:$|[?#;])", location)
-    return status in (302, 303) and not is_refusal
+    has_failed = target == form or re.search(r"(?i)error|fail|(?:log|sign)[_-]?in(?:\.\w+)?/?(?:$|[?#;])", location)
+    return status in (302, 303) and not has_failed

@@ -199,6 +199,8 @@ def test_login_finds_tokens_and_cookies(
     [
         ((200, b"Unauthorized", []), "no token"),
         ((200, b"{}", DELETE_COOKIES), "no token"),
+        ((200, b'{"error": "hunter2 is bad"}', [SET_COOKIE]), "is bad"),
+        ((200, b"invalid_login_or_password", [SET_COOKIE]), "failure"),
         ((200, b'{"access_token": "abcdef"}', [SET_COOKIE]), "access_token"),
         ((200, b"\x0b\x02", ["Content-Encoding: br"]), "encoding br"),
         ((302, b"", [SET_COOKIE, "Location: /session"]), "to /session"),
