@@ -57,6 +57,10 @@ FROM pg_db_role_setting, pg_catalog.unnest(setconfig) AS entry, lower(split_part
 WHERE name = ANY(%s) AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))"""
 
 
+class DataReplaced(ClusterError):
+    """A container's entrypoint has replaced the data directory during a start, so there are no settings to restore."""
+
+
 def configure_node(node: Node, settings: Mapping[str, SettingValue], *, restart: bool) -> list[str]:
     """Apply all `settings` to `node`, or none of them. Return the warnings for the user.
 
@@ -331,6 +335,8 @@ def _restart_or_roll_back(node: Node, old_auto_conf: str, replicas: Collection[s
     try:
         node.stop()
         node.start()
+    except DataReplaced:
+        raise
     except BaseException as error:
         _restore_auto_conf(node, old_auto_conf)
         node.stop()  # The server may still be stopping or starting, or may run but reject connections.

@@ -127,6 +127,7 @@ def test_stale_replica_is_not_promoted_and_two_primaries_are_reported(tmp_path: 
         )
         wait_until(lambda: count_rows(project, stale.name, "acknowledged"), 60, "the row", interval_s=0.2)
 
+        assert not stack.check()["remedy"].str.contains("start()", regex=False).any()
         for report in (old.start, lambda: labkit.compose(project.name)):
             logged.clear()
             report()

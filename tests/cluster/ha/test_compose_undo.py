@@ -17,7 +17,7 @@ from fixtures.compose_stacks import READY_S, SERVER_SCRIPT, UNPUBLISHED, running
 from fixtures.optional_programs import needs
 
 import labkit
-from labkit.clusters.providers.compose import base_backup
+from labkit.clusters.providers.compose import base_backup, entrypoints
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
 
@@ -106,8 +106,9 @@ def test_cycle_with_replicas_that_clone_at_every_start_and_refuse_each_other(tmp
         services["pgasyncslave"]["command"][-1] = CLONE
 
     def refuse_restart():
-        with pytest.raises(Declined, match="does not restart this promoted node"):
+        with pytest.raises(Declined, match="does not restart this primary"):
             stack.primary().configure({"shared_buffers": "8MB"}, restart=True)
+        assert re.search("PG_VERSION.*only then", stack.primary().control.describe_recreation())
         assert project.psql(stack.primary().name, 'SELECT count(*) FROM "user"') == "200"
 
     with running(UNPUBLISHED, tmp_path, edit=edit) as project:
@@ -287,6 +288,10 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
         old.stop()
         stack.node("db-replica-2").control.remove_file("ready")
         stack.node("db-replica-2").stop()
+        assert "db-primary: it is down; call `.node('db-primary').start()`" in list_problems(stack)
+        with pytest.raises(Declined, match="the primary that it copies is gone"):
+            stack.node("db-replica-2").start()
+        monkeypatch.setattr(entrypoints, "read_scripts", lambda _: {})  # as if the entrypoint were not a shell script
         with pytest.raises(ClusterError, match="its entrypoint has emptied"):
             stack.node("db-replica-2").start(deadline_s=5)
         labkit.compose(project.name)

@@ -30,12 +30,21 @@ from labkit.clusters.providers.compose.replication_access import select_replicat
         ('if [ -n "$UNSET" ]; then rm -rf $PGDATA; fi', None),
         ('wipe() {\n  rm -rf "$1"\n}\nwipe $PGDATA', EMPTIES),
         ("rm -rf $PGDATA; exec patroni /etc/patroni.yml", None),
+        ('. /env; if [ "$KIND" = replica ]; then rm -rf $PGDATA; fi', EMPTIES),
+        ("if [ ! -s /elsewhere/PG_VERSION ]; then rm -rf $PGDATA; fi", EMPTIES),
+        ("cd $PGDATA && rm -rf *", EMPTIES),
+        ("case $1 in\nprimary)\nexec postgres ;;\n*) rm -rf $PGDATA ;;\nesac", EMPTIES),
+        ("pg_isready || { echo down; exit 1; }; rm -rf $PGDATA", EMPTIES),
+        ('t=$(mktemp -d); rm -rf "$t"; cd /tmp/x; rm -f *; echo "run pg_basebackup -R"', None),
+        ("if [ -s $PGDATA/PG_VERSION ]; then exec postgres; fi; rm -rf $PGDATA", None),
+        ("[ -s $PGDATA/PG_VERSION ] || { rm -rf $PGDATA/*; pg_basebackup -R; }; postgres", None),
         pytest.param((ROOT / "examples/own_stack/db/start.sh").read_text(), None, id="the example stack"),
     ],
 )
 def test_only_commands_that_a_restart_can_reach_are_hazards(script, action):
     scripts = {COMMAND: "sh\n/start.sh", "its script /start.sh": script}
-    hazard = find_hazard_in_scripts(scripts, {"PGDATA": "/pg/data", "ROLE": "replica"}, "/pg/data")
+    variables, files = {"PGDATA": "/pg/data", "ROLE": "replica"}, {"/pg/data", "/pg/data/PG_VERSION"}
+    hazard = find_hazard_in_scripts(scripts, variables, "/pg/data", files.__contains__)
     assert (hazard and hazard.action) == action
 
 

@@ -61,7 +61,7 @@ copy global"""
 _EMPTY = """
 test -s /labkit-backup/data/global/pg_control
 [ -z "$MOUNTED" ] || { echo "its entrypoint needs an empty data directory, but $MOUNTED is mounted there"; exit 1; }
-find "$DATA/" -mindepth 1 -delete"""
+find "$DATA/" -mindepth 1 -maxdepth 1 -exec rm -rf {} +"""
 
 
 class BaseBackup:

@@ -14,6 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 from labkit.clusters import disconnection, replay_blockers, sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
+from labkit.clusters.providers.compose.containers import WITHOUT_RM
 from labkit.clusters.providers.compose.data_directory import AUTO_CONF, ServerControlWithFiles
 from labkit.clusters.providers.compose.project import find_mount, list_host_names, read_environment
 from labkit.clusters.providers.compose.records import StackRecords
@@ -22,6 +23,7 @@ from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import ClusterError
 
 UNDO_CALL = "`undo_failover(discard_writes=True)`"
+GO_BACK = "`undo_failover()` goes back to the old primary, at the cost of all writes since the failover"
 _OVERRIDDEN_CALLS = {
     "primary_conninfo": "it cannot follow a new primary",
     "primary_slot_name": "`disconnect()` cannot change it",
@@ -53,12 +55,12 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
         try:
             found += find_mount_problems(control)
             if roles[node] is None:
-                found.append(_describe_unresponsive(node))
+                found.append(_describe_unresponsive(node, has_primary=not is_managed and "primary" in roles.values()))
             elif not is_managed:
                 found += _inspect_server(node, roles)
             if not is_managed and not failover_only:
                 found += find_storage_problems(control)
-                found += _inspect_entrypoint(control, is_replica=roles[node] == "replica")
+                found += _inspect_entrypoint(control, is_replica=control.has_standby_signal())
         except ClusterError as error:
             found.append(Problem(node.name, f"it could not be checked: {error.reason}", "call `check()` again"))
         return found
@@ -86,7 +88,7 @@ def find_mount_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
             yield Problem(control.name, f"{name} is a mounted file, so {consequence}", remedy, stops_failover=True)
     if container.attrs["HostConfig"].get("AutoRemove"):
         problem = "it was started with --rm, so a kill would delete the container"
-        yield Problem(control.name, problem, "run it without --rm", stops_failover=True)
+        yield Problem(control.name, problem, WITHOUT_RM, stops_failover=True)
 
 
 def find_storage_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
@@ -94,7 +96,7 @@ def find_storage_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
     mount = find_mount(control.container(), control.data_directory_path)
     if mount is None or mount["Type"] == "tmpfs":
         problem = "its data is not on a volume, so labkit can neither count lost commits nor undo a failover"
-        remedy = f"save its data with pg_dump, mount a volume at {control.data_directory_path}, and "
+        remedy = f"mount a volume at {control.data_directory_path}, and "
         yield Problem(control.name, problem, remedy + control.describe_recreation())
     for name in control.list_mounted_entries():
         if name in ("base", "global", "pg_wal", "pg_tblspc"):
@@ -115,7 +117,7 @@ def find_dropped_nodes(nodes: Sequence[Node], containers: Mapping[str, Container
             problem = "it is not in the cluster: its data directory is empty, incomplete or that of another cluster"
             remedy = f"`docker logs {containers[name].name}` shows why"
             if (record := records.read_failover()) and name in record.nodes.keys() - {record.old}:
-                remedy += f", and {UNDO_CALL} refills it"
+                remedy += f"; {GO_BACK}, and refills this node"
             problems.append(Problem(name, problem, f"{remedy}; call `labkit.compose()` again once it runs"))
     return problems
 
@@ -134,18 +136,19 @@ def _is_set_up_as_replica(container: Container, hosts: set[str]) -> bool:
     is_finished_job = container.status == "exited" and container.attrs["State"]["ExitCode"] == 0
     if is_finished_job or environment.keys().isdisjoint(("PGDATA", "POSTGRESQL_REPLICATION_MODE")):
         return False
-    text = "\n".join([*entrypoints.read_scripts(container).values(), *map("=".join, environment.items())])
-    return bool(_MAKES_REPLICA.search(text)) and not hosts.isdisjoint(
-        re.findall(r"(?:-h ?|host[= ])['\"]?([\w.-]+)", text.lower())
-    )
+    makes_replica = _MAKES_REPLICA.search(entrypoints.read_configuration_text(container))
+    return bool(makes_replica and hosts & entrypoints.list_mentioned_hosts(container))
 
 
-def _describe_unresponsive(node: Node) -> Problem:
+def _describe_unresponsive(node: Node, *, has_primary: bool) -> Problem:
     control = get_control(node)
     if replaced := next(find_replaced_data(control), None):
         return replaced
-    if (record := StackRecords.of(control).read_failover()) and record.old == node.name:
-        return Problem(node.name, "a failover has replaced this primary", f"{UNDO_CALL} goes back to it")
+    record, rebuild = StackRecords.of(control).read_failover(), replication.REBUILD_ADVICE.format(node=node.name)
+    if record and record.old == node.name and not control.has_timeline(record.timeline + 1):
+        return Problem(node.name, "a failover has replaced this primary", f"{GO_BACK}; or {rebuild}")
+    if has_primary and not control.has_standby_signal():
+        return Problem(node.name, "it would come back as a second primary", f"keep it down, or {rebuild}")
     if node.is_frozen():
         return Problem(node.name, "it is frozen", f"call `.node({node.name!r}).resume()`")
     if not control.running():

@@ -221,11 +221,12 @@ class ComposeCluster(Cluster):
             raise BadInput(f"deadline_s: {deadline_s!r} is not a number of seconds")
         managers.check_unmanaged(self.nodes, "promotion")
         if (record := self._records.read_failover()) is None:
-            if self._records.read_undo_time() and None not in self.roles().values():
+            roles = list(self.roles().values())
+            if self._records.read_undo_time() and None not in roles and roles.count("primary") == 1:
                 print_notice("The last failover is already undone.")
                 return self.primary()
             reason = f"{COMPOSE.root()} has no record of a `failover()` or `promote()` of this stack to undo"
-            raise Declined(reason, remedy=make_text_remedy("if the primary was only killed, call its `start()`"))
+            raise Declined(reason, remedy=make_text_remedy("`check()` says how to bring each node back"))
         if discard_writes is not True:
             others = ", ".join(name for name in record.nodes if name != record.old)
             raise Declined(
@@ -259,7 +260,7 @@ class ComposeCluster(Cluster):
             node=name,
             remedy=[
                 make_text_remedy("if it was a replica, start or resume it, and call its `repoint(stack.primary())`"),
-                make_text_remedy(f"call {checks.UNDO_CALL} to go back to the old primary"),
+                make_text_remedy(checks.GO_BACK),
                 self.make_remedy("rebuild", node=name),
             ],
         )

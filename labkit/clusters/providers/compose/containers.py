@@ -17,13 +17,14 @@ from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.providers.compose import logins
-from labkit.clusters.providers.compose.project import LISTED_PROJECT, ProjectEngine, find_address, list_ip_addresses
+from labkit.clusters.providers.compose.project import ProjectEngine, find_address, list_ip_addresses
 from labkit.clusters.providers.compose.servers import Server
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.container import ContainerControl
 from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.errors import ClusterError, Declined
 
+WITHOUT_RM = "save any data that is not in a named volume or a mounted folder, and run it without --rm"
 _SERVER_STOP_TIMEOUT_S = 30
 
 
@@ -64,13 +65,7 @@ class ServiceControl(ContainerControl):
     def _check_survives_exit(self) -> None:
         if self.container().attrs["HostConfig"].get("AutoRemove"):
             reason = "it was started with --rm, so Docker would delete the container when it exits"
-            raise Declined(reason, node=self.name, remedy=make_text_remedy("run it without --rm"))
-
-    def describe_recreation(self) -> str:
-        """Return how the user applies an edit of this container's options."""
-        if self.cluster == LISTED_PROJECT:
-            return "recreate the container with `docker rm -f` and `docker run`"
-        return f"run `docker compose up -d --build --no-deps {self.container().labels[engine.SERVICE_LABEL]}`"
+            raise Declined(reason, node=self.name, remedy=make_text_remedy(WITHOUT_RM))
 
     def _stop_container(self, timeout_s: int | None) -> None:
         container = self.container()

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.compose import entrypoints, servers
 from labkit.clusters.providers.compose.containers import ServerControl
-from labkit.clusters.providers.compose.project import read_environment
+from labkit.clusters.providers.compose.project import LISTED_PROJECT, find_mount, read_environment
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import ClusterError, Declined
@@ -66,15 +66,30 @@ class ServerControlWithFiles(ServerControl):
         hazard = self.find_start_hazard()
         return hazard if hazard and (self.has_timeline(2) or not hazard.makes_replica) else None
 
+    def describe_recreation(self) -> str:
+        """Return how the user applies an edit of this container's options without losing its data."""
+        container = self.container()
+        mount, precautions = find_mount(container, self.data_directory_path), []
+        if mount is None or mount["Type"] == "tmpfs" or container.attrs["HostConfig"].get("AutoRemove"):
+            precautions.append("save its data with pg_dump")
+        if hazard := self.find_start_hazard() if self.has_standby_signal() else self.find_hazard_to_primary():
+            precautions.append(hazard.describe_edit())
+        if self.cluster == LISTED_PROJECT:
+            volume = f" -v {mount['Name']}:{mount['Destination']}" if mount and mount["Type"] == "volume" else ""
+            action = f"recreate the container with `docker rm -f` and `docker run{volume} …`"
+        else:
+            action = f"run `docker compose up -d --build --no-deps {container.labels[engine.SERVICE_LABEL]}`"
+        return f"{', and '.join(precautions)}; only then {action}" if precautions else action
+
     def check_may_restart(self) -> None:
-        """Raise Declined if this is a promoted server that its entrypoint may destroy or demote."""
-        if self.has_timeline(2) and not self.has_standby_signal() and (hazard := self.find_start_hazard()):
-            remedies = ["call `undo_failover(discard_writes=True)` to go back", hazard.describe_edit()]
-            reason = f"labkit does not restart this promoted node, because {hazard}"
-            raise Declined(reason, node=self.name, remedy=[*map(make_text_remedy, remedies)])
+        """Raise Declined if this is a primary that its entrypoint may destroy or demote."""
+        has_data = servers.read_system_identifier(self.container(), self.data_directory_path)
+        if has_data and not self.has_standby_signal() and (hazard := self.find_hazard_to_primary()):
+            reason = f"labkit does not restart this primary, because {hazard}"
+            raise Declined(reason, node=self.name, remedy=make_text_remedy(hazard.describe_edit()))
 
     def start(self) -> None:
-        """Start or unpause the container. Raises Declined if its entrypoint may harm a promoted server."""
+        """Start or unpause the container. Raises Declined if its entrypoint may harm a primary."""
         if not self.running():
             self.check_may_restart()
         super().start()

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.project import read_environment
-from labkit.clusters.providers.docker.engine import Container
+from labkit.clusters.providers.compose.shell_scripts import ScriptReader, strip_comments
+from labkit.clusters.providers.docker.engine import Container, read_stat
 
 COMMAND = "its command"
 EMPTIES = "empties the data directory"
@@ -20,15 +21,9 @@ CLONES = "runs pg_basebackup"
 DEMOTES = "creates standby.signal"
 
 _MAX_SCRIPTS = 8
-_MAX_CALL_DEPTH = 4
 _PROGRAMS = ("sh", "bash", "ash", "postgres", "env", "tini", "gosu", "setpriv", "su-exec")
 _SCRIPT_NAME = re.compile(r"[\w./-]+\.(?:ba)?sh\b")
-_COMMENT = re.compile(r"(?m)(?:^|(?<=\s))#.*")
-_VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?::?[-=]([^{}]*)|:?\?[^{}]*)?\})")
-_FUNCTION = re.compile(r"(?ms)^([ \t]*)(?:function +)?(\w+) *(?:\(\))?\s*\{(?:([^\n]*;) *\}[ \t]*$|(.*?)^\1\})")
-_KEYWORD = re.compile(r"\s*(?:(?:then|do|else)(?:\s+|$))?")
-_FILE_TEST = re.compile(r"(! )?(?:\[\[?|test) (! )?(?:-[defs] \S+|(-z |-n )?\$\(ls [^)]*\))(?: \]\]?)?")
-_TEXT_TEST = re.compile(r"(?:\[\[?|test) (?:-([nz]) ([^\s$]*)|([^\s$]*) (==?|!=) ([^\s$*]*))(?: \]\]?)?")
+_COMES_AND_GOES = re.compile(r"\.signal|recovery\.|backup_label|postmaster\.pid")
 
 
 @dataclass(frozen=True)
@@ -67,9 +62,19 @@ def read_scripts(container: Container) -> dict[str, str]:
         paths = [name] if "/" in name else [posixpath.join(folder, name) for folder in ("/usr/local/bin", *folders)]
         content = next(filter(None, (servers.read_small_file(container, path) for path in paths)), b"")
         if content and b"\0" not in content:
-            scripts[f"its script {name}"] = text = _COMMENT.sub("", content.decode(errors="replace"))
+            scripts[f"its script {name}"] = text = strip_comments(content.decode(errors="replace"))
             names += [other for other in dict.fromkeys(_SCRIPT_NAME.findall(text)) if other not in names]
     return scripts
+
+
+def read_configuration_text(container: Container) -> str:
+    """Return a container's command, scripts and variables as one text."""
+    return "\n".join([*read_scripts(container).values(), *map("=".join, read_environment(container).items())])
+
+
+def list_mentioned_hosts(container: Container) -> set[str]:
+    """Return the lower-case names that follow `-h` or `host=` in a container's command, scripts and variables."""
+    return set(re.findall(r"(?:-h ?|host[= ])['\"]?([\w.-]+)", read_configuration_text(container).lower()))
 
 
 def find_hazard(container: Container, data_directory: str) -> StartHazard | None:
@@ -78,86 +83,43 @@ def find_hazard(container: Container, data_directory: str) -> StartHazard | None
     if "BITNAMI_APP_NAME" in environment:
         modes = [name for name, value in environment.items() if name.endswith("REPLICATION_MODE") and value == "slave"]
         return StartHazard(f"{modes[0]}=slave", DEMOTES) if modes else None
-    return find_hazard_in_scripts(read_scripts(container), environment, data_directory)
+    configuration = container.attrs["Config"]
+    defaults = {"HOSTNAME": configuration["Hostname"], "PWD": configuration.get("WorkingDir") or "/"}
+    return find_hazard_in_scripts(
+        read_scripts(container), defaults | environment, data_directory, lambda path: bool(read_stat(container, path))
+    )
 
 
 def find_hazard_in_scripts(
-    scripts: Mapping[str, str], environment: Mapping[str, str], data_directory: str
+    scripts: Mapping[str, str], environment: Mapping[str, str], data_directory: str, exists: Callable[[str], bool]
 ) -> StartHazard | None:
     """Return the worst action in the result of `read_scripts`; None if there is none, or if an HA manager starts."""
-    hazards, reached, variables = [], "", dict(environment)
+
+    def exists_at_restart(path: str) -> bool | None:
+        return None if not re.fullmatch(r"/[^$*]*", path) or _COMES_AND_GOES.search(path) else exists(path)
+
+    hazards, reached, reader = [], "", ScriptReader(environment, exists_at_restart)
     for source, script in scripts.items():
         if source == COMMAND or source.rpartition(" ")[2] in reached:
-            for command in _list_commands_of_restart(script, variables):
+            for command in reader.list_commands(script):
                 reached += f"{command}\n"
-                hazards += [StartHazard(source, action) for action in _list_actions(command, data_directory)]
+                actions = _list_actions(command, data_directory, reader.variables.get("PWD", "/"))
+                hazards += [StartHazard(source, action) for action in actions]
     if not hazards or re.search(r"\b(patroni|pg_autoctl|stolon-keeper)\s", reached):
         return None
     worst = min(hazards, key=lambda hazard: (EMPTIES, DEMOTES, CLONES).index(hazard.action))
     return replace(worst, makes_replica=any(hazard.action != EMPTIES for hazard in hazards))
 
 
-def _list_actions(command: str, data_directory: str) -> Iterator[str]:
+def _list_actions(command: str, data_directory: str, working_directory: str) -> Iterator[str]:
+    command = re.sub(r"\becho [^&|>]*", "", command)
     for match in re.finditer(r"\brm ([^&|>]*)|\bfind (\S+) .*(?:-delete|\brm\b)", command):
         for word in (match[1] or match[2] or "").split():
-            is_unknown_folder = word.startswith("$") and re.search(r"-\w*[rR]|find", match[0])
-            if is_unknown_folder or f"{data_directory}/".startswith(f"{word.rstrip('/*.')}/"):
+            path = posixpath.join(working_directory, word).rstrip("/*.")
+            is_unknown_folder = "$" in path and re.search(r"-\w*[rR]|find", match[0])
+            if is_unknown_folder or f"{data_directory}/".startswith(f"{path}/"):
                 yield EMPTIES
     if re.search(r"(?:\b(?:touch|cp|install) [^&|]*|> ?\S*)standby\.signal", command):
         yield DEMOTES
     if re.search(r"\bpg_basebackup +[-$]", command):
         yield CLONES
-
-
-def _list_commands_of_restart(script: str, variables: dict[str, str]) -> Iterator[str]:
-    """Yield the commands that may run if the data directory is a primary's, without quotes. Update `variables`."""
-    script = _COMMENT.sub("", script.replace("\r", "")).replace("\\\n", " ")
-    functions = {match[2]: match[3] or match[4] for match in _FUNCTION.finditer(script)}
-    # For each open `if`, the values of its conditions so far. The last is that of the current branch.
-    branches: list[list[bool | None]] = []
-
-    def expand(match: re.Match[str]) -> str:
-        name = match[1] or match[2]
-        return match[0] if name.isdecimal() else variables.get(name) or match[3] or ""
-
-    def walk(text: str, depth: int) -> Iterator[str]:
-        for line in re.split(r"[;\n]", re.sub("[\"']", "", text)):
-            if branches and line.split()[:1] == ["else"]:
-                branches[-1].append(True)
-            command = _VARIABLE.sub(expand, " ".join(_KEYWORD.sub("", line, count=1).split()))
-            keyword, _, rest = command.partition(" ")
-            if keyword == "fi" and branches:
-                branches.pop()
-            is_reached = all(values[-1] is not False and True not in values[:-1] for values in branches)
-            if keyword == "if":
-                branches.append([_evaluate(rest)])
-            elif keyword == "elif" and branches:
-                branches[-1].append(_evaluate(rest))
-            guard = re.fullmatch(r"(.*?) (&&|\|\|) [^&|]*", command)
-            if not is_reached or (guard and _evaluate(guard[1]) is (guard[2] == "||")):
-                continue
-            if assignment := re.fullmatch(r"(?:export |local |readonly )?(\w+)=(\S*).*", command):
-                variables[assignment[1]] = assignment[2]
-            yield command
-            if depth < _MAX_CALL_DEPTH:
-                for word in functions.keys() & command.split():
-                    yield from walk(functions[word], depth + 1)
-
-    return walk(_FUNCTION.sub("", script), 0)
-
-
-def _evaluate(condition: str) -> bool | None:
-    """Return the value of a shell condition if the data directory is a primary's; None if it is unknown."""
-    for operator, decisive in ((" || ", True), (" && ", False)):
-        if operator in condition:
-            values = [_evaluate(part) for part in condition.split(operator)]
-            if decisive in values:
-                return decisive
-            return None if None in values else not decisive
-    if test := _FILE_TEST.fullmatch(condition):
-        if re.search(r"\.signal|recovery\.|backup_label|postmaster\.pid", condition):
-            return None  # these files come and go
-        return [bool(test[1]), bool(test[2]), test[3] == "-z "].count(True) % 2 == 0
-    if test := _TEXT_TEST.fullmatch(condition):
-        return bool(test[2]) == (test[1] == "n") if test[1] else (test[3] == test[5]) == (test[4] != "!=")
-    return None

@@ -13,6 +13,7 @@ from labkit.clusters import reconfiguration, sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, primaries, records, replication, servers
 from labkit.clusters.providers.compose.node import ComposeNode
+from labkit.clusters.providers.compose.project import list_host_names
 from labkit.errors import BadInput, ClusterError, Declined
 
 _MANAGED_SETTINGS: Mapping[str, managers.Task] = {
@@ -35,12 +36,17 @@ class OperableNode(ComposeNode):
         if not control.running():
             self._check_may_restart()
         identifier, was_replica = self._read_identifier(), control.has_standby_signal()
+        clones = was_replica and control.find_start_hazard() is not None
         try:
             super().start(deadline_s, **options)
         finally:
-            if identifier and self._read_identifier() != identifier:
+            # A replica whose entrypoint is known to clone may still be copying.
+            if identifier and self._read_identifier() not in (identifier, 0 if clones else identifier):
                 reason = "its entrypoint has emptied or replaced the data directory, so it is no longer in the cluster"
-                raise ClusterError(reason, node=self.name, log_tail=control.log_tail())
+                with contextlib.suppress(ClusterError):  # it may have exited
+                    control.kill()  # or it could serve as an empty, writable primary
+                reason += "; labkit has stopped it"
+                raise reconfiguration.DataReplaced(reason, node=self.name, log_tail=control.log_tail())
         role = query_role_or_none(self)
         if identifier and role and (role == "replica") != was_replica and not managers.find_manager([self]):
             log.warning("%s has changed its role: its entrypoint has started it as a %s", self.name, role)
@@ -53,16 +59,18 @@ class OperableNode(ComposeNode):
         return servers.read_system_identifier(self.control.container(), self.control.server.data_directory)
 
     def _check_may_restart(self) -> None:
-        """Raise Declined if the entrypoint may harm a promoted node, or empty a replica whose first primary is gone."""
+        """Raise Declined if the entrypoint may harm a primary, or empty a replica that it cannot refill."""
         control = replication.get_control(self)
         control.check_may_restart()
-        if not control.has_standby_signal() or (hazard := control.find_start_hazard()) is None:
+        hazard = control.find_start_hazard() if control.has_standby_signal() else None
+        if hazard is None or hazard.action != entrypoints.EMPTIES:
             return
-        has_primary = any(query_role_or_none(node) == "primary" for node in self.cluster_nodes)
-        if hazard.action == entrypoints.EMPTIES and (
-            not has_primary or records.StackRecords.of(control).read_failover()
-        ):
-            reason = f"labkit does not restart this node while its first primary is gone, because {hazard}"
+        sources = [
+            replication.get_control(node) for node in self.cluster_nodes if query_role_or_none(node) == "primary"
+        ]
+        hosts = entrypoints.list_mentioned_hosts(control.container())
+        if not any(not source.has_timeline(2) or hosts & list_host_names(source.container()) for source in sources):
+            reason = f"labkit does not restart this replica while the primary that it copies is gone, because {hazard}"
             raise Declined(reason, node=self.name, remedy=make_text_remedy(hazard.describe_edit()))
 
     def resume(self) -> None:
@@ -100,10 +108,6 @@ class OperableNode(ComposeNode):
         if restart:
             managers.check_unmanaged(self.cluster_nodes, "restart")
             self._check_may_restart()
-            hazard = replication.get_control(self).find_hazard_to_primary() if self.role() == "primary" else None
-            if hazard:
-                reason = f"labkit does not restart this primary, because {hazard}"
-                raise Declined(reason, node=self.name, remedy=make_text_remedy(hazard.describe_edit()))
         with replication.hide_passwords():
             messages = reconfiguration.configure_node(self, settings, restart=restart)
         if restart and (discarded := self._list_discarded_settings(settings)):
