@@ -181,7 +181,7 @@ class AnalysisMixin:
             run.plot(["throughput", "errors"])
 
         The arguments are those of `labkit.plots.side_by_side`. A run of several workloads or arms
-        has a column for each, unless `workload=` and `arm=` select one.
+        has a column for each, unless `workload=` and `arm=` select one. `request=` selects one request of a mix.
         """
         from labkit.experiments.run_analysis_methods import plot
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal import names
@@ -23,7 +24,7 @@ from labkit.analysis.frames.measured_blocks import (
 )
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run
 from labkit.analysis.frames.percentile_algorithms import BucketCounts, Float32Array, RankSelector
-from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.frames.row_helpers import filter_rows, group_by
 from labkit.results import throughput
 from labkit.results.schema import RECORDING, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES
 from labkit.results.store import Run
@@ -275,10 +276,11 @@ def _tabulate_by_script(run: Run) -> pd.DataFrame:
     responses = defaultdict[_ScriptKey, float](float)
     total_ms = defaultdict[_ScriptKey, float](float)
     counts = dict[_ScriptKey, BucketCounts]()
-    for key, due, failed, responded, latency_ms in _read_script_chunks(run):
-        requests[key] += due
-        failures[key] += failed
-        responses[key] += responded
+    for chunk in _read_script_chunks(run):
+        key, latency_ms = chunk.key, chunk.latency_ms
+        requests[key] += int(chunk.due.sum())
+        failures[key] += int((chunk.due & ~chunk.ok).sum())
+        responses[key] += float(chunk.weights[chunk.ok].sum())
         total_ms[key] += float(latency_ms.sum(dtype=np.float64))
         new_counts = BucketCounts.from_values(latency_ms)
         counts[key] = BucketCounts.merge([counts[key], new_counts]) if key in counts else new_counts
@@ -286,9 +288,9 @@ def _tabulate_by_script(run: Run) -> pd.DataFrame:
     percents = list(_SCRIPT_PERCENTILES.values())
     ranks = {key: find_neighbour_indices(count, percents) for key, count in timed.items() if count}
     selectors = {key: RankSelector(counts[key], indexes) for key, (indexes, _) in ranks.items()}
-    for key, *_, latency_ms in _read_script_chunks(run):
-        if key in selectors:
-            selectors[key].add(latency_ms)
+    for chunk in _read_script_chunks(run):
+        if chunk.key in selectors:
+            selectors[chunk.key].add(chunk.latency_ms)
     rows = []
     for key, count in requests.items():
         latencies = (
@@ -303,26 +305,76 @@ def _tabulate_by_script(run: Run) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["workload", "arm", "script", *figures])
 
 
-def _read_script_chunks(run: Run) -> Iterator[tuple[_ScriptKey, int, int, float, Float32Array]]:
-    """Yield (key, requests, failures, responses, latencies) for each script in each batch of the `scripts` table.
+def list_request_names(run: Run, workload: str, arm: str) -> list[str]:
+    """List the HTTP requests, recorded labels or scripts that a workload mixes; empty if it is not a mix."""
+    rows = filter_rows(_tabulate_by_script(run), workload=workload, arm=arm)
+    return [name or NOT_SENT for name, count in zip(rows["script"], rows["requests"], strict=True) if name or count]
 
-    - requests, failures: the number of requests that were due in the measured part, and of the failed ones among them.
-    - responses: the number of successful responses that count towards throughput.
-    - latencies: the latency in ms of each successful or hanging request that was due in the measured part.
+
+def tabulate_request_per_second(run: Run, workload: str, arm: str, request: str) -> pd.DataFrame:
+    """Return the rows of `per_second` for one of `list_request_names`, without the wait and service times."""
+    blocks = [b for b in read_measured_blocks(run) if (b.facts.workload, b.facts.arm) == (workload, arm)]
+    responses, failures = ({block.facts.block: np.zeros(block.time_bins) for block in blocks} for _ in range(2))
+    latencies = defaultdict[tuple[int, int], list[Float32Array]](list)
+    for chunk in _read_script_chunks(run):
+        if chunk.key != (workload, arm, "" if request == NOT_SENT else request):
+            continue
+        number, due_bins = chunk.block.facts.block, chunk.find_time_bins(chunk.start_ns)
+        responses[number] += chunk.count_responses_per_bin()
+        failures[number] += np.bincount(due_bins[chunk.due & ~chunk.ok], minlength=chunk.block.time_bins)
+        timed_bins, latency_ms = due_bins[chunk.timed], chunk.latency_ms
+        for index in np.unique(timed_bins).tolist():
+            latencies[number, index].append(latency_ms[timed_bins == index])
+    rows = []
+    for block in blocks:
+        facts, width_s = block.facts, block.measured_s / block.time_bins
+        rates = responses[facts.block] / width_s
+        error_rates = failures[facts.block] * (facts.sample_weight if facts.has_error_data else np.nan) / width_s * 60
+        for index in range(block.time_bins):
+            latency_ms = np.concatenate([np.empty(0, np.float32), *latencies[facts.block, index]])
+            stats = rates[index], error_rates[index], *percentiles(latency_ms, 50, 90, 99).tolist()
+            rows.append((workload, arm, facts.round, block.begins_s + (index + 0.5) * width_s, *stats))
+    figures = ["requests_per_s", "errors_per_minute", "p50_ms", "p90_ms", "p99_ms"]
+    return pd.DataFrame(rows, columns=["workload", "arm", "round", "second", *figures])
+
+
+class _ScriptChunk:
+    """The requests of one block and script in one batch of the `scripts` table.
+
+    `due` selects the requests that count in the results, and `timed` those of them that succeeded or hung.
     """
+
+    def __init__(self, block: MeasuredBlock, script: str, rows: pd.DataFrame) -> None:
+        facts = block.facts
+        self.block, self.key = block, (facts.workload, facts.arm, script)
+        self.start_ns, self.latency_ns = rows["start_ns"].to_numpy(), rows["latency_ns"].to_numpy()
+        self.ok = (rows["outcome"] == "ok").to_numpy()
+        self.due = facts.counted_mask(self.start_ns, self.latency_ns, self.ok)
+        self.weights = throughput.weigh_responses(facts, self.start_ns, self.latency_ns, block.service_limit_ns)
+        # This table has no SQLSTATEs, so take those of the block.
+        timed_out = ~self.ok & any(state in facts.sqlstates for state in TIMEOUT_SQLSTATES)
+        hanging = select_hanging_requests(timed_out, self.start_ns + self.latency_ns, facts.to_ns)
+        self.timed = self.due & (self.ok | hanging)
+        self.latency_ms: Float32Array = (self.latency_ns[self.timed] / 1e6).astype(np.float32)
+
+    def find_time_bins(self, times_ns: throughput.Times) -> npt.NDArray[np.int64]:
+        """Return the number of each time's bin. A time outside the measured part belongs to the nearest bin."""
+        share = (times_ns - self.block.facts.warm_until_ns) / 1e9 / self.block.measured_s
+        return np.asarray(np.clip(share * self.block.time_bins, 0, self.block.time_bins - 1), np.int64)
+
+    def count_responses_per_bin(self) -> npt.NDArray[Any]:
+        """Divide the successful responses among the block's time bins."""
+        block, start_ns, latency_ns = self.block, self.start_ns[self.ok], self.latency_ns[self.ok]
+        if (limit_ns := block.service_limit_ns) is not None:
+            return throughput.count_responses_per_bin(block.facts, start_ns, latency_ns, limit_ns, block.time_bins)
+        return np.bincount(self.find_time_bins(start_ns + latency_ns), self.weights[self.ok], block.time_bins)
+
+
+def _read_script_chunks(run: Run) -> Iterator[_ScriptChunk]:
     if not (run.has_table("scripts") and list_result_blocks(run)):
         return
     blocks = {block.facts.block: block for block in read_measured_blocks(run)}
     for batch in run.iter_table_batches("scripts", _SCRIPT_COLUMNS):
         for (number, script), rows in batch.groupby(["block", "script"], observed=True):
             if number in blocks:
-                facts, ok = blocks[number].facts, (rows["outcome"] == "ok").to_numpy()
-                start_ns, latency_ns = rows["start_ns"].to_numpy(), rows["latency_ns"].to_numpy()
-                due = facts.counted_mask(start_ns, latency_ns, ok)
-                weights = throughput.weigh_responses(facts, start_ns, latency_ns, blocks[number].service_limit_ns)
-                # This table has no SQLSTATEs, so take those of the block.
-                timed_out = ~ok & any(state in facts.sqlstates for state in TIMEOUT_SQLSTATES)
-                hanging = select_hanging_requests(timed_out, start_ns + latency_ns, facts.to_ns)
-                latency_ms = (latency_ns[due & (ok | hanging)] / 1e6).astype(np.float32)
-                key = facts.workload, facts.arm, str(script)
-                yield key, int(due.sum()), int((due & ~ok).sum()), float(weights[ok].sum()), latency_ms
+                yield _ScriptChunk(blocks[number], str(script), rows)

@@ -26,6 +26,7 @@ from labkit.analysis.frames import (
     node_roles,
     node_time_series,
     query_samples,
+    request_stats,
     request_table,
     wait_events,
 )
@@ -60,6 +61,7 @@ def side_by_side(
     axes: Any = None,
     workload: str = "",
     arm: str = "",
+    request: str = "",
 ) -> Figure:
     """Plot runs next to each other, a row for each metric with one y axis, and return the matplotlib Figure.
 
@@ -75,12 +77,14 @@ def side_by_side(
         axes: the Axes to draw into, one per metric and column, row by row, as `plt.subplots` returns them.
         workload: show only this workload.
         arm: show only this arm.
+        request: show the throughput, errors and latency of only this HTTP request, label of a recording, or script of
+            a mix. `workload` also accepts such a name. The other metrics cover the whole load.
 
     Each node has one colour, as has each busy container of a Compose project. Faults and other operations are vertical
     lines. A metric that was not measured is replaced by the reason. Raises BadInput, listing all invalid arguments.
     """
     names = list(_DEFAULT if metrics is None else [metrics] if isinstance(metrics, str) else metrics)
-    columns = _select_columns(runs, workload, arm)
+    columns = _select_columns(runs, workload, arm, request)
     given_axes = None if ax is None and axes is None else np.array(ax if axes is None else axes, dtype=object)
     _check_arguments(names, columns, given_axes)
     grid = _create_axes_grid(len(names), len(columns)) if given_axes is None else given_axes.reshape(len(names), -1)
@@ -124,7 +128,7 @@ class _FigureColumn:
 
 
 def _select_columns(
-    runs: RunReference | Sequence[RunReference] | Mapping[Any, RunReference], workload: str, arm: str
+    runs: RunReference | Sequence[RunReference] | Mapping[Any, RunReference], workload: str, arm: str, request: str
 ) -> list[_FigureColumn]:
     listed: Any = runs.values() if isinstance(runs, Mapping) else runs if isinstance(runs, list | tuple) else [runs]
     opened = [open_run(run) for run in listed]
@@ -134,18 +138,28 @@ def _select_columns(
         loads = dict(list(node_time_series.per_second(run).groupby(["workload", "arm"], sort=False)))
         if not loads:
             raise BadInput(f"runs: {run.id} has no requests over time: {request_table.explain_missing_requests(run)}")
-        selected_loads = [
-            (name, arm_name)
-            for name, arm_name in loads
-            if workload in ("", name) and arm in ("", arm_name, arm_label(str(arm_name)))
-        ]
+        selected_loads, available = [], []
+        for (name, arm_name), rows in loads.items():
+            key = str(name), str(arm_name)
+            # `table()` lists requests in its column `workload`, so that argument may name a request too.
+            wanted = request or ("" if workload == name else workload)
+            mixed = request_stats.list_request_names(run, *key) if wanted else []
+            available.append(f"workload={name!r}, arm={arm_name!r}")
+            if mixed:
+                available[-1] += f", request={' or '.join(map(repr, mixed))}"
+            if workload not in ("", name, wanted) or arm not in ("", arm_name, arm_label(key[1])):
+                continue
+            if wanted in mixed:
+                selected_loads.append((*key, wanted, request_stats.tabulate_request_per_second(run, *key, wanted)))
+            elif wanted in ("", name):
+                selected_loads.append((*key, wanted, rows))
         if not selected_loads:
-            available = "; ".join(f"workload={name!r}, arm={arm_name!r}" for name, arm_name in loads)
-            raise BadInput(f"runs: {run.id} has no such workload and arm; it has {available}")
-        for name, arm_name in selected_loads:
-            load_name = f"{name}, {arm_label(str(arm_name))}"
-            heading = load_name if not title else title if len(selected_loads) == 1 else f"{title}: {load_name}"
-            columns.append(_FigureColumn(heading, run, loads[name, arm_name], {"workload": name, "arm": arm_name}))
+            missing = f"request {request!r}" if request and not (workload or arm) else "such workload and arm"
+            raise BadInput(f"runs: {run.id} has no {missing}; it has {'; '.join(available)}")
+        for name, arm_name, wanted, rows in selected_loads:
+            load_name = f"{wanted or name}, {arm_label(arm_name)}"
+            heading = ": ".join(filter(None, [title, wanted if title and len(selected_loads) == 1 else load_name]))
+            columns.append(_FigureColumn(heading, run, rows, {"workload": name, "arm": arm_name}))
     return columns
 
 
@@ -297,7 +311,10 @@ def _style_lines(
 ) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
     """Return line name -> (x values, y values, matplotlib style), omitting idle containers and lines without data."""
     lines = {}
-    series = filter_rows(metric_series.read_series(column.run, metric, binned=True), **column.selection)
+    if metric.frame == "per_second":
+        series = metric_series.select_series(column.requests.reindex(columns=["second", *metric.columns]), metric)
+    else:
+        series = filter_rows(metric_series.read_series(column.run, metric, binned=True), **column.selection)
     if metric.is_per_node and column.run.record.containers:
         series = series[series["line"].isin(list(line_numbers))]
     groups = series.groupby("line", sort=False)

@@ -15,6 +15,7 @@ from typing import Any
 import pandas as pd
 import pytest
 from fixtures.api_server import PASSWORD, TOKEN, ApiServer, serve_api
+from fixtures.figure_checks import check_request_plots_match_table
 
 import labkit
 from labkit.clusters.cluster import Cluster
@@ -64,6 +65,9 @@ def test_results_are_per_request_name_and_n_is_unique_across_processes_and_loads
         for column, statistic in {"mean_ms": "mean", "p50_ms": "median", "max_ms": "max"}.items():
             expected = requests_by_name["latency_ms"].agg(statistic).to_dict()
             assert table[column].to_dict() == pytest.approx(expected, rel=1e-4)
+        check_request_plots_match_table(run)
+    with pytest.raises(labkit.BadInput, match="'register'"):
+        labkit.plots.side_by_side(runs, request="regster")
     assert labkit.plots.side_by_side(runs, ["throughput", "latency", "cpu"]).axes
 
 

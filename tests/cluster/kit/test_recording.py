@@ -12,6 +12,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+from fixtures.figure_checks import check_request_plots_match_table
 
 import labkit
 from labkit.clusters.cluster import Cluster
@@ -62,6 +63,7 @@ def test_k6_requests_and_samples_agree_in_time(cluster: Cluster, tmp_path: Path)
     table = run.table().set_index("workload")
     assert table["requests"].to_dict() == {"get": served.count("/get"), "missing": served.count("/missing")}
     assert table["errors"].to_dict() == {"get": 0, "missing": served[21:].count("/missing")}
+    check_request_plots_match_table(run)
     first_error_s = run.requests().query("outcome != 'ok'")["second"].min()
     samples = labkit.resources(run).query("node == 'pg1' and metric == 'connections_idle_in_transaction'")
     last_without_s, first_with_s = (
@@ -120,6 +122,7 @@ def test_only_requests_within_the_recording_count(
     first_ns = (start_s + 0.08 - dt.datetime.fromisoformat(run.record.epoch.utc).timestamp()) * 1e9
     assert run.blocks[0].measured_span_ns[0] == pytest.approx(first_ns, abs=0.5e9)
     assert not run.blocks[0].doubts
+    check_request_plots_match_table(run)
 
 
 @pytest.mark.parametrize("text", [None, "no log\n", _format_jtl([1.7e9, 1.7e9 + 1])])
