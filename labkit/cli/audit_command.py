@@ -15,7 +15,7 @@ from labkit.cli import error_text
 from labkit.cli.options import as_json_option, print_result
 from labkit.errors import BadInput, RunUnreadable
 from labkit.experiments.failover.findings import AUDIT_CLASS_LABELS
-from labkit.results import client_write_log
+from labkit.results import client_write_log, stored_audits
 from labkit.results.checkers import audit, completeness, consistency
 from labkit.results.schema import (
     VERDICT_DESCRIPTIONS,
@@ -24,6 +24,7 @@ from labkit.results.schema import (
     ManagedFailoverBlock,
     Verdict,
 )
+from labkit.results.schema.events import InsertWorkloadTarget, KeyedWritesTarget
 from labkit.results.store import Run, open_run
 
 _MAX_RANGES = 10
@@ -43,6 +44,9 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
 
     For read-consistency it recounts the anomalies of each block, and checks that they match run.json.
 
+    For a load test it lists the audits that `labkit.audit` has stored, and queries no server. A loss on the primary or
+    the freshest replica fails the audit, whatever the replication mode.
+
     \b
     Exit codes:
       0  the audit passed
@@ -58,6 +62,10 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     if block is not None and not selected:
         raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_range([b.block for b in trials])}")
     damaged = run.find_damaged_files()
+    if not trials and (run.events_of(InsertWorkloadTarget) or run.events_of(KeyedWritesTarget)):
+        if damaged:
+            raise damaged[0]
+        context.exit(_print_stored_audits(run, as_json))
     if not client_write_log.has_writes(run):
         if damaged:
             raise damaged[0]
@@ -98,6 +106,26 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
         click.echo(sentence, err=True)
     if damaged or missing or not all(passed.values()):
         context.exit(1)
+
+
+def _print_stored_audits(run: Run, as_json: bool) -> int:
+    """Print the audits of a load test, and return the exit code. Raises RunUnreadable."""
+    audits = stored_audits.read_audits(run.path)
+    leading = stored_audits.find_leading_audit(audits)
+    rows, lines = [], []
+    for stored in audits:
+        is_leading, text = stored is leading, stored.describe()
+        rows.append(stored.model_dump(mode="json", exclude={"seal"}) | {"leading": is_leading, "text": text})
+        lines.append(f"{stored.time:%Y-%m-%d %H:%M:%S} UTC{' (leading)' if is_leading else ''}: {text}")
+    print_result(as_json, rows, *lines)
+    if leading is None:
+        arguments = ", table=..., column=..." if run.events_of(KeyedWritesTarget) else ""
+        click.echo(
+            f"no verdict: {run.id} has no valid audit on the primary or the freshest replica; "
+            f"in Python, call `labkit.audit({run.id!r}, on=node{arguments})`",
+            err=True,
+        )
+    return 0 if leading is not None and all(stored.passed for stored in audits if stored.is_conclusive) else 1
 
 
 def _build_json_row(number: int, result: audit.DataLossAudit, passed: bool) -> dict[str, object]:

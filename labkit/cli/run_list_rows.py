@@ -9,6 +9,7 @@ from labkit._internal.error_text import escape_control_characters
 from labkit._internal.number_formatting import format_quantity
 from labkit.cli import error_text
 from labkit.errors import LabkitError
+from labkit.results import layout
 from labkit.results.checkers import completeness
 from labkit.results.schema import Summary
 from labkit.results.schema.answer import Answer
@@ -78,8 +79,8 @@ def build_json_row(path: Path) -> dict[str, Any]:
 
 
 def _read_stored_summary(run: Run) -> Summary | None:
-    """Return the run's stored summary, or None if there is none or the run's status has changed since."""
-    stored = run.summary()
+    """Return the run's stored summary, or None if there is none or a new status or an audit may have outdated it."""
+    stored = None if layout.list_audits(run.path) else run.summary()
     return stored if stored is not None and stored.status == run.status else None
 
 

@@ -24,6 +24,7 @@ from labkit.analysis.frames import (
 )
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.request_stats import tabulate_sweep_steps
+from labkit.analysis.summaries.audit_summary import add_audit_result
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
 from labkit.experiments import catalogue
 from labkit.results import layout
@@ -44,12 +45,13 @@ def build_answer(run: Run) -> Answer:
         raise
     except RunUnreadable as error:
         conclusion = "Nothing was measured." if completeness.make_no_results_error(run) else "The result is unknown."
-        return Answer(
+        answer = Answer(
             question=catalogue.get_run_kind(run).question,
             says="The run is still running." if run.state == "running" else conclusion,
             short="no answer",
             problems=tuple(completeness.find_missing_or_damaged_data(run)) or (error.reason,),
         )
+        return add_audit_result(run, answer)
 
 
 def explain_failure(run: Run) -> str | None:

@@ -25,6 +25,7 @@ from labkit.results.store import Run
 
 _SAMPLE_DELAY_NS = 10**9
 _UUID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
+WRONG_COLUMN_ADVICE = "check the table and the column"
 _CONSEQUENCE = (
     "so the audit cannot be trusted: the id of a lost row may have been issued again, which hides the loss; "
     "give the request a `sent_key` in place of its `key`"
@@ -96,7 +97,7 @@ def check_rows(
         warnings.append(f"{cause}, {_CONSEQUENCE}")
     if older := [write.key for write, xid in found if xid < 0 and xid <= last_shared_xid]:
         count = format_quantity(len(set(older)), "row")
-        warnings.append(f"{count} existed before the load, such as {older[0]}; check the table and the column")
+        warnings.append(f"{count} existed before the load, such as {older[0]}; {WRONG_COLUMN_ADVICE}")
     return bool(forks), warnings
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 from collections import Counter
 from collections.abc import Iterable
@@ -15,10 +16,10 @@ from labkit._internal.progress import log
 from labkit.clusters import sql, subscriptions
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.errors import BadInput
+from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import readback
 from labkit.kit import key_lookup, reissued_keys, rows_in_transit
-from labkit.results import client_write_log, key_log
+from labkit.results import client_write_log, key_log, stored_audits
 from labkit.results.checkers.audit import Keys, audit_writes
 from labkit.results.run_selection import RunReference, open_run
 from labkit.results.schema.events import InsertWorkloadTarget, KeyedWritesTarget
@@ -84,6 +85,8 @@ def audit(
         audit = labkit.audit(writes.run, on=cluster.primary())
         assert audit.passed, audit
 
+    The counts are stored with the run, for its summary, its report and `run.audits()`.
+
     Args:
         run: a finished run of `load_test` or `background_load`, or its name. Its workload is "insert", or HTTP requests
             with a `key` or a `sent_key`.
@@ -124,6 +127,7 @@ def audit(
             result = _audit_http_writes(run, target, request or target.requests[0], node, connection, key_column)
         else:
             result = _audit_inserts(run, target, node, connection)
+        role = _read_audited_role(run, node, connection, is_behind=bool(lag_warning))
     if result.lost and lag_warning:
         result = replace(result, reason=f"{result.reason}; {lag_warning}", warnings=(*result.warnings, lag_warning))
     if node._read_undo_time() > dt.datetime.fromisoformat(run.record.epoch.utc).timestamp():
@@ -131,7 +135,59 @@ def audit(
         result = replace(result, passed=False, reason=f"{result.reason}; {_UNDO_WARNING}", warnings=warnings)
     for warning in result.warnings:  # A program that reads only the counts must not miss these.
         log.warning("%s: %s", run.id, warning)
+    has_several_requests = isinstance(target, KeyedWritesTarget) and len(target.requests) > 1
+    _store_audit(run, result, role, str(request) if has_several_requests else "", lag_warning)
     return result
+
+
+def _read_audited_role(
+    run: Run, node: Node, connection: sql.Connection, *, is_behind: bool
+) -> stored_audits.AuditedRole:
+    """Compare the node's role and WAL position with those of the other nodes, and with its role before the load."""
+    old_primaries = {other.name for other in run.record.nodes if other.role == "primary" and not other.is_standalone}
+    has_other_primary = rows_in_transit.find_live_primary(node) is not None
+    position = sql.read_wal_position(connection)
+    if (node.is_standalone and has_other_primary) or subscriptions.subscribes_to_cluster(node, connection):
+        return "standalone node"
+    if has_other_primary and sql.has_wal_receiver(connection):
+        return "lagging replica" if is_behind else "streaming replica"
+    if node.name in old_primaries:
+        return "old primary" if has_other_primary or position.role == "replica" else "original primary"
+    if position.role == "primary":
+        return "promoted node"
+    if has_other_primary:
+        return "disconnected replica"
+    for other in node.cluster_nodes:
+        if other.name not in (node.name, *old_primaries) and not other.is_standalone and not other.is_frozen():
+            with contextlib.suppress(ClusterError), other.own_session(connect_timeout=2) as session:
+                if sql.read_wal_position(session).highest_lsn > position.highest_lsn:
+                    return "lagging replica"
+    return "freshest replica"
+
+
+def _store_audit(run: Run, result: RowAudit, role: stored_audits.AuditedRole, request: str, lag_warning: str) -> None:
+    """Store the counts with the run; log a warning if its folder is not writable."""
+    # The other warnings mean that more rows may be lost than were counted, so they leave a loss proven.
+    is_misleading = any(
+        warning in (_UNDO_WARNING, lag_warning) or warning.endswith(reissued_keys.WRONG_COLUMN_ADVICE)
+        for warning in result.warnings
+    )
+    stored = stored_audits.StoredAudit(
+        node=result.node,
+        time=dt.datetime.now(dt.UTC),
+        role=role,
+        request=request,
+        acknowledged=result.acknowledged,
+        lost=result.lost,
+        unknown=result.unknown,
+        passed=result.passed,
+        valid=not is_misleading if result.lost else result.acknowledged > 0 and not result.warnings,
+        remarks=result.warnings or (() if result.passed or result.lost else (result.reason,)),
+    )
+    try:
+        stored_audits.save_audit(run.path, stored)
+    except OSError as error:
+        log.warning("%s: the audit cannot be stored (%s), so the report will not show it", run.id, error.strerror)
 
 
 def _belongs_to_cluster(node: Node, connection: sql.Connection, system_identifier: object) -> bool:
@@ -188,7 +244,7 @@ def _audit_http_writes(
         responses = format_quantity(without_key, "successful response")
         warnings.append(f"{responses} had no key, so those writes were not looked up and count as unknown")
     if acknowledged and len(lost) == len(acknowledged):
-        warnings.append(f"{column.name} has none of the keys, such as {lost[0]!r}; check the table and the column")
+        warnings.append(f"{column.name} has none of the keys, such as {lost[0]!r}; {reissued_keys.WRONG_COLUMN_ADVICE}")
     if duplicated := [key for key, found in rows.items() if found.rows > max(1, acknowledged[key])]:
         keys = format_quantity(len(duplicated), "key")
         warnings.append(f"{column.name} has {keys} in several rows, such as {duplicated[0]!r}")

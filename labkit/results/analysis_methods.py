@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from labkit.results import stored_audits
 from labkit.results.schema.answer import Answer
 from labkit.results.schema.blocks import FailoverBlockBase
 
@@ -64,6 +65,20 @@ class AnalysisMixin:
         Raises RunUnreadable unless it is a run of failover, durability-matrix or managed-failover.
         """
         return cast("list[FailoverBlockBase]", cast(Any, self).blocks_of(FailoverBlockBase))
+
+    def audits(self: Any) -> pd.DataFrame:
+        """Return one row per `labkit.audit` of this run, oldest first. Raises RunUnreadable if a file is damaged.
+
+        node: str.
+        time: datetime, in UTC.
+        acknowledged, lost, unknown, passed: as in the result of `labkit.audit`.
+        valid: bool, False if the counts prove nothing, as with a wrong table or after `undo_failover`.
+        leading: bool, True for the audit that leads the summary: the first valid one on a promoted node, or on the
+        freshest replica while no primary was up. If neither was audited, it is the first valid one on the original
+        primary or a streaming replica.
+        text: str, the result with the node's role and any warnings.
+        """
+        return stored_audits.tabulate_audits(self.path)
 
     def report(self: Any, path: str | Path | None = None) -> Path:
         """Write the run's report as one HTML page, and return its path.

@@ -32,6 +32,7 @@ View = Literal["promoted", "other", "old"]
 RECORD, EVENTS = "run.json", "events.jsonl"
 SERVER_LOG, QUERY_SAMPLES = "server_log.jsonl", "query_samples.jsonl"
 LOGS, WRITE_LOGS, KEY_LOGS, DERIVED = "logs", "ledger", "keys", "derived"
+AUDITS = "audits"
 NOTEBOOK, PAGE, SUMMARY = "notebook.ipynb", "report.html", "summary.json"
 DISK_RESERVE_FILE = ".reserve"  # reserves space for run.json, so that a run that filled the disk can be marked failed
 LOCK_FILE = ".driven"  # locked by the process that executes the run
@@ -112,6 +113,17 @@ def make_key_log_path(folder: Path) -> Path:
 def list_key_logs(folder: Path) -> list[Path]:
     """Return the logs of the keys that were written over HTTP, sorted."""
     return sorted((folder / KEY_LOGS).glob("*.jsonl"))
+
+
+def make_audit_path(folder: Path) -> Path:
+    """Return an unused path for an audit. It sorts after the existing ones, even if the clock was set back."""
+    last = max((int(file.name[:6]) for file in list_audits(folder)), default=0)
+    return folder / AUDITS / f"{last + 1:06d}-{os.urandom(8).hex()}.json"
+
+
+def list_audits(folder: Path) -> list[Path]:
+    """Return the files of the stored audits, oldest first."""
+    return sorted((folder / AUDITS).glob(f"{'[0-9]' * 6}-*.json"))
 
 
 def writer_target_file_path(folder: Path, block: int) -> Path:

@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit.analysis.charts import Chart
 from labkit.analysis.frames import disturbed_blocks, node_outages, search_hit_ratio, unaccounted
-from labkit.analysis.summaries import caveats, paired_changes, plain_text
+from labkit.analysis.summaries import audit_summary, caveats, paired_changes, plain_text
 from labkit.analysis.summaries.container_bottleneck import describe_container_bottleneck
 from labkit.results.checkers import completeness, server_settings
 from labkit.results.schema import IMPORTED, Summary
@@ -70,7 +70,7 @@ def had_cpu_interference(run: Run) -> bool | None:
 
 
 def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answer:
-    """Return the run's summary (`answer`) with node outages, validity problems, warnings and settings added."""
+    """Return the run's summary (`answer`) with audits, outages, validity problems, warnings and settings added."""
     if bottleneck := describe_container_bottleneck(run):
         answer = answer.with_changes(adds=f"{bottleneck} {answer.adds}".strip())
     if down := node_outages.describe_down_nodes(run):
@@ -78,6 +78,7 @@ def add_run_warnings(run: Run, findings: FindingsModule, answer: Answer) -> Answ
         # are listed in full among the validity problems.
         injected = " ".join(f"{outage}." for outage in node_outages.find_outages(run) if outage.is_injected)
         answer = answer.with_changes(says=injected or f"{down}.", adds=answer.heading, short=f"{down}; {answer.short}")
+    answer = audit_summary.add_audit_result(run, answer)
     # Warn about a noisy machine only if the summary shows times or rates (floats). Counts (ints) are unaffected.
     has_timings = any(isinstance(row.value, float) for row in answer.rows)
     updates = {

@@ -8,9 +8,10 @@ import pandas as pd
 
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
-from labkit.analysis.formatting import NotebookOnlyPlaceholder, UntruncatedTable, build_placeholder_table
+from labkit.analysis.formatting import NotebookOnlyPlaceholder, TextTable, UntruncatedTable, build_placeholder_table
 from labkit.analysis.frames import request_stats
 from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import compare
 from labkit.results.store import Run
@@ -40,6 +41,14 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     frame = tables.headline(run, compact=True)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
     return UntruncatedTable(frame.rename_axis(columns="targets: all requests"))
+
+
+def tabulate_audits(run: Run) -> pd.DataFrame:
+    """Tabulate the stored audits, oldest first."""
+    if (audits := run.audits()).empty:
+        return NotebookOnlyPlaceholder(build_placeholder_table("audits", "none"))
+    times = [f"{row.time:%d %b %H:%M:%S}{', leading' if row.leading else ''}" for row in iter_rows(audits)]
+    return TextTable(pd.DataFrame({"result": audits["text"].to_numpy()}, index=times).rename_axis(columns="time, UTC"))
 
 
 def tabulate_cluster_operations(run: Run) -> pd.DataFrame:

@@ -1,0 +1,114 @@
+"""The results of `labkit.audit` that are stored with a run, and the choice of the one that leads its summary.
+
+Each audit is a file of its own with its own digest. So run.json stays unchanged, and concurrent audits need no lock.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+from pydantic import AwareDatetime
+
+from labkit._internal import files
+from labkit.results import digests, layout, sanitize
+from labkit.results.schema.base import StoredModel
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+AuditedRole = Literal[
+    "promoted node",
+    "freshest replica",  # no primary responded, and no running replica had more WAL
+    "original primary",  # the primary at the start of the load, and no other node responded as primary
+    "streaming replica",  # it had caught up with a primary
+    "lagging replica",
+    "disconnected replica",
+    "old primary",
+    "standalone node",
+]
+"""The role of a node when it was audited."""
+_FAILOVER_ROLES = ("promoted node", "freshest replica")
+_CURRENT_ROLES = (*_FAILOVER_ROLES, "original primary", "streaming replica")
+_COLUMN_TYPES = {
+    "node": "str",
+    "time": "datetime64[ns, UTC]",
+    **dict.fromkeys(("acknowledged", "lost", "unknown"), "int64"),
+    **dict.fromkeys(("passed", "valid", "leading"), "bool"),
+    "text": "str",
+}
+
+
+class StoredAudit(StoredModel):
+    """The counts of one `RowAudit`, and the circumstances that decide what they prove."""
+
+    node: str
+    time: AwareDatetime
+    role: AuditedRole
+    request: str  # the audited HTTP request; empty unless several requests have a key
+    acknowledged: int
+    lost: int
+    unknown: int
+    passed: bool
+    valid: bool  # the audit shows whether the node lost rows
+    remarks: tuple[str, ...]  # the warnings, and any defect other than lost rows
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether the audit shows what the cluster lost, and not only what one node lacks."""
+        return self.valid and self.role in _CURRENT_ROLES
+
+    def describe_counts(self) -> str:
+        """Return a phrase such as `3 of 90 acknowledged rows are lost on the promoted node pg2`."""
+        rows = f"acknowledged rows of {self.request}" if self.request else "acknowledged rows"
+        state = f"{'is' if self.lost == 1 else 'are'} {'lost' if self.is_conclusive else 'missing'}"
+        return f"{self.lost:,} of {self.acknowledged:,} {rows} {state} on the {self.role} {self.node}"
+
+    def describe(self) -> str:
+        """Return the counts and the remarks as sentences."""
+        remarks = f" {'Warning' if self.valid else 'Not valid'}: {'; '.join(self.remarks)}." if self.remarks else ""
+        return f"{self.describe_counts()}.{remarks}"
+
+
+def save_audit(folder: Path, audit: StoredAudit) -> None:
+    """Add an audit to the run in `folder`. Raises OSError."""
+    content = audit.as_json() | {"seal": digests.hash_run_record(audit.model_dump_json())}
+    (file := layout.make_audit_path(folder)).parent.mkdir(exist_ok=True)
+    files.write_atomically(file, json.dumps(content, indent=1, ensure_ascii=False))
+
+
+def read_audits(folder: Path) -> list[StoredAudit]:
+    """Return the audits of the run in `folder`, oldest first. Raises RunDamaged: a skipped file could hide a loss."""
+    audits = []
+    for file in layout.list_audits(folder):
+        sanitize.check_directory_entry(file)
+        try:
+            content = file.read_bytes()
+            audit = StoredAudit.model_validate_json(sanitize.escape_control_characters_in_json(content, file))
+        except (OSError, ValueError, RecursionError) as error:
+            raise digests.make_damage_error(file, "cannot be read as an audit") from error
+        if audit.get("seal") != digests.hash_run_record(content):
+            raise digests.make_damage_error(file, digests.MISMATCH)
+        audits.append(audit)
+    return audits
+
+
+def find_leading_audit(audits: Sequence[StoredAudit]) -> StoredAudit | None:
+    """Return the first valid audit on a promoted node or on the freshest replica, if there is one.
+
+    The original primary has the rows that a failover loses, so it leads only if neither of those was audited.
+    """
+    candidates = [audit for audit in audits if audit.role in _FAILOVER_ROLES] or audits
+    return next((audit for audit in candidates if audit.is_conclusive), None)
+
+
+def tabulate_audits(folder: Path) -> pd.DataFrame:
+    """Return the DataFrame of `Run.audits`."""
+    import pandas as pd  # imported late: processes that only write runs do not need it
+
+    audits = read_audits(folder)
+    leading = find_leading_audit(audits)
+    rows = [audit.model_dump() | {"leading": audit is leading, "text": audit.describe()} for audit in audits]
+    return pd.DataFrame(rows, columns=list(_COLUMN_TYPES)).astype(_COLUMN_TYPES)

@@ -1,0 +1,101 @@
+"""Audits are stored with their run, and the one that shows what a failover loses leads its summary."""
+
+import json
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from click.testing import CliRunner
+
+import labkit
+from labkit.cli import run_list_rows
+from labkit.cli.audit_command import audit_command
+from labkit.clusters.waiting import wait_until
+from labkit.errors import RunDamaged
+
+BRIEF = {"rate": 100, "duration_s": 0.5, "warmup_s": 0}
+
+
+def run_audit_command(run):
+    result = CliRunner().invoke(audit_command, [str(run.path), "--json"], catch_exceptions=False)
+    return result.exit_code, [row["leading"] for row in json.loads(result.stdout)]
+
+
+def count_rows(node):
+    return node.sql("SELECT count(*) FROM labkit_inserts").iloc[0, 0]
+
+
+def wait_for_rows(node):
+    wanted = count_rows(node) + 20
+    wait_until(lambda: count_rows(node) > wanted, 60, "more rows")
+
+
+def test_the_freshest_replica_leads_and_no_other_audit_hides_a_loss(own_cluster):
+    old, lagging, freshest = own_cluster.nodes
+    with labkit.background_load(own_cluster, "insert", rate=100) as writes:
+        own_cluster.wait_for_catchup()
+        for replica in (lagging, freshest):
+            replica.disconnect()
+            wait_for_rows(old)
+        old.kill()
+    run, problem = writes.run, writes.run.problem
+    assert 'id="audits"' not in run.report().read_text(encoding="utf-8")
+    assert run_audit_command(run) == (1, [])
+
+    behind = labkit.audit(run, on=lagging)
+    assert run_audit_command(run) == (1, [False])
+    first = labkit.audit(run, on=freshest)
+    assert behind.lost > first.lost == first.acknowledged - count_rows(freshest) > 0
+    says = run.answer.says
+    assert says.startswith(f"{first.lost:,} of {first.acknowledged:,} acknowledged rows are lost")
+
+    old.start()
+    labkit.audit(run, on=old)
+    labkit.audit(run, on=lagging)
+    assert run.answer.says == says
+    assert run_list_rows.build_table_row(run.path)["result"].startswith(f"{first.lost:,} rows lost")
+
+    old.kill()
+    lagging.promote()
+    labkit.audit(run, on=lagging)
+    assert run.answer.says.startswith(f"{says} Another audit: {behind.lost:,} of")
+    assert run_audit_command(run) == (1, [False, True, False, False, False])
+    report = run.report().read_text(encoding="utf-8")
+    assert all(text in report for text in run.audits().text)
+    assert run.problem == problem
+
+
+def test_a_promoted_node_leads_although_the_old_primary_was_audited_first(make_cluster):
+    cluster = make_cluster(replicas=1)
+    old, new = cluster.nodes
+    new.disconnect()
+    run = labkit.load_test(cluster, "insert", **BRIEF)
+    assert labkit.audit(run, on=old).passed
+    assert run_audit_command(run) == (0, [True])
+    old.kill()
+    new.promote()
+    assert labkit.audit(run, on=new).lost
+    assert run_audit_command(run) == (1, [False, True])
+
+
+def test_audits_survive_concurrency_and_copies_and_need_no_writable_folder(make_cluster, tmp_path, caplog):
+    cluster = make_cluster(replicas=0)
+    run = labkit.load_test(cluster, "insert", **BRIEF)
+    record, empty = (run.path / "run.json").read_bytes(), run.audits()
+    (run.path / "audits").touch()  # Unlike a file mode, this stops root too.
+    assert labkit.audit(run, on=cluster).passed
+    assert "cannot be stored" in caplog.text
+    (run.path / "audits").unlink()
+
+    with ThreadPoolExecutor(4) as pool:
+        assert all(pool.map(lambda _: labkit.audit(run.path, on=cluster), range(4)))
+    copy = labkit.open_run(shutil.copytree(run.path, tmp_path / run.id))
+    assert list(copy.audits().leading) == [True, False, False, False]
+    assert copy.audits().dtypes.equals(empty.dtypes)
+    assert ((copy.path / "run.json").read_bytes(), copy.find_damaged_files()) == (record, [])
+
+    file = min((copy.path / "audits").iterdir())
+    for content in (file.read_bytes().replace(b'"lost": 0', b'"lost": 1'), b"{"):
+        file.write_bytes(content)
+        with pytest.raises(RunDamaged):
+            copy.audits()
