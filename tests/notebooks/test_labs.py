@@ -11,6 +11,7 @@ import sys
 
 import nbformat
 import pytest
+from fixtures.hand_ins import check_hand_in
 from fixtures.html_exports import images_in_exports
 from fixtures.optional_programs import needs
 
@@ -47,7 +48,9 @@ def execute(lab_data, provider, tmp_path):
         notebook = run_with_papermill(notebook, checks, tmp_path, provider=provider, **parameters)
         if provider == "docker":  # the HTML exports do not depend on the provider
             return sum("image/png" in out.get("data", {}) for cell in notebook.cells for out in cell.get("outputs", []))
-        return images_in_exports(notebook)
+        figures = images_in_exports(notebook)
+        check_hand_in(tmp_path / "out.ipynb", figures)
+        return figures
 
     yield run
     for name in names:
@@ -163,3 +166,4 @@ assert recovered == 7
     finally:
         labkit.down("lab-by-hand", purge=True)
     assert images_in_exports(executed) == 2
+    assert "7 of 7 orders are back" in check_hand_in(tmp_path / "out.ipynb", 2)

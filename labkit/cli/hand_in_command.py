@@ -1,0 +1,35 @@
+"""`labkit hand-in`: write an executed notebook as a document to hand in."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from labkit.cli import nbformat_import_speedup
+from labkit.cli.options import as_json_option, print_result
+
+
+@click.command("hand-in")
+@click.argument("notebook", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="FILE.md, with its pictures in a folder beside it, or a single FILE.html.  [default: NOTEBOOK.md]",
+)
+@click.option("--code", is_flag=True, help="Include the code cells.")
+@as_json_option
+def hand_in_command(notebook: Path, output: Path | None, code: bool, as_json: bool) -> None:
+    """Write the headings, your own Markdown cells and the results of an executed notebook as Markdown or HTML.
+
+    Cells tagged `instructions` are left out, so write your text in new cells. Passwords and tokens are masked, except
+    in pictures. A file that you wrote or edited is never overwritten.
+    """
+    nbformat_import_speedup.import_jsonschema_without_rfc3987()
+    from labkit.course.hand_in.document import write_hand_in  # imported late, because nbconvert is slow to load
+
+    output = output or notebook.with_suffix(".md")
+    pictures = write_hand_in(notebook, output, with_code=code)
+    lines = [f"hand-in   {output}", *(f"pictures  {picture.parent}" for picture in pictures[:1])]
+    print_result(as_json, {"output": str(output), "pictures": list(map(str, pictures))}, *lines)
