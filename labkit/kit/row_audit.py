@@ -131,6 +131,7 @@ def audit(
     if result.lost and lag_warning:
         result = replace(result, reason=f"{result.reason}; {lag_warning}", warnings=(*result.warnings, lag_warning))
     if node._read_undo_time() > dt.datetime.fromisoformat(run.record.epoch.utc).timestamp():
+        role = "restored node"
         warnings = (*result.warnings, _UNDO_WARNING)
         result = replace(result, passed=False, reason=f"{result.reason}; {_UNDO_WARNING}", warnings=warnings)
     for warning in result.warnings:  # A program that reads only the counts must not miss these.

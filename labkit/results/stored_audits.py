@@ -28,6 +28,7 @@ AuditedRole = Literal[
     "disconnected replica",
     "old primary",
     "standalone node",
+    "restored node",  # any node after `undo_failover`
 ]
 """The role of a node when it was audited."""
 _FAILOVER_ROLES = ("promoted node", "freshest replica")

@@ -95,6 +95,10 @@ def run_cycle(stack, after_failover=lambda: None):
     later = labkit.audit(run, on=stack.replicas()[0])
     assert (later.lost, later.passed) == (0, False)
     assert "undone" in str(later)
+    stored = run.audits()
+    assert list(stored.leading) == list(stored.valid) == [True, False]
+    assert "undone" in stored.text[1]
+    assert run.answer.says.startswith(f"{asynchronous.lost:,} of")
 
 
 def test_cycle_with_replicas_that_clone_at_every_start_and_refuse_each_other(tmp_path, caplog):

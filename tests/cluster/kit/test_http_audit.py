@@ -137,6 +137,7 @@ def test_asynchronous_replication_loses_exactly_the_rows_that_the_table_lacks(ow
             ids = {str(row[index]).upper(): row[0] for row in lost}
             found += [ids[str(key).upper()] for key in audit.lost_keys]
         assert sorted(found) == [row[0] for row in lost]
+        assert writes.run.answer.short.startswith(f"{len(lost):,} rows lost")
         with pytest.raises(BadInput, match="'serial', 'uuid', 'sent'"):
             labkit.audit(writes.run, on=new, **SERIAL)
 
@@ -165,6 +166,7 @@ def test_reissued_serial_ids_do_not_hide_a_loss(make_cluster, reissued_to):
         audit = labkit.audit(writes.run, on=new, **SERIAL)
         assert set(audit.acknowledged_keys) <= set(new.sql(f"SELECT id FROM {TABLE}").id)
         assert not audit.passed
+        assert list(writes.run.audits().leading) == [audit.lost > 0]
         if reissued_to == "acknowledged writes":
             assert list(audit.lost_keys) == list(range(1, lost + 1))
         else:
@@ -205,6 +207,8 @@ def test_wrong_tables_columns_and_responses_never_pass(cluster, backend):
         audit = labkit.audit(run, on=cluster, table=table, column=column)
         assert not audit.passed
         assert "check the table and the column" in str(audit)
+    assert list(run.audits().valid) == [*(True for _ in cluster.nodes), False, False]
+    assert run.answer.short.startswith("0 rows lost")
     for table, column in (("user; SELECT 1", "id"), ("App.user", "%s"), ("App.user", "Uuid"), (None, None)):
         with pytest.raises(BadInput):
             labkit.audit(run, on=cluster, table=table, column=column)
