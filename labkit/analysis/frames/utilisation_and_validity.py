@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -240,7 +241,15 @@ def describe_most_common_error(blocks: Sequence[LoadBlock], ignored: Counter[str
     messages = (
         block.problems[state] for state, _ in states.most_common(1) for block in blocks if state in block.problems
     )
-    return next((f"; on {' '.join(message.split()).rstrip('.')}" for message in messages), "")
+    return next((f"; on {' '.join(omit_response_body(message).split()).rstrip('.')}" for message in messages), "")
+
+
+def omit_response_body(message: str) -> str:
+    """Remove the quoted body from the message of a failed API request. Keep a redirect's target and other messages."""
+    if (match := re.match(r"(.*?HTTP status \d+, first for .+?): (.*)", message, re.DOTALL)) is None:
+        return message
+    diagnosis = re.match(r"a redirect to .*|the text of expect_body is missing", match[2])
+    return f"{match[1]}: {diagnosis[0]}" if diagnosis else match[1]
 
 
 def validity_problems(run: Run) -> list[str]:

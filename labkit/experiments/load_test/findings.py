@@ -6,6 +6,7 @@ import math
 
 import pandas as pd
 
+from labkit._internal.names import API
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis import frames
 from labkit.analysis.formatting import NotebookOnlyPlaceholder, TextTable, UntruncatedTable, build_placeholder_table
@@ -49,6 +50,15 @@ def tabulate_audits(run: Run) -> pd.DataFrame:
         return NotebookOnlyPlaceholder(build_placeholder_table("audits", "none"))
     times = [f"{row.time:%d %b %H:%M:%S}{', leading' if row.leading else ''}" for row in iter_rows(audits)]
     return TextTable(pd.DataFrame({"result": audits["text"].to_numpy()}, index=times).rename_axis(columns="time, UTC"))
+
+
+def tabulate_errors(run: Run) -> pd.DataFrame:
+    """Tabulate the failed requests. For an API, the response bodies get the width of the table."""
+    if not request_stats.is_api_load(run) or (failures := frames.errors(run)).empty:
+        return tables.errors(run)
+    counts = [f"{row.requests:,} × {row.sqlstate}" for row in iter_rows(failures)]
+    messages = [message.removeprefix(f"{API}: ") for message in failures["message"]]
+    return TextTable(pd.DataFrame({"first response or error": messages}, index=counts).rename_axis(columns="requests"))
 
 
 def tabulate_cluster_operations(run: Run) -> pd.DataFrame:

@@ -18,13 +18,19 @@ from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.request_stats import is_api_load
 from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.frames.utilisation_and_validity import omit_response_body
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, latency_changes, paired_changes, read_load_summary
 from labkit.results.schema import SQLSTATE_DROPPED
-from labkit.results.schema.answer import Answer, KeyFigure
+from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 _MAX_OPERATIONS = 3
+_RESPONSE_BODIES = FollowUp(
+    question="What did the failed requests return?",
+    answer="`labkit.frames.errors(run)` has one response body for each status.",
+    section="Operations and errors",
+)
 
 
 def summarize_run(run: Run) -> Answer:
@@ -76,6 +82,9 @@ def _summarize_single_target(run: Run) -> Answer:
         short=f"{load.workload} on {arm_label(load.arm)}: {rate}, p99 {p99}",
         setup=read_load_summary.describe_load(run),
         rows=tuple(rows),
+        next=(_RESPONSE_BODIES,)
+        if any(omit_response_body(text) != text for text in frames.errors(run)["message"])
+        else (),
         # After a cluster operation, such as a kill, omit the warnings that assume a steady state.
         doubts=tuple(caveats.warn_about_busy_generator(run) if operations_text else caveats.collect_load_warnings(run)),
     )
@@ -89,9 +98,9 @@ def _describe_load_without_successes(rate: str, requests: int) -> str:
 
 
 def _describe_http_failures(run: Run) -> list[str]:
-    """Return a sentence for each status or kind of failure, with its count and the start of one response body."""
+    """Return a sentence for each status or kind of failure, with its count."""
     return [
-        f"{row.requests:,} × {row.message.removeprefix(f'{API}: ').rstrip('.') or row.sqlstate}."
+        f"{row.requests:,} × {omit_response_body(row.message).removeprefix(f'{API}: ').rstrip('.') or row.sqlstate}."
         for row in iter_rows(frames.errors(run))
         if row.sqlstate != SQLSTATE_DROPPED
     ]

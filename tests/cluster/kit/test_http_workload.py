@@ -97,8 +97,9 @@ def test_failures_are_grouped_by_status_and_no_write_is_repeated(cluster: Cluste
     assert run.table()["errors"].sum() == labkit.frames.errors(run)["requests"].sum()
     summary, report = str(run.answer), run.report().read_text(encoding="utf-8")
     for status in (500, 409, 503):
-        assert f"you sent /status/{status}" in summary
-        assert f"you sent /status/{status}" in report
+        assert f"HTTP status {status}" in summary
+        assert any(f"you sent /status/{status}" in cell.partition("</td>")[0] for cell in report.split("<td")[1:])
+    assert "you sent" not in summary
     assert "<img src=echoed>" not in report
     stored = b"".join(path.read_bytes() for path in run.path.rglob("*") if path.is_file())
     assert b"hunter2" not in stored
