@@ -192,6 +192,20 @@ class Node(UserFacing):
             replicas = self._list_replicas_on_same_disk()
             return query_to_frame(connection, query, params, self.name, replicas, self._describe_psql_command)
 
+    def insert(self, table: str, rows: pd.DataFrame) -> None:
+        """Load a DataFrame into an existing table with COPY, either all rows or none: `node.insert("users", people)`.
+
+        Columns are matched by name, as is a named index; the table's other columns get their defaults. None, NaN, NaT
+        and NA become NULL. A dict becomes JSON, and a list becomes an array or JSON. `table` may include a schema.
+
+        Raises BadInput for an unknown column or a value that cannot be sent, and ClusterError if the server rejects a
+        value. The message names the row and the column.
+        """
+        from labkit.clusters.bulk_insert import insert_frame  # imported late, because it loads pandas
+
+        with contextlib.closing(self.connect()) as connection:
+            insert_frame(connection, table, rows, self.name)
+
     def _list_replicas_on_same_disk(self) -> list[str]:
         from labkit.clusters.providers.embedded.server import EmbeddedServer
 
