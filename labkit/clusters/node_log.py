@@ -75,7 +75,7 @@ def explain_redirected_log(node: NodeWithLog) -> str:
 
 def tabulate_log(node: NodeWithLog, pattern: str | re.Pattern[str] | None) -> pd.DataFrame:
     """Return the frame of `Node.log`."""
-    import pandas as pd  # imported late, because it is slow to load
+    from labkit._internal.full_text_frame import FullTextFrame  # imported late, because it loads pandas
 
     try:
         regex = pattern if isinstance(pattern, re.Pattern) else re.compile("" if pattern is None else pattern, re.M)
@@ -92,7 +92,7 @@ def tabulate_log(node: NodeWithLog, pattern: str | re.Pattern[str] | None) -> pd
         warnings.warn(f"{node.name}: {reason}", stacklevel=3)
     messages = mask_node_secrets(node, [entry.message for entry in entries])
     rows = [(entry.parse_time(), node.name, entry.level, text) for entry, text in zip(entries, messages, strict=True)]
-    frame = pd.DataFrame(rows, columns=["time", "node", "level", "message"])
+    frame = FullTextFrame(rows, columns=["time", "node", "level", "message"])
     return frame.astype({"time": "datetime64[ms]", "node": str, "level": str, "message": str})
 
 

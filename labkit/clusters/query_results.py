@@ -14,6 +14,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from labkit._internal.error_text import escape_control_characters
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit.clusters import query_text, query_values
 from labkit.clusters.lsn_column import LsnArray
 from labkit.clusters.query_text import Statement
@@ -138,7 +139,7 @@ def _print_message(node: str, message: str) -> None:
 
 def _build_frame(description: list[psycopg.Column], rows: list[tuple[Any, ...]]) -> pd.DataFrame:
     columns = [_build_column(column, [row[position] for row in rows]) for position, column in enumerate(description)]
-    frame = pd.DataFrame(dict(enumerate(columns)), index=pd.RangeIndex(len(rows)))
+    frame = FullTextFrame(dict(enumerate(columns)), index=pd.RangeIndex(len(rows)))
     return frame.set_axis([column.name for column in description], axis="columns")  # named last: names may repeat
 
 

@@ -11,8 +11,8 @@ import pandas as pd
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit.clusters import disconnection, sql
-from labkit.clusters.full_text_frame import FullTextFrame
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
 

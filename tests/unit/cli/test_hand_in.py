@@ -12,6 +12,8 @@ from bs4 import BeautifulSoup
 from fixtures.hand_ins import run_hand_in
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
+from labkit._internal.full_text_frame import FullTextFrame
+
 
 def code(*outputs, source="x"):
     return new_code_cell(source, outputs=list(outputs), execution_count=1)
@@ -136,3 +138,11 @@ def test_refuses_unexecuted_failed_and_invalid_notebooks(export, tmp_path):
         (tmp_path / "bad.ipynb").write_text(text)
         assert run_hand_in(tmp_path / "bad.ipynb").exit_code == 2
     export(code(), new_code_cell(""), new_code_cell("1", metadata={"tags": ["skip-execution"]}))
+
+
+def test_plans_and_log_entries_keep_their_lines_and_indentation(export):
+    plan = [f"{' ' * depth}->  Filter: (a || $1 < '{'x' * 60}')" for depth in range(70)]
+    log = FullTextFrame({"level": ["ERROR"], "message": [f"{'y' * 80}\n  DETAIL: z"]})
+    text = export(code(shown(FullTextFrame({"QUERY PLAN": plan})), shown(log))).read_text()
+    assert "\n".join(["```text", *plan, "```"]) in text
+    assert f"| ERROR | {'y' * 80}<br>&nbsp;&nbsp;DETAIL: z |" in text

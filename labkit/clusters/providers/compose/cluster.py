@@ -104,7 +104,7 @@ class ComposeCluster(Cluster):
 
         Returns a DataFrame with the columns node, problem and remedy, which is empty if all is well.
         """
-        from labkit.clusters.full_text_frame import FullTextFrame  # imported late, because it loads pandas
+        from labkit._internal.full_text_frame import FullTextFrame  # imported late, because it loads pandas
 
         problems = checks.find_dropped_nodes(self.nodes, self._engine.containers(self.name))
         if (record := self._records.read_failover()) and record.connection:
