@@ -51,6 +51,8 @@ class MetricDefinition:
     @property
     def divisor(self) -> float:
         """The number by which the values of `columns` are divided to get `unit`."""
+        if (self.columns, self.unit) == (("errors_per_minute",), "requests/s"):
+            return 60.0
         return _DIVISORS.get(self.unit, 1.0)
 
     @property
@@ -126,7 +128,7 @@ METRICS = (
         "throughput", "Throughput", "requests/s", ("requests_per_s",), _STEP_HINT, "per_second", postgres_hint=_DIP_HINT
     ),
     MetricDefinition(
-        "errors", "Errors", "per minute", ("errors_per_minute",), "Requests without a correct response.", "per_second"
+        "errors", "Errors", "requests/s", ("errors_per_minute",), "Requests without a correct response.", "per_second"
     ),
     _latency("latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
     MetricDefinition("distribution", "Distribution of latency", "% of requests", ("share",), _ECDF_HINT, "ecdf"),
@@ -217,6 +219,7 @@ def _overview(key: str, title: str, hint: str = "") -> MetricDefinition:
 
 OVERVIEW_METRICS = (
     _overview("throughput", "Throughput"),
+    _overview("errors", "Errors"),
     _overview("latency", "Latency", "Includes the wait for a connection."),
     _overview("cpu", "CPU"),
     _overview("memory", "Memory", "Private and shared, without the page cache."),
@@ -231,4 +234,4 @@ OVERVIEW_METRICS = (
         "The host's load average lags by a minute, so it includes the previous arm. Runnable tasks do not lag.",
     ),
 )
-"""The metrics that a report shows by default. The others are in its section "Details"."""
+"""The metrics that a report shows by default, errors only if there are any. The others are in its section "Details"."""

@@ -13,7 +13,7 @@ from labkit.analysis.charts.change_chart import ChangeChart
 from labkit.analysis.charts.grid_chart import GridChart, Legend
 from labkit.analysis.charts.markup import COLOURS, Chart, SideBySideCharts, StackedCharts, Tone, tag
 from labkit.analysis.charts.notebook_output import CellOutput, build_html_output
-from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart, share_axes
+from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart, list_mark_labels, share_axes
 from labkit.analysis.formatting import explain_separate_turns
 from labkit.analysis.plots.chart_images import Drawable, render_image
 
@@ -58,6 +58,8 @@ def _render_time_series(chart: PlotRows | WorkloadOverviewChart | ChartTabs) -> 
         for name, plots in panels.rows.items():
             resized = [replace(plot, height=9) for plot in share_axes(plots)]
             yield from _render_image_rows(resized, f"{name}: {panels.title}")
+            if labels := [label for label, _ in list_mark_labels(plots)]:
+                yield build_html_output(f"Vertical lines: {'; '.join(labels)}.")
         if panels.hint or panels.note:
             yield build_html_output(panels.hint, panels.note)
 

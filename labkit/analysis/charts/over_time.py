@@ -12,10 +12,11 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit.analysis import frames
+from labkit.analysis.charts.fault_labels import build_fault_marks
 from labkit.analysis.charts.markup import TONES, Chart, Tone, assign_arm_colours
 from labkit.analysis.charts.panels import ChartTabs, PlotRows, WorkloadOverviewChart
 from labkit.analysis.charts.scales import Axis
-from labkit.analysis.charts.xy_plot import Plot, Series, Shape
+from labkit.analysis.charts.xy_plot import Annotation, Plot, Series, Shape
 from labkit.analysis.formatting import SEPARATE_TURNS_NOTE, arm_label
 from labkit.analysis.frames import (
     containers,
@@ -26,6 +27,7 @@ from labkit.analysis.frames import (
     query_samples,
     search_hit_ratio,
 )
+from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, METRICS, OVERVIEW_METRICS, MetricDefinition
 from labkit.analysis.statistics import compare
 from labkit.errors import BadInput
@@ -106,7 +108,10 @@ def build_overview_chart(run: Run) -> Chart:
     rows: dict[str, list[PlotRows]] = {workload: [] for workload in load.rows}
     missing: dict[str, list[str]] = {}
     for metric in OVERVIEW_METRICS:
-        if lines := load.build_metric_lines(metric):
+        lines = load.build_metric_lines(metric)
+        if metric.key == "errors" and not any((y > 0).any() for plot in lines.values() for _, y in plot.values()):
+            continue
+        if lines:
             panels = _build_panels(load, metric, lines)
             for workload, plots in panels.rows.items():
                 rows[workload].append(replace(panels, rows={workload: plots}))
@@ -172,6 +177,18 @@ class _LoadTimeSeries:
             if plot_key := self._plot_keys.get((block.workload, block.arm, group)):
                 ends = self.dividers[plot_key]
                 ends.append((ends[-1] if ends else 0.0) + block.measured_s)
+
+    @cached_property
+    def faults(self) -> dict[PlotKey, list[Annotation]]:
+        """The marks of each plot's faults and other operations. The runs of a group are joined end to end."""
+        marks: dict[PlotKey, list[Annotation]] = {plot_key: [] for plot_key in self.measured}
+        for (workload, arm, group), plot_key in self._plot_keys.items():
+            offset_s = 0.0
+            for run in self._a if group == "A" else self._b:
+                rows = filter_rows(frames.faults(run), workload=workload, arm=arm)
+                marks[plot_key] += build_fault_marks(rows["second"] + offset_s, rows["what"])
+                offset_s += sum(b.measured_s for b in _list_load_blocks(run) if (b.workload, b.arm) == (workload, arm))
+        return marks
 
     @cached_property
     def node_labels(self) -> dict[str, str]:
@@ -265,6 +282,7 @@ def _build_panels(load: _LoadTimeSeries, metric: MetricDefinition, lines: LinesB
             [build_series(name, column, *plot_lines[name]) for name in order if name in plot_lines],
             (_TIME_AXIS if has_rounds else _CONTINUOUS_TIME_AXIS) if has_time_axis else _LATENCY_AXIS,
             Axis(unit=metric.unit),
+            marks=load.faults[row, column] if has_time_axis else (),
             height=6,
             dividers=ends if has_time_axis and len(ends) <= _MAX_DIVIDERS else (),
         )
@@ -290,7 +308,7 @@ def _build_query_panels(
             index = numbers.setdefault(label, len(numbers))
             x, y = downsample(lines.index.to_numpy(), lines[label].to_numpy())
             series.append(Series(label, x.tolist(), y.tolist(), TONES[index % len(TONES)], _SHAPES[index % 3]))
-        plots.append(Plot(arm_label(arm), series, _CONTINUOUS_TIME_AXIS, height=6))
+        plots.append(Plot(arm_label(arm), series, _CONTINUOUS_TIME_AXIS, marks=load.faults[workload, arm], height=6))
         notes.append(note)
     return PlotRows(name, {workload: plots}, samples.query, "; ".join(dict.fromkeys(filter(None, notes))))
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
+from labkit.analysis.charts.fault_labels import limit_labels
 from labkit.analysis.charts.markup import Chart, render_titled_figure, tag
 from labkit.analysis.charts.xy_plot import Plot, render_series_legend
 
@@ -51,20 +52,38 @@ class WorkloadOverviewChart(Chart):
             note = tag("small", metric.note) if metric.note else ""
             row = _render_plots(self.title, plots, end)
             figures.append(render_titled_figure("panels", metric.title, row, legend, note, hint=metric.hint))
-        return render_titled_figure("overview", self.title, figures, tag("span.axis", rows[0][1][0].x.label))
+        first_row = rows[0][1]
+        axis = tag("span.axis", first_row[0].x.label)
+        return render_titled_figure("overview", self.title, _render_mark_legend(first_row), figures, axis)
 
 
 def _render_row(name: str, plots: Sequence[Plot]) -> Markup:
-    return tag("b.of", name) + _render_plots(name, plots)
+    return tag("b.of", name) + _render_mark_legend(plots) + _render_plots(name, plots)
+
+
+def _render_mark_legend(plots: Sequence[Plot]) -> Markup:
+    """Render the labels of the plots' vertical lines as a legend, because in small plots they would overlap."""
+    entries = [tag(f"span.{tone}", label) for label, tone in list_mark_labels(plots)]
+    return tag("div.operations", entries) if entries else Markup()
+
+
+def list_mark_labels(plots: Sequence[Plot]) -> list[tuple[str, str]]:
+    """List the label and the colour of the plots' vertical lines, from left to right."""
+    return [
+        (f"{plot.title}: {mark.text}" if len(plots) > 1 else mark.text, mark.tone)
+        for plot in plots
+        for mark in limit_labels(list(plot.marks))
+    ]
 
 
 def share_axes(plots: Sequence[Plot], end: float | None = None) -> list[Plot]:
-    """Return the plots with identical axis limits. The x axis extends at least to `end`."""
+    """Return the plots with identical axis limits, and unlabelled marks. The x axis extends at least to `end`."""
     series = [line for plot in plots for line in plot.series]
-    x = plots[0].x.compute_scale([end, *(value for line in series for value in line.x)], margin=0.03)
+    marked = [mark.x for plot in plots for mark in plot.marks]
+    x = plots[0].x.compute_scale([end, *marked, *(value for line in series for value in line.x)], margin=0.03)
     y = plots[0].y.compute_scale(value for line in series for value in line.y)
     x_axis, y_axis = replace(plots[0].x, low=x.low, high=x.high), replace(plots[0].y, low=y.low, high=y.high)
-    return [replace(plot, x=x_axis, y=y_axis) for plot in plots]
+    return [replace(plot, x=x_axis, y=y_axis, marks=[replace(mark, text="") for mark in plot.marks]) for plot in plots]
 
 
 def _render_plots(name: str, plots: Sequence[Plot], end: float | None = None) -> Markup:

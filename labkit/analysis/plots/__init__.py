@@ -1,6 +1,7 @@
 """matplotlib figures of runs.
 
     side_by_side(runs, metrics)         metrics over time: a row for each metric, a column for each run
+    by_users(runs)                      throughput, errors and latency against the number of users
 
 The other figures take DataFrames:
 
@@ -10,7 +11,7 @@ The other figures take DataFrames:
     ORIGINAL                            the panels of the reference report's charts, by title
 
 These return a FigureWithAltText, which a notebook displays as SVG; its `savefig("x.png")` works as usual.
-Only `side_by_side` uses pyplot, and nothing here changes matplotlib's global settings.
+Only `side_by_side` and `by_users` use pyplot, and nothing here changes matplotlib's global settings.
 """
 
 from labkit.analysis.plots.over_time import side_by_side
@@ -45,6 +46,7 @@ from labkit.analysis.plots.panels import (
 )
 from labkit.analysis.plots.style import FigureWithAltText
 from labkit.analysis.plots.summary import differences, headline
+from labkit.analysis.plots.user_counts import by_users
 
 __all__ = [
     "ACQUIRE",
@@ -76,6 +78,7 @@ __all__ = [
     "FigureWithAltText",
     "Panel",
     "beside",
+    "by_users",
     "differences",
     "headline",
     "side_by_side",

@@ -6,7 +6,7 @@ import difflib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import matplotlib as mpl
 import numpy as np
@@ -16,9 +16,11 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
 
 from labkit.analysis import frames
+from labkit.analysis.charts.fault_labels import MAX_LABELS, build_fault_marks, limit_labels
 from labkit.analysis.charts.markup import COLOURS
 from labkit.analysis.charts.over_time import downsample
 from labkit.analysis.charts.wait_events import assign_event_tones
+from labkit.analysis.charts.xy_plot import Annotation
 from labkit.analysis.formatting import SMALL_FONT_PT, arm_label
 from labkit.analysis.frames import (
     containers,
@@ -31,7 +33,7 @@ from labkit.analysis.frames import (
     wait_events,
 )
 from labkit.analysis.frames.measured_blocks import has_only_samples
-from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
+from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
 from labkit.analysis.plots.style import (
     BLACK,
@@ -49,8 +51,13 @@ from labkit.results.store import Run
 _DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
 _DASHES = ("-", "--", ":")
 _MARKERS, _MARKERS_PER_ROW = "osD^v", 15
-_FAULT_COLOUR = "#b00020"
-_MAX_LABELLED_FAULTS = 8
+FAULT_COLOUR = "#b00020"
+_MARK_STYLES: dict[str, dict[str, Any]] = {
+    "red": {"color": FAULT_COLOUR, "linestyle": "--", "zorder": 2.6},
+    "grey": {"color": GREY, "linestyle": ":"},
+}
+_LABEL_PT, _LABEL_CHARS_PER_IN = 1.3 * SMALL_FONT_PT, 13
+_MAX_LABEL_SHARE = 0.6  # of a plot's height
 
 
 def side_by_side(
@@ -71,14 +78,15 @@ def side_by_side(
         runs: a dict of titles and runs, a list of runs, or one run. Run names also work. A run of several workloads
             or arms gets a column for each.
         metrics: names such as errors, waits, network, lag, lag_time and connections; docs/reports.md lists them all. By
-            default throughput, latency, cpu, memory, disk and load_average.
+            default throughput, latency, cpu, memory, disk and load_average, and errors if there are any.
             The name of a query of `sample=` also works.
         ax: the Axes to draw into, for one metric of one run.
         axes: the Axes to draw into, one per metric and column, row by row, as `plt.subplots` returns them.
         workload: show only this workload.
         arm: show only this arm.
         request: show the throughput, errors and latency of only this HTTP request, label of a recording, or script of
-            a mix. `workload` also accepts such a name. The other metrics cover the whole load.
+            a mix. `workload` also accepts such a name. The other metrics cover the whole load. Requests that never got
+            a connection have the name "(not sent)".
 
     Each node has one colour, as has each busy container of a Compose project. Faults and other operations are vertical
     lines. A metric that was not measured is replaced by the reason. Raises BadInput, listing all invalid arguments.
@@ -86,10 +94,12 @@ def side_by_side(
     names = list(_DEFAULT if metrics is None else [metrics] if isinstance(metrics, str) else metrics)
     columns = _select_columns(runs, workload, arm, request)
     given_axes = None if ax is None and axes is None else np.array(ax if axes is None else axes, dtype=object)
+    if metrics is None and given_axes is None and any(c.requests["errors_per_minute"].any() for c in columns):
+        names.insert(1, "errors")
     _check_arguments(names, columns, given_axes)
-    grid = _create_axes_grid(len(names), len(columns)) if given_axes is None else given_axes.reshape(len(names), -1)
+    grid = _create_axes_grid(len(names), columns) if given_axes is None else given_axes.reshape(len(names), -1)
     with style_context():
-        for number, (name, row) in enumerate(zip(names, grid, strict=True)):
+        for name, row in zip(names, grid, strict=True):
             if name not in PLOT_METRICS:
                 _draw_sampled_query(name, columns, row)
             elif PLOT_METRICS[name].frame == "waits":
@@ -97,8 +107,12 @@ def side_by_side(
             else:
                 _draw_row(PLOT_METRICS[name], columns, row)
             for cell, column in zip(row, columns, strict=True):
-                cell.set_xlim(0, column.requests["second"].iloc[-1] + column.requests["second"].iloc[0])
-                _mark_faults(cell, column.faults, with_labels=number == 0)
+                end_s = column.requests["second"].iloc[-1] + column.requests["second"].iloc[0]
+                # Leave a margin after a kill that ends the load, or the edge would hide its line.
+                cell.set_xlim(0, max([end_s, *(1.02 * (mark.x or 0.0) for mark in column.faults)]))
+                for mark in column.faults:
+                    cell.axvline(mark.x, linewidth=1.2, gid="fault", **_MARK_STYLES[mark.tone])
+        _label_faults(grid[0], columns)
         for cell, column in zip(grid[0], columns, strict=True):
             cell.set_title(wrap_text(column.title, 32), fontweight="bold", parse_math=False)
         for cell in grid[-1]:
@@ -123,8 +137,9 @@ class _FigureColumn:
         return filter_rows(frames.by_node(self.run), **self.selection)
 
     @cached_property
-    def faults(self) -> pd.DataFrame:
-        return filter_rows(frames.faults(self.run), **self.selection)
+    def faults(self) -> list[Annotation]:
+        rows = filter_rows(frames.faults(self.run), **self.selection)
+        return build_fault_marks(rows["second"], rows["what"])
 
 
 def _select_columns(
@@ -193,14 +208,20 @@ class _PyplotManagedFigure(FigureWithAltText):
         return {"text/plain": self.alt}, {}  # Jupyter's inline backend renders the image itself
 
 
-def _create_axes_grid(rows: int, columns: int) -> Any:
+def create_pyplot_figure(size_in: tuple[float, float]) -> FigureWithAltText:
+    """Create a figure. Call this outside `style_context`, which would undo the rcParams that a loading backend sets."""
     from matplotlib import pyplot  # Import late: pyplot selects a backend, which other figures do not need.
 
-    size = (2.6 + max(3.0 * columns, 5.0), 0.8 + 1.6 * rows)
-    # Create the figure outside `style_context`, which would undo the rcParams that the backend sets when it loads.
-    figure = pyplot.figure(figsize=size, layout="constrained", FigureClass=_PyplotManagedFigure)
+    figure = pyplot.figure(figsize=size_in, layout="constrained", FigureClass=_PyplotManagedFigure)
+    return cast("FigureWithAltText", figure)
+
+
+def _create_axes_grid(rows: int, columns: Sequence[_FigureColumn]) -> Any:
+    heights_in = [1.6] * rows
+    heights_in[0] += max(len(limit_labels(column.faults)) for column in columns) * _LABEL_PT / 72
+    figure = create_pyplot_figure((2.6 + max(3.0 * len(columns), 5.0), 0.8 + sum(heights_in)))
     with style_context():
-        return figure.subplots(rows, columns, sharex="col", sharey="row", squeeze=False)
+        return figure.subplots(rows, len(columns), sharex="col", sharey="row", squeeze=False, height_ratios=heights_in)
 
 
 def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> None:
@@ -216,7 +237,7 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
         if not lines:
             _show_reason(ax, wrap_text(_explain_missing_metric(metric, column), line_chars))
         elif warning := wrap_text(metric_series.warn_about_metric([column.run], metric), line_chars):
-            ax.text(0.02, 0.97, warning, va="top", color=_FAULT_COLOUR, size=SMALL_FONT_PT, transform=ax.transAxes)
+            ax.text(0.02, 0.97, warning, va="top", color=FAULT_COLOUR, size=SMALL_FONT_PT, transform=ax.transAxes)
     for ax in row:
         ax.set_ylim(0, 1.1 * top or 1.0)
     row[0].set_ylabel(f"{metric.label or metric.name}\n{metric.unit}".strip())
@@ -342,25 +363,36 @@ def _explain_missing_metric(metric: MetricDefinition, column: _FigureColumn) -> 
     return f"not measured: {next(iter(missing['reason']), metric.why_absent)}"
 
 
-def _mark_faults(ax: Axes, faults: pd.DataFrame, *, with_labels: bool) -> None:
-    for fault in iter_rows(faults):
-        ax.axvline(fault.second, color=_FAULT_COLOUR, linewidth=1, linestyle="--", gid="fault")
-    if not with_labels or len(faults) > _MAX_LABELLED_FAULTS:
+def _label_faults(row: Sequence[Axes], columns: Sequence[_FigureColumn]) -> None:
+    """Label the operations above the data, each on its own line of text, so that no labels overlap."""
+    height_pt = row[0].bbox.height * 72 / row[0].figure.dpi
+    limit = max(2, int(_MAX_LABEL_SHARE * height_pt / _LABEL_PT))
+    labels = [limit_labels(column.faults, min(limit, MAX_LABELS)) for column in columns]
+    if not any(labels):
         return
-    # Faults that are close in time share one label, because separate labels would overlap.
-    groups = (faults["second"].diff() > ax.get_xlim()[1] / 25).cumsum()
-    for _, group in faults.groupby(groups):
-        ax.annotate(
-            "\n".join(wrap_text(description, 18) for description in group["what"]),
-            (group["second"].iloc[0], 0.97),
-            (-2, 0),
-            xycoords=("data", "axes fraction"),
-            textcoords="offset points",
-            rotation=90,
-            ha="right",
-            va="top",
-            size=SMALL_FONT_PT,
-            color=_FAULT_COLOUR,
-            in_layout=False,
-            bbox={"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.5},
-        )
+    data_share = 1 - min(_MAX_LABEL_SHARE, _LABEL_PT * max(map(len, labels)) / height_pt)
+    bottom, top = row[0].get_ylim()
+    for ax, marks in zip(row, labels, strict=True):
+        ax.set_ylim(bottom, bottom + (top - bottom) / data_share)
+        for note in (text for text in ax.texts if text.get_transform() is ax.transAxes):
+            note.set_y(note.get_position()[1] * data_share)
+        chars = max(24, int(ax.bbox.width / ax.figure.dpi * _LABEL_CHARS_PER_IN))
+        for index, mark in enumerate(marks):
+            text = mark.text if len(mark.text) <= chars else f"{mark.text[: chars - 13]}…{mark.text[-12:]}"
+            # Put the label on the wider side of its line, and move it as far as needed to stay inside the plot.
+            x, width = (mark.x or 0.0) / ax.get_xlim()[1], len(text) / chars
+            extends_left = x > 0.5
+            ax.annotate(
+                text,
+                (max(x, width) if extends_left else min(x, 1 - width), 1),
+                (-3 if extends_left else 3, -_LABEL_PT * index),
+                xycoords="axes fraction",
+                textcoords="offset points",
+                ha="right" if extends_left else "left",
+                va="top",
+                size=SMALL_FONT_PT,
+                color=_MARK_STYLES[mark.tone]["color"],
+                in_layout=False,
+                parse_math=False,
+                bbox={"facecolor": "white", "edgecolor": "none", "pad": 0.5},
+            )

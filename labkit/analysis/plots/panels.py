@@ -70,7 +70,7 @@ def _draw_metric(metric: MetricDefinition, frame: pd.DataFrame, ax: Axes) -> Axe
         else:
             style = {"color": arm_colour(frame["arm"].iloc[0]), "linestyle": _DASHES[index]}
         _draw_line(series[series["line"] == name], ax, label=name or None, **style)
-    if metric.unit == "requests/s":
+    if metric.name == "throughput":
         ax.yaxis.set_major_formatter(make_count_tick_formatter())
     label = metric.unit or "connections"
     if metric.frame == "per_second" and metric.name != "throughput":
@@ -120,7 +120,7 @@ def _define_panel(key: str, title: str = "", **changes: Any) -> Panel:
 
 
 THROUGHPUT = _define_panel("throughput")
-ERRORS = _define_panel("errors", "errors per minute")
+ERRORS = _define_panel("errors")
 LATENCY = _define_panel("latency")
 ACQUIRE = _define_panel("acquire_time")
 SERVICE = _define_panel("service_time")
@@ -149,7 +149,7 @@ ORIGINAL = {
     panel.title: panel
     for panel in (
         _define_panel("throughput", "Throughput"),
-        _define_panel("errors", "Errors per minute"),
+        _define_panel("errors", "Errors per minute", unit="per minute"),
         *(_define_panel("latency", f"Latency, {p}", columns=(f"{p}_ms",), lines=()) for p in ("p50", "p90", "p99")),
         Panel("Number of database connections", draw_pool_connections, ("pool_in_use", "pool_size"), "servers"),
         _define_panel("pool_acquire_time", "Connection acquire time"),

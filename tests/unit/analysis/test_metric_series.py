@@ -45,14 +45,16 @@ def test_keys_are_unique_and_every_metric_has_a_line_or_a_reason(recorded_run):
         assert ax.lines or ax.texts[0].get_text().startswith("not measured"), key
 
 
-def test_errors_have_the_unit_of_the_frame_in_every_plot(make_run):
+def test_errors_have_the_unit_of_throughput_in_every_plot(make_run):
     run = make_run(
         rounds=1, workloads=("get-user",), arms=("primary-only",), failures={("get-user", "primary-only"): 7}
     )
     seconds = frames.per_second(run)
     assert seconds["errors_per_minute"].any()
     for lines in draw_three_ways(run, "errors", plots.ERRORS, seconds):
-        assert lines[""] == pytest.approx(seconds["errors_per_minute"].to_numpy())
+        assert lines[""] == pytest.approx(seconds["errors_per_minute"].to_numpy() / 60)
+    original = plots.beside(seconds, plots.ORIGINAL["Errors per minute"])
+    assert original.axes[0].lines[0].get_ydata() == pytest.approx(seconds["errors_per_minute"].to_numpy())
 
 
 def test_every_plot_follows_a_promotion(make_run):

@@ -2,12 +2,17 @@
 
 import matplotlib.pyplot as plt
 import pytest
+from fixtures.figure_checks import check_legible
 
 import labkit
 from labkit import frames
-from labkit.analysis.plots import side_by_side
+from labkit.analysis.charts.over_time import build_overview_chart
+from labkit.analysis.plots import by_users, side_by_side
 from labkit.errors import BadInput
 from labkit.kit.arguments import is_script_text
+from labkit.results.schema.events import UserOperation
+
+ONE_LOAD = {"workloads": ("get-user",), "arms": ("primary-only",)}
 
 
 @pytest.fixture(autouse=True)
@@ -59,6 +64,41 @@ def test_failover_fault_is_marked_in_caller_supplied_axes():
     assert len([line for line in axes[1].lines if line.get_gid() != "fault"]) == 3
     roles = run.resources().groupby("node").role.last()
     assert (roles[run.trials[0].old], roles[run.trials[0].new]) == ("down", "primary")
+
+
+@pytest.mark.parametrize("disconnects", [2, 12])
+def test_main_charts_show_the_errors_and_a_kill_right_after_other_operations(make_run, disconnects):
+    run = make_run(rounds=1, **ONE_LOAD, failures={("get-user", "primary-only"): 7})
+    operations = [*(f"disconnect pg{number + 2}" for number in range(disconnects)), "kill pg1"]
+    run.set_status("started")
+    for index, operation in enumerate(reversed(operations)):
+        run.record_event(UserOperation(what=operation, at_ns=run.blocks[0].to_ns - index * 10**7))
+    run.set_status("complete")
+    figure = run.plot()
+    check_legible(figure)
+    assert [ax.get_ylabel() for ax in figure.axes[:2]] == ["throughput\nrequests/s", "errors\nrequests/s"]
+    assert any("kill pg1" in text.get_text() for text in figure.axes[0].texts)
+    assert run.plot(axes=plt.figure().subplots(6))  # A caller's grid for the six default metrics still fits.
+    (chart,) = build_overview_chart(run).views.values()
+    assert chart.metrics[1].title == "Errors, requests/s"
+    assert chart.html().count("kill pg1") == 1
+    assert chart.html().count("mark moment") == len(operations) * len(chart.metrics)
+
+
+def test_by_users_draws_the_rows_of_the_table_and_circles_errors(make_run):
+    runs = [make_run(rounds=1, **ONE_LOAD, failures=failures) for failures in ({}, {("get-user", "primary-only"): 7})]
+    for run, vus in zip(runs, (10, 1000), strict=True):
+        run.update(blocks=[block.with_changes(vus=vus) for block in run.blocks])
+    figure = by_users({"_no $index^$": runs[::-1], "index": runs[0]})
+    check_legible(figure)
+    for index, run in enumerate(runs):
+        row = run.table().iloc[0]
+        values = row.requests_per_s, row.errors / row.measured_s, row.p50_ms, row.p99_ms
+        assert [tuple(ax.lines[0].get_xydata()[index]) for ax in figure.axes] == [(row.vus, y) for y in values]
+    assert all(ax.collections[0].get_offsets()[:, 0].tolist() == [1000] for ax in figure.axes)
+    for wrong in ({"runs": {}}, {"runs": []}, {"runs": "422c93"}, {"runs": runs, "request": "search"}):
+        with pytest.raises(BadInput):
+            by_users(**wrong)
 
 
 def test_all_wrong_arguments_are_reported(recorded_run):
