@@ -123,7 +123,7 @@ def test_help_groups_every_command_once_without_importing_heavy_modules() -> Non
     script = "import sys; from labkit.cli import main; main(['--help'], standalone_mode=False); "
     script += "assert not {'numpy', 'psycopg', 'pydantic'} & set(sys.modules)"
     printed = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60)
-    assert re.findall(r"(?m)^  ([a-z]+)  +[A-Z]", printed) == grouped
+    assert re.findall(r"(?m)^  ([a-z][a-z-]+)  +[A-Z]", printed) == grouped
 
 
 def test_help_descriptions_are_not_truncated() -> None:

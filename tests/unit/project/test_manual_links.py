@@ -89,7 +89,7 @@ def test_readme_links_to_every_docs_page() -> None:
 def test_commands_page_lists_every_cli_command() -> None:
     page = (ROOT / "docs" / "commands.md").read_text(encoding="utf-8")
     blocks = "\n".join(code for _, code in manual_pages.read_code_blocks(ROOT / "docs" / "commands.md"))
-    listed = {*re.findall(r"`labkit ([a-z]+)", page), *re.findall(r"(?m)^labkit ([a-z]+)", blocks)}
+    listed = {*re.findall(r"`labkit ([a-z-]+)", page), *re.findall(r"(?m)^labkit ([a-z]+)", blocks)}
     assert listed == set(main.list_commands(click.Context(main)))
 
 
