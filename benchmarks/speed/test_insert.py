@@ -14,7 +14,7 @@ ROWS = 1_000_000
 @pytest.mark.usefixtures("lab_data")
 def test_insert_of_a_million_rows_takes_at_most_twice_as_long_as_psql():
     random = np.random.default_rng(0)
-    names = [f"Иванов{number}" for number in range(1000)]
+    names = np.array([f"Иванов{number}" for number in range(1000)], dtype=object)
     people = pd.DataFrame({column: random.choice(names, ROWS) for column in ("first_name", "second_name", "city")})
     people = people.assign(id=range(ROWS), born=pd.to_datetime(random.integers(0, 15_000, ROWS), unit="D"))
     as_objects = people.assign(born=people.born.dt.date).astype(dict.fromkeys(people.columns[:3], object))

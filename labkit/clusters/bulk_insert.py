@@ -109,12 +109,16 @@ def _format_with_arrow(column: pd.Series[Any], sql_type: str) -> pa.Array | None
     if isinstance(column.dtype, pd.CategoricalDtype | pd.SparseDtype):
         column = column.astype(object)
     if column.dtype == object:
-        if set(map(type, column.dropna().tolist())) not in ({str}, {dt.date}, {bool}):
+        objects = column.to_numpy()
+        if pd.api.types.infer_dtype(objects) == "string":
+            return pa.array(objects, pa.string(), from_pandas=True)
+        if set(map(type, objects)) - {type(None), type(pd.NaT)} != {dt.date}:
             return None
-        column = column.where(column.notna(), None)
-    elif column.dtype.kind not in "biufMU" and not isinstance(column.dtype, pd.StringDtype):
+        values = pa.array(objects, pa.date32(), from_pandas=True)
+    elif column.dtype.kind in "biufMU" or isinstance(column.dtype, pd.StringDtype):
+        values = pa.array(column, from_pandas=True)
+    else:
         return None
-    values = pa.array(column, from_pandas=True)
     if isinstance(values, pa.ChunkedArray):
         values = pa.concat_arrays(values.chunks)
     if getattr(values.type, "tz", None) and sql_type == "timestamp with time zone":

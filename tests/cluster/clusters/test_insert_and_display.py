@@ -59,6 +59,13 @@ def test_bad_value_is_located_and_nothing_is_inserted(node, value):
     assert node.sql("TABLE people").empty
 
 
+def test_every_missing_value_of_pandas_becomes_null(node):
+    node.sql("CREATE TABLE gaps (name text, born date)")
+    for missing in (float("nan"), pd.NA, pd.NaT):
+        node.insert("gaps", pd.DataFrame({"name": ["a", missing], "born": [missing, dt.date.min]}, dtype=object))
+    assert node.sql("SELECT count(*), count(name), count(born) FROM gaps").iloc[0].tolist() == [6, 3, 3]
+
+
 def test_insert_matches_columns_and_index_by_name(node):
     node.sql("CREATE TABLE pets (id serial PRIMARY KEY, name text)")
     pets = pd.DataFrame({"name": ["Rex", "Tom"], "id": [7, 9]})
