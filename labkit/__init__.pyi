@@ -26,6 +26,7 @@ from .course.example_stack import example_stack_folder as example_stack_folder
 from .course.exercises.ui.notebook_api import exercises as exercises
 from .course.playground.ui.entry_point import playground as playground
 from .course.runtime.entry_point import lesson as lesson
+from .course.stack_lab import StackLab as StackLab
 from .errors import BadInput as BadInput
 from .errors import ClusterError as ClusterError
 from .errors import LabkitError as LabkitError

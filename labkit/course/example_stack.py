@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import subprocess
 from pathlib import Path
 
 from labkit._internal import files, paths
+from labkit.errors import ClusterError, ProviderUnavailable
 
 _FOLDER = Path("examples", "own_stack")
 
@@ -27,3 +31,13 @@ def copy_example_stack(work_folder: Path) -> None:
         else:
             files.write_atomically(target, source.read_bytes(), durable=False)
         target.chmod(0o755 if source.is_dir() else 0o644)  # the containers read these files as the user postgres
+
+
+def compose_example(project: str, command: str, **variables: str) -> None:
+    """Run a `docker compose` command on the example, with extra environment variables. Raises ClusterError."""
+    if not shutil.which("docker") or subprocess.run(["docker", "compose", "ls"], capture_output=True).returncode:
+        raise ProviderUnavailable("this lab needs a running Docker engine with Compose; labs 1 and 2 do not")
+    arguments, environment = ["docker", "compose", "--project-name", project, *command.split()], os.environ | variables
+    done = subprocess.run(arguments, cwd=example_stack_folder(), env=environment, capture_output=True, text=True)
+    if done.returncode:
+        raise ClusterError(f"docker compose {command} failed", log_tail=done.stderr[-2000:])

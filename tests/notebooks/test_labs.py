@@ -11,6 +11,7 @@ import sys
 
 import nbformat
 import pytest
+from fixtures.compose_stacks import UNPUBLISHED, running
 from fixtures.hand_ins import check_hand_in
 from fixtures.html_exports import images_in_exports
 from fixtures.optional_programs import needs
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.timeout(600)
 def run_with_papermill(notebook, checks, folder, **parameters):
     """Run a notebook with an extra cell of assertions, and return the executed notebook."""
     given, executed = folder / "in.ipynb", folder / "out.ipynb"
-    notebook.cells.append(nbformat.v4.new_code_cell(checks))
+    notebook.cells.append(nbformat.v4.new_code_cell(checks, metadata={"tags": ["instructions"]}))
     nbformat.write(notebook, given)
     options = [str(word) for pair in parameters.items() for word in ("-p", *pair)]
     command = [sys.executable, "-m", "papermill", given, executed, "--no-progress-bar", *options]
@@ -131,8 +132,8 @@ def test_lab_4_does_the_homework_on_the_example_stack_and_removes_it(tmp_path, m
     checks = """
 assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
 assert set(cpu.index) == {"backend", "db-primary", "db-replica-1", "db-replica-2"}, cpu
-assert cpu["primary only"].drop("backend").idxmax() == cpu["replicas"].drop("backend").idxmin() == "db-primary", cpu
-assert commits.idxmin() == "db-primary", commits
+assert list(runs) == ["before: primary", "after: replicas"], scans
+assert cpu.drop("backend").iloc[:, 0].idxmax() == cpu.drop("backend").iloc[:, 1].idxmin() == "db-primary", cpu
 assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
 """
     project, notebook = f"lab-4-test-{os.getpid()}", nbformat.read(OWN_STACK, as_version=4)
@@ -149,7 +150,55 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
     finally:
         down = ["docker", "compose", "--project-name", project, "down", "--volumes", "--timeout=0"]
         subprocess.run(down, cwd=labkit.example_stack_folder(), capture_output=True, check=True)
-    assert images_in_exports(executed) == 3
+    assert images_in_exports(executed) == 5
+    report = check_hand_in(tmp_path / "out.ipynb", 5)
+    for text in ("| wal_level | replica |", "| max_wal_senders | 10 |", "synchronous_standby_names = 'ANY 1 (\""):
+        assert text in report
+    assert list_losses(report) == [(True, "promoted node"), (False, "promoted node")]
+    assert not re.search(r"secret|example-db-password|your report|next cell", report)
+
+
+def list_losses(report):
+    """Return, for each experiment in lab 4's conclusion, whether it lost rows, and the audited node's role."""
+    found = re.findall(r"([\d,]+) of \S+ acknowledged rows \w+ lost on the (\w+ \w+)", report.split("## Conclusion")[1])
+    return [(lost != "0", role) for lost, role in found]
+
+
+@needs("docker")
+@pytest.mark.usefixtures("lab_data")
+@pytest.mark.xdist_group("lab-4")
+def test_lab_4_deletes_nothing_without_consent_and_refuses_a_second_kill(tmp_path):
+    notebook = nbformat.read(OWN_STACK, as_version=4)
+    notebook.cells = [cell for cell in notebook.cells if "side_by_side(runs" not in cell.source]  # saves time
+    imports, kill, conclusion = (
+        next(cell.source for cell in notebook.cells if text in cell.source)
+        for text in ("import labkit", "labkit.audit(", "findings = ")
+    )
+    blocked_promotion = f"""
+import pytest
+stack.replicas()[0].sql("SELECT pg_wal_replay_pause()")
+with pytest.raises(labkit.ClusterError, match="pg_wal_replay_resume"):
+    exec({kill!r})
+stack.replicas()[0].sql("SELECT pg_wal_replay_resume()")
+"""
+    notebook.cells.insert([c.source for c in notebook.cells].index(kill), nbformat.v4.new_code_cell(blocked_promotion))
+    checks = f"""
+assert list(runs) == ["before: primary", "after: primary"] and "Warning" in findings[1], scans
+assert old._read_undo_time() == 0
+stack = labkit.compose(project)
+with pytest.raises(labkit.ClusterError, match="undo_failover"):
+    exec({kill!r})
+restarted = dict(project=project, url=url, mode=mode, allow_undo=allow_undo)
+exec({imports!r}, restarted)
+exec({conclusion!r}, restarted)
+assert restarted["findings"] == findings
+"""
+    with running(UNPUBLISHED, tmp_path / "stack", backend=True) as project:
+        users_sql = 'SELECT id, first_name AS first, second_name AS last FROM "user"'
+        own = {"project": project.name, "url": project.backend_url(), "table": "user", "users_sql": users_sql}
+        run_with_papermill(notebook, checks, tmp_path, move_reads=":", vus=2, duration_s=3, writers=2, write_s=1, **own)
+    report = check_hand_in(tmp_path / "out.ipynb", 2)
+    assert list_losses(report) == [(True, "freshest replica"), (False, "promoted node")]
 
 
 @pytest.mark.usefixtures("lab_data")

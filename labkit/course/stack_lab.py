@@ -1,0 +1,244 @@
+"""The plumbing of lab 4: its example stack, the checks before a kill, and the conclusions from its stored runs."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import subprocess
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from urllib.parse import urlsplit
+
+import pandas as pd
+
+from labkit._internal import paths
+from labkit._internal.progress import print_notice
+from labkit._internal.remedies import make_text_remedy
+from labkit.analysis import frames
+from labkit.clusters import disconnection, sql
+from labkit.clusters.cluster import Cluster
+from labkit.clusters.node import Node
+from labkit.clusters.providers.compose import checks, managers
+from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.providers.compose.project import find_mount
+from labkit.clusters.providers.compose.replication import get_control
+from labkit.clusters.waiting import becomes_true_within
+from labkit.course.example_stack import compose_example
+from labkit.errors import BadInput, ClusterError, Declined, LabkitError, RunNotFound
+from labkit.kit.http_api import ApiRequest
+from labkit.kit.load_tests import load_test
+from labkit.kit.row_audit import audit
+from labkit.results import run_labels
+from labkit.results.store import Run, read_run
+
+_MODES = ("both", "ANY 1", "FIRST 1", "async", "keep")
+_WRONG_REQUEST = re.compile(r"LK(?!408|429|499)[34]\d\d")  # The excluded statuses result from overload.
+_MAX_WRONG_SHARE = 0.01
+_SERVING_SHARE = 0.8  # below 1, because an idle session reports the last scans of an earlier load up to 10 s late
+_TRIAL_REQUESTS = 5
+_FIX_REQUESTS = make_text_remedy("check that the backend runs, and correct the lab's parameters")
+
+
+class StackLab:
+    """The plumbing of lab 4, for the lab's parameters. Results come from stored runs, and survive a kernel restart.
+
+    `name` is the project to measure: `project`, or `example` if that is empty. `modes` lists the loss experiments.
+    """
+
+    def __init__(self, project: str | Sequence[str], url: str, mode: str, *, allow_undo: bool, example: str) -> None:
+        problems = [] if mode in _MODES else [f"mode: {mode!r} is not one of {', '.join(map(repr, _MODES))}"]
+        if allow_undo not in (True, False):
+            problems.append(f"allow_undo: expected True or False, not {allow_undo!r}")
+        if problems:
+            raise BadInput(problems)
+        self.name, self.modes = project or example, ["async", "ANY 1"] if mode == "both" else [mode]
+        self._is_example, self._url, self._allow_undo = not project, url, allow_undo
+
+    def start_example(self) -> None:
+        """Start the example afresh, unless the lab measures the user's project."""
+        self.remove_example()
+        self._compose_example("up --build --detach --wait")
+
+    def remove_example(self) -> None:
+        """Delete the example with its data, unless the lab measures the user's project."""
+        self._compose_example("down --volumes")
+
+    def _compose_example(self, command: str, read_from: str = "primary") -> None:
+        if self._is_example:
+            compose_example(str(self.name), command, BACKEND_PORT=str(urlsplit(self._url).port), READ_FROM=read_from)
+
+    def direct_reads(self, target: str, command: str) -> None:
+        """Make the backend read from the "primary" or the "replicas". `command` moves the reads to the replicas."""
+        if command:
+            if target == "replicas" and (status := subprocess.run(command, shell=True, check=False).returncode):
+                raise BadInput(f"move_reads: the command ended with status {status}")
+        elif self._is_example:
+            self._compose_example("up --no-build --detach --wait --no-deps backend", target)
+        else:
+            try:
+                input(f"Make your backend read from the {target}, restart it if necessary, and press Enter. ")
+            except (NotImplementedError, EOFError):
+                raise BadInput("move_reads: papermill cannot wait for you; give a command to move the reads") from None
+
+    def check_stack(self, stack: ComposeCluster) -> None:
+        """Raise Declined, with the remedies of `check()`, unless all replicas stream and a promotion would succeed."""
+        replicas = stack.replicas()
+        is_healthy = 0 < len(replicas) == len(stack.nodes) - 1 and all(map(_is_streaming, replicas))
+        if not is_healthy or "primary" not in stack.roles().values():
+            rows = "".join(f"\n  - {checks.Problem(*row)}" for row in stack.check().itertuples(index=False))
+            raise Declined(f"the lab needs a primary from which all other nodes stream; restore `stack` first{rows}")
+        if problems := checks.find_problems(stack.nodes, failover_only=True):
+            rows = "".join(f"\n  - {problem}" for problem in problems)
+            raise Declined(f"the lab stops before the kill, because the failover would fail{rows}")
+        if self.modes != ["keep"]:
+            try:
+                managers.check_unmanaged(stack.nodes, "synchronous")
+            except Declined as error:
+                raise Declined(error.reason, remedy=make_text_remedy('set mode = "keep"')) from None
+        if len(self.modes) > 1 and not _can_restart_primary(stack):
+            print_notice('This primary cannot return after a kill, so run mode = "async" separately.')
+            self.modes = self.modes[1:]
+
+    def may_undo(self, stack: ComposeCluster) -> bool:
+        """Return whether `undo_failover` is both allowed and possible."""
+        if not (self._is_example or self._allow_undo) or managers.find_manager(stack.nodes):
+            return False
+        return not any(any(checks.find_storage_problems(get_control(node))) for node in stack.nodes)
+
+    @staticmethod
+    def wait_for_backend(define: Callable[[], list[ApiRequest]], deadline_s: float = 60.0) -> list[ApiRequest]:
+        """Return the requests of `define` once each succeeds five times in a row. Raises BadInput at the deadline."""
+        requests: list[ApiRequest] = []
+        failure = ""
+
+        def is_serving() -> bool:
+            nonlocal requests, failure
+            try:
+                requests = define()
+                for request in requests * _TRIAL_REQUESTS:
+                    if not (response := request.send()).ok:
+                        raise BadInput(f"{request.name} gets status {response.status}: {response.excerpt}")
+            except LabkitError as error:
+                failure = str(error)
+                return False
+            return True
+
+        if not becomes_true_within(is_serving, deadline_s, interval_s=1):
+            raise BadInput(f"waited {deadline_s:g} s for the backend: {failure}", remedy=_FIX_REQUESTS)
+        return requests
+
+    @staticmethod
+    def check_requests(run: Run) -> None:
+        """Raise BadInput if over 1 % of a load got a status such as 401 or 404. Errors from overload are a result."""
+        errors = frames.errors(run)
+        wrong = errors.loc[[bool(_WRONG_REQUEST.fullmatch(code)) for code in errors["sqlstate"]]]
+        if wrong["requests"].sum() > _MAX_WRONG_SHARE * run.table()["requests"].sum():
+            problems = [f"{row.workload}: {row.requests:,} requests got {row.message}" for row in wrong.itertuples()]
+            raise BadInput(problems, subject="requests", remedy=_FIX_REQUESTS)
+
+    def check_writes(self, stack: Cluster, request: ApiRequest, table: str, column: str) -> None:
+        """Write for a second, and raise BadInput unless an audit finds those rows on the primary."""
+        self.check_requests(run := load_test(stack, request, vus=1, duration_s=1, warmup_s=0))
+        result = audit(run, stack, table=table, column=column)
+        if result.lost == result.acknowledged:
+            raise BadInput(f"{request.name} cannot be audited: {result.reason}", remedy=_FIX_REQUESTS)
+
+    @staticmethod
+    @contextlib.contextmanager
+    def disconnect(replicas: Sequence[Node], *, or_stop: bool) -> Iterator[None]:
+        """Disconnect replicas, and reconnect them only if the with-block fails.
+
+        A replica that cannot be disconnected keeps streaming, or with `or_stop` is stopped during the block.
+        """
+        with contextlib.ExitStack() as at_end, contextlib.ExitStack() as on_failure:
+            for replica in replicas:
+                try:
+                    replica.disconnect()
+                    on_failure.callback(replica.reconnect)
+                except Declined:
+                    if or_stop:
+                        replica.stop()
+                        at_end.callback(replica.start)
+            yield
+            on_failure.pop_all()
+
+    def label(self, step: str) -> str:
+        """Return the label of a step's run: "before", "after" or a mode. Its checksum tells projects apart."""
+        return f"lab 4 {step} {zlib.crc32(str(self.name).encode()):08x}"
+
+    def open_run(self, step: str) -> Run:
+        """Open the newest run of a step. Raises RunNotFound if there is none, or if it was interrupted."""
+        found = run_labels.find_runs_with_label(paths.runs_folder(), self.label(step))
+        if not found or (run := read_run(found[-1])).state != "complete":
+            raise RunNotFound(f"the load {step!r} has not run to its end", remedy=make_text_remedy("run its cell"))
+        return run
+
+    def open_reads(self) -> dict[str, Run]:
+        """Open both read loads, by titles that name the nodes that served them."""
+        runs = {step: self.open_run(step) for step in ("before", "after")}
+        return {f"{step}: {self._name_serving_nodes(run)}": run for step, run in runs.items()}
+
+    @staticmethod
+    def count_scans(run: Run) -> pd.Series[int]:
+        """Return each node's table scans during a load that has sampled them as "scans on NODE"."""
+        counters = {node.name: run.samples(f"scans on {node.name}")["scans"] for node in run.record.nodes}
+        return pd.Series({name: int(counter.diff().clip(lower=0).sum()) for name, counter in counters.items()})
+
+    def _name_serving_nodes(self, run: Run) -> str:
+        scans = self.count_scans(run)
+        if not scans.sum():
+            return "unknown nodes"
+        share = scans[_get_primary_name(run)] / scans.sum()
+        if share >= _SERVING_SHARE:
+            return "primary"
+        return "replicas" if 1 - share >= _SERVING_SHARE else "primary and replicas"
+
+    def describe_reads(self, step: str) -> str:
+        """Describe the load "before" or "after": its throughput, the nodes that served it, and its errors."""
+        run = self.open_run(step)
+        table, scans, serving = run.table(), self.count_scans(run), self._name_serving_nodes(run)
+        text = f"{step.capitalize()} the move, the API served {table['requests_per_s'].sum():,.0f} requests/s"
+        if scans.sum():
+            shares = ", ".join(f"{name} {100 * count / scans.sum():.0f} %" for name, count in scans.items())
+            text += f" from the {serving} (table scans: {shares})."
+            if serving != (expected := "primary" if step == "before" else "replicas"):
+                text += f" **Warning: only the {expected} should have served this load.**"
+        else:
+            text += ". **Warning: no node reported a table scan, so a cache may have served this load.**"
+        if not (failed := table["errors"].sum()):
+            return f"{text} No request failed."
+        codes = frames.errors(run).groupby("sqlstate")["requests"].sum()
+        kinds = codes.groupby(lambda code: f"status {code[2:]}" if re.match("LK[1-5]", code) else "no response").sum()
+        causes = ", ".join(f"{count:,} with {kind}" for kind, count in kinds.items())
+        return f"{text} **{failed:,} of {table['requests'].sum():,} requests failed**: {causes}."
+
+    def describe_loss(self, mode: str) -> str:
+        """Describe the leading audit of the newest loss experiment in a mode."""
+        try:
+            run = self.open_run(mode)
+        except RunNotFound:
+            return "No result: the experiment has not run to its end."
+        audits = run.audits()
+        if not audits["leading"].any():
+            return " ".join(["No result: the last kill has no valid audit.", *audits["text"]])
+        leading = audits[audits["leading"]].iloc[0]
+        return f"{leading['text']} The audit ran on {leading['time']:%Y-%m-%d at %H:%M} UTC."
+
+
+def _get_primary_name(run: Run) -> str:
+    return next(node.name for node in run.record.nodes if node.role == "primary")
+
+
+def _is_streaming(replica: Node) -> bool:
+    with replica.own_session() as connection:
+        return sql.has_wal_receiver(connection) and not disconnection.has_disconnect_setting(connection)
+
+
+def _can_restart_primary(stack: ComposeCluster) -> bool:
+    control = get_control(stack.primary())
+    mount = find_mount(control.container(), control.data_directory_path)
+    try:
+        control.check_may_restart()
+    except ClusterError:
+        return False
+    return not managers.find_manager(stack.nodes) and (mount is None or mount["Type"] != "tmpfs")

@@ -1,0 +1,88 @@
+"""The guards and conclusions of lab 4, without Docker. tests/notebooks/test_labs.py runs the lab itself."""
+
+import nbformat
+import pytest
+from fixtures.api_server import serve_api
+
+import labkit
+from labkit.course import outline
+
+pytestmark = pytest.mark.usefixtures("lab_data")
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with labkit.cluster(replicas=1) as cluster:
+        cluster.primary().sql(
+            "CREATE TABLE users AS SELECT i AS id, 'Ann' AS first_name, to_char(i / 500, 'FM00') AS second_name"
+            " FROM generate_series(0, 49999) i"
+        )
+        cluster.wait_for_catchup()
+        yield cluster
+
+
+@pytest.fixture
+def api():
+    with serve_api() as server:
+        yield labkit.http(server.url)
+
+
+@pytest.fixture
+def lab(request):
+    return labkit.StackLab(request.node.name, "", "both", allow_undo=False, example="")
+
+
+def read_variable(name):
+    """Return the value that a line of the lab assigns."""
+    cells, variables = nbformat.read(outline.list_lab_notebooks()[3], as_version=4).cells, {}
+    exec(next(line for cell in cells for line in cell.source.splitlines() if line.startswith(f"{name} = ")), variables)
+    return variables[name]
+
+
+def load_before(lab, servers, workload, **options):
+    sample = {f"scans on {node.name}": (node, read_variable("SCANS")) for node in servers.nodes}
+    return labkit.load_test(servers, workload, rate=100, sample=sample, label=lab.label("before"), **options)
+
+
+def test_values_come_from_the_whole_table_and_the_first_user_logs_in(servers):
+    users = servers.primary().sql(read_variable("users_sql"))
+    assert (len(users), users["last"].nunique(), users.id[0]) == (10_000, 100, 0)
+
+
+def test_a_wrong_mode_and_text_in_place_of_consent_are_refused():
+    with pytest.raises(labkit.BadInput, match=r"(?s)mode.*allow_undo"):
+        labkit.StackLab("mine", "", "sync", allow_undo="false", example="")
+
+
+def test_a_baseline_that_the_replicas_served_gets_a_warning(lab, servers):
+    load_before(lab, servers, "SELECT id FROM users LIMIT 1", on="replicas", duration_s=3, setup="none")
+    assert "from the replicas" in lab.describe_reads("before")
+    assert "Warning" in lab.describe_reads("before")
+
+
+def test_wrong_requests_stop_the_lab(lab, servers, api):
+    requests = [api.get("/ok"), api.get("/status/404")]
+    with pytest.raises(labkit.BadInput, match="status 404"):
+        lab.wait_for_backend(lambda: requests, deadline_s=0)
+    with pytest.raises(labkit.BadInput, match="404"):
+        lab.check_requests(load_before(lab, servers, requests, duration_s=1))
+    with pytest.raises(labkit.BadInput, match="none of the keys"):
+        lab.check_writes(servers, api.post("/register", json={}, key="id"), "users", "first_name")
+
+
+def test_errors_from_overload_are_stated_as_a_result(lab, servers, api):
+    run = load_before(lab, servers, [api.get(f"/status/{status}") for status in (200, 429, 503)], duration_s=1)
+    lab.check_requests(run)
+    assert f"{run.table().errors.sum()} of {run.requests().in_table.sum()} requests" in lab.describe_reads("before")
+    assert "status 503" in lab.describe_reads("before")
+
+
+def test_a_repeated_experiment_does_not_inherit_the_earlier_audit(lab, servers):
+    def write():
+        return labkit.load_test(servers, "insert", rate=50, duration_s=0.5, label=lab.label("async"))
+
+    assert lab.describe_loss("async").startswith("No result")
+    audit = labkit.audit(write(), on=servers)
+    assert lab.describe_loss("async").startswith(f"0 of {audit.acknowledged} ")
+    write()
+    assert lab.describe_loss("async").startswith("No result")
