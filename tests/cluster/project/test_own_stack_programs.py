@@ -71,7 +71,7 @@ def move_reads(project: Project) -> None:
 
 @pytest.fixture(scope="module")
 def awkward(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
-    """Yield one project for the three programs. The test that kills its primary comes last."""
+    """Yield one project for all programs. The test that kills its primary comes last."""
     with running(AWKWARD, tmp_path_factory.mktemp("awkward"), backend=True) as project:
         yield project
 
@@ -107,6 +107,24 @@ def test_requests_of_k6_are_recorded_with_the_samples(
     run = variables["recording"].run
     assert run.table()[["workload", "requests", "errors"]].to_numpy().tolist() == [["login", 60, 0]]
     assert {"backend", AWKWARD.primary} <= set(run.resources().dropna(subset="memory_bytes")["node"])
+
+
+def test_index_homework_inserts_people_and_plots_both_series(
+    awkward: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blocks = manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "homework.md")
+    (program,) = (code for _, code in blocks if "by_users" in code)
+    (tmp_path / "people.csv").write_text("first_name,second_name,city\n" + "Лев,Орлов,Omsk\n" * 50, encoding="utf-8")
+    monkeypatch.chdir(tmp_path)
+    variables: dict[str, Any] = {}
+    run_program(SETUP, variables, name_project(awkward))
+    try:
+        run_program(program, variables, {"duration_s=20": "duration_s=0.5", "(1, 10, 100, 1000)": "(1, 4)"})
+        assert len(read_keys(awkward, AWKWARD.primary)) == AWKWARD.rows + 50
+    finally:
+        awkward.psql(AWKWARD.primary, "DELETE FROM users WHERE city = 'Omsk'")
+    assert [run.table()["errors"].sum() for run in variables["before"]] == [0, 0]
+    assert {"no index", "index"} <= {text.get_text() for text in variables["figure"].findobj(plt.Text)}
 
 
 def test_quorum_commit_loses_no_acknowledged_row(awkward: Project) -> None:
