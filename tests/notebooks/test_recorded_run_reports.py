@@ -97,7 +97,7 @@ def test_report_shows_the_summary_then_a_time_series_per_arm(page: str, runs: tu
     assert len(found.select(".lk-answer")) == 1
     at_once = [figure for figure in found.select("figure.panels") if not figure.find_parent("details")]
     titles = [figure.figcaption.text.split(",")[0] for figure in at_once]
-    assert titles[:3] == ["Throughput", "Latency", "CPU"]
+    assert titles[:4] == ["Throughput", "Errors", "Latency", "CPU"]
     assert titles[-1] == "Load average"
     for figure in at_once:
         assert [plot["data-name"] for plot in figure.select(".plot")] == ["primary alone", "replicas"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -30,7 +31,7 @@ from labkit.analysis.frames import (
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, METRICS, OVERVIEW_METRICS, MetricDefinition
 from labkit.analysis.statistics import compare
-from labkit.errors import BadInput
+from labkit.errors import BadInput, RunUnreadable
 from labkit.results.schema import IMPORTED, LoadBlock
 from labkit.results.store import Run
 
@@ -185,8 +186,9 @@ class _LoadTimeSeries:
         for (workload, arm, group), plot_key in self._plot_keys.items():
             offset_s = 0.0
             for run in self._a if group == "A" else self._b:
-                rows = filter_rows(frames.faults(run), workload=workload, arm=arm)
-                marks[plot_key] += build_fault_marks(rows["second"] + offset_s, rows["what"])
+                with contextlib.suppress(RunUnreadable):  # The metrics do not depend on a damaged event log.
+                    rows = filter_rows(frames.faults(run), workload=workload, arm=arm)
+                    marks[plot_key] += build_fault_marks(rows["second"] + offset_s, rows["what"])
                 offset_s += sum(b.measured_s for b in _list_load_blocks(run) if (b.workload, b.arm) == (workload, arm))
         return marks
 

@@ -104,6 +104,7 @@ def test_failures_are_grouped_by_status_and_no_write_is_repeated(cluster: Cluste
     stored = b"".join(path.read_bytes() for path in run.path.rglob("*") if path.is_file())
     assert b"hunter2" not in stored
     assert TOKEN.encode() not in stored
+    check_request_plots_match_table(run)
 
 
 def test_a_timeout_leaves_a_write_unknown_and_fails_a_read(cluster: Cluster, server: ApiServer) -> None:

@@ -63,7 +63,6 @@ def test_k6_requests_and_samples_agree_in_time(cluster: Cluster, tmp_path: Path)
     table = run.table().set_index("workload")
     assert table["requests"].to_dict() == {"get": served.count("/get"), "missing": served.count("/missing")}
     assert table["errors"].to_dict() == {"get": 0, "missing": served[21:].count("/missing")}
-    check_request_plots_match_table(run)
     first_error_s = run.requests().query("outcome != 'ok'")["second"].min()
     samples = labkit.resources(run).query("node == 'pg1' and metric == 'connections_idle_in_transaction'")
     last_without_s, first_with_s = (
