@@ -17,8 +17,9 @@ log = logging.getLogger("labkit")
 """labkit's logger. Progress messages go to it at level INFO, which Python hides by default."""
 
 DELAY_S = 2.0
-_SECONDS_BAR_FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {n:.0f} of {total:.0f} s"
+_SECONDS_BAR_FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {n:.0f} of {total:.0f} s{postfix}"
 """The tqdm format for progress that is counted in seconds. It omits tqdm's rate and elapsed time, which add nothing."""
+_MIN_BAR_COLUMNS = 28  # for the percentage, a short bar and the seconds
 _MIN_LINE_INTERVAL_S = 10.0
 _MAX_SILENCE_S = 300.0
 _UPDATE_INTERVAL_S = 0.5
@@ -46,6 +47,11 @@ def print_to_stderr(text: str) -> None:
 def is_interactive_notebook() -> bool:
     """Return whether a person is using this notebook. papermill and nbconvert run their kernels without stdin."""
     return _kernel_accepts_input() and not is_executing_report()
+
+
+def has_progress_bar() -> bool:
+    """Return whether progress appears as a bar that is redrawn, rather than as lines in a log."""
+    return is_interactive_notebook() if _get_ipython_kernel() else sys.stderr.isatty()
 
 
 def is_unattended_notebook() -> bool:
@@ -129,6 +135,11 @@ class Progress:
         if self._shows is not None:
             self._shows.show(done, max(self.total, done))
 
+    def show_status(self, text: str) -> None:
+        """Show a load's latest figures beside the bar, until the task ends. A log does not get them."""
+        if isinstance(self._shows, _TerminalBar | _NotebookBar):
+            self._shows.show_substep(text)
+
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
         if error is None:  # The task is complete, even if the estimated total was wrong.
             self.total = self._done = self._done or self.total
@@ -197,6 +208,7 @@ class _TerminalBar:
     def __init__(self, label: str, total: float, unit: str) -> None:
         from tqdm import tqdm  # imported late: load generators show no bar
 
+        self._label = label
         self._bar = tqdm(
             total=total,
             desc=label,
@@ -211,6 +223,13 @@ class _TerminalBar:
     def show(self, done: float, total: float) -> None:
         self._bar.total = total
         self._bar.update(done - self._bar.n)
+
+    def show_substep(self, text: str) -> None:
+        # tqdm truncates the end of a long line, so shorten the label instead.
+        room = max(1, (self._bar.ncols or 80) - _MIN_BAR_COLUMNS - len(text))
+        label = self._label if len(self._label) <= room else f"{self._label[: room - 1]}…"
+        self._bar.set_description_str(label, refresh=False)
+        self._bar.set_postfix_str(text, refresh=False)
 
     def clear(self) -> None:
         self._bar.clear()

@@ -24,6 +24,7 @@ from labkit.errors import BadInput, ClusterError
 from labkit.kit import http_arguments
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.measuring.capacity_checks import check_connection_counts, check_sampled_query_connections
+from labkit.kit.measuring.live_display import validate_live
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import param, param_with_new_default
 from labkit.kit.parameters.load_parameters import (
@@ -163,6 +164,7 @@ class ValidatedLoadTest:
     note: str
     api_workload: ApiWorkload | None = None
     sampled_queries: Sequence[SampledQuery] = ()
+    live: bool = True
 
     def mask_secrets(self, log: str) -> str:
         """Mask the secrets of the HTTP requests in a server's log, which quotes the backend's failed statements."""
@@ -211,12 +213,14 @@ def validate_load_test(
         raise BadInput(f"cluster: {cluster!r:.60} is not a cluster; `labkit.up()` returns one")
     given = {name: value for name, value in arguments.items() if value is not None}
     executor, label, note = given.pop("executor", None), given.pop("label", ""), given.pop("note", "")
-    sample = given.pop("sample", None)
+    sample, live = given.pop("sample", None), given.pop("live", True)
     known = LoadTestOptions.list_option_names()
     problems = [
-        notebook_parameters.describe_unknown_parameter(name, [*known, "sample"]) for name in given if name not in known
+        notebook_parameters.describe_unknown_parameter(name, [*known, "sample", "live"])
+        for name in given
+        if name not in known
     ]
-    problems += run_labels.validate_label_and_note(label, note)
+    problems += run_labels.validate_label_and_note(label, note) + validate_live(live)
     queries = validate_sampled_queries(cluster, sample, problems)
     values = {name: _convert_to_plain_value(value) for name, value in given.items() if name in known}
     roles = {**cluster.roles(), **subscriptions.query_kinds(cluster.nodes)}
@@ -259,7 +263,7 @@ def validate_load_test(
         options = options.model_copy(update={"workload": api.name, "connections": connections})
         target = ApiTarget(targets[names.API], connections, url=api.origin.url)
         arm = Arm(names.API, primary=True, replicas="all")
-        return ValidatedLoadTest(cluster, options, {arm: target}, None, executor, label, note, api, queries)
+        return ValidatedLoadTest(cluster, options, {arm: target}, None, executor, label, note, api, queries, live)
     if "connections" not in given and options.vus and not options.stages:
         # Limit the default to one connection per virtual user and node, because more would stay idle. For a pgbench
         # script, count all nodes of the cluster: a script that writes connects to the primary as well as to its target.
@@ -276,7 +280,7 @@ def validate_load_test(
     check_connection_counts(options, serving)
     query_nodes = [query.node or cluster.primary() for query in queries]
     check_sampled_query_connections(options, serving, query_nodes, interleaved=options.interleaves_arms)
-    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, sampled_queries=queries)
+    return ValidatedLoadTest(cluster, options, serving, seeded, executor, label, note, None, queries, live)
 
 
 def choose_random_seed() -> int:

@@ -35,6 +35,7 @@ from labkit.kit.seeding import precompute_user_keys
 from labkit.loadgen.dataset import DatasetSpec
 from labkit.loadgen.generator import generator_pool, write_load
 from labkit.loadgen.generator.background_job import BackgroundJob
+from labkit.loadgen.generator.live_view import is_in_jupyter
 from labkit.loadgen.workloads import create_workload
 from labkit.loadgen.workloads.append_rows import InsertWorkload
 from labkit.loadgen.workloads.base import Workload
@@ -56,6 +57,7 @@ def load_test(
     duration_s: float = 10.0,
     connections: int | None = None,
     sample: SampleArgument | None = None,
+    live: bool = True,
     **options: Any,
 ) -> Run:
     """Run one load test on a cluster, sample its nodes and the host meanwhile, and return the recorded run.
@@ -81,6 +83,8 @@ def load_test(
         sample: your own queries by name, for `run.samples(name)` and `run.plot(name)`. Each runs on the current primary
             at every sample; `(node, query)` names another node. Text columns name the series, and numeric columns are
             the values. A query may return 100 rows, and leaves a gap if it takes over 2 s.
+        live: whether JupyterLab shows a chart while the load runs, and a terminal's progress line the rate, p99 and
+            errors. Both disappear when the load ends.
         options: the other load options of the experiments: `think_s`, `stages`, `arrival`, `max_in_flight`, `policy`,
             `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
             `comparison`, `turns_s`, `repeat_disturbed`; for "insert", `rows_per_tx` and `payload_bytes`. Also `label`
@@ -93,18 +97,19 @@ def load_test(
     its commits would wait for a disconnected synchronous replica.
     """
     arguments = {"vus": vus, "rate": rate, "duration_s": duration_s, "connections": connections, **options}
-    request = validate_load_test(cluster, workload, on, arguments | {"sample": sample}, in_background=False)
+    arguments |= {"sample": sample, "live": live}
+    request = validate_load_test(cluster, workload, on, arguments, in_background=False)
     p, targets = request.options, len(request.serving)
     load_s = targets * p.estimate_load_per_arm_s(in_turns=p.interleaves_arms and targets > 1)
     target_names = on if isinstance(on, str) and not request.api_workload else p.on
     bar = Progress(f"{p.workload_names[0]} on {target_names}", load_s, "s")
-    with _open_run_and_load(request, bar) as load, bar:  # `bar` shows the progress
+    with _open_run_and_load(request, bar, live=request.live) as load, bar:  # `bar` shows the progress
         _measure_load(load, p)
     return load.run  # Leaving the with-block has stored the last samples, and marked the run complete.
 
 
 @contextlib.contextmanager
-def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[PreparedLoad]:
+def _open_run_and_load(request: ValidatedLoadTest, bar: Progress, *, live: bool) -> Iterator[PreparedLoad]:
     """Create the run, and start the load generators and the metrics sampler.
 
     Until the with-block ends, operations on the cluster, such as a kill, are recorded as events of the run.
@@ -141,10 +146,12 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress) -> Iterator[Pr
         probes = [QueryProbe(query, cluster, run) for query in request.sampled_queries]
         extra = ExtraMetricSources(probes=probes, mask_log=request.mask_secrets)
         with connection_reuse.reuse_connections():  # from here on, the sampler writes the run's table `samples`
-            load = stack.enter_context(start_measurement(p, run, cluster, generators, bar, serving, loads, extra))
+            load = stack.enter_context(
+                start_measurement(p, run, cluster, generators, bar, serving, loads, extra, live=live)
+            )
         stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_cluster_operation))
-        # Only the experiments show live charts. A given `warmup_s` is fixed, even if it equals the default.
-        yield dataclasses.replace(load, live=None, prolongs_warmup="warmup_s" not in p.model_fields_set)
+        # A given `warmup_s` is fixed, even if it equals the default.
+        yield dataclasses.replace(load, prolongs_warmup="warmup_s" not in p.model_fields_set)
 
 
 def _prepare_built_in_workload(request: ValidatedLoadTest, run: Run, data: DatasetSpec) -> Workload:
@@ -187,6 +194,7 @@ def background_load(
     rate: float | None = None,
     connections: int | None = None,
     sample: SampleArgument | None = None,
+    live: bool = True,
     **options: Any,
 ) -> BackgroundLoad:
     """Run a load test in the background until a with-block ends. Several such loads can run at once.
@@ -207,7 +215,7 @@ def background_load(
     """
     defaults = {"duration_s": write_load.MAX_DURATION_S, "warmup_s": 0.0}
     arguments = {**defaults, "vus": vus, "rate": rate, "connections": connections, "sample": sample, **options}
-    return BackgroundLoad(validate_load_test(cluster, workload, on, arguments, in_background=True))
+    return BackgroundLoad(validate_load_test(cluster, workload, on, arguments | {"live": live}, in_background=True))
 
 
 class BackgroundLoad(BackgroundRun):
@@ -229,7 +237,11 @@ class BackgroundLoad(BackgroundRun):
     @contextlib.contextmanager
     def _open_run(self) -> Iterator[Run]:
         hidden_bar = Progress("", 0, "s")
-        with _open_run_and_load(self._request, hidden_bar) as load, _run_load_in_thread(load, self._request.options):
+        live = self._request.live and is_in_jupyter()  # a progress line would garble the caller's output
+        with (
+            _open_run_and_load(self._request, hidden_bar, live=live) as load,
+            _run_load_in_thread(load, self._request.options),
+        ):
             yield load.run
 
 

@@ -9,6 +9,7 @@ times are called ticks.
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextlib
 import math
 import threading
@@ -43,7 +44,7 @@ from labkit.metrics.server_probe import (
     explain_unmeasurable_metrics,
 )
 from labkit.metrics.setting_changes import SettingChangeLog
-from labkit.results.checkers.host_cpu import COUNTERS, CpuCounters
+from labkit.results.checkers.host_cpu import COUNTERS, PROCESS_CPU_SECONDS, CpuCounters
 from labkit.results.schema import Event, SamplerOverhead
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFailed
 from labkit.results.store import Run
@@ -52,6 +53,7 @@ from labkit.results.store import Run
 DISK_INTERVAL_S = 60.0
 PROBE_TIMEOUT_S = 2.0  # a probe that takes longer counts as failed
 FLUSH_INTERVAL_S = 60.0
+_MIN_RATE_SPAN_NS = 500_000_000  # CPU counters advance in steps, so a rate over a shorter time is mostly noise
 _PROBE_ERRORS = (ClusterError, psycopg.Error, psutil.Error, OSError)
 
 _ProbeResult = tuple[int, "list[Reading] | Exception"]
@@ -106,6 +108,10 @@ class SampleSchedule:
             self._regular += skipped * self._interval_s
             elapsed_ticks += skipped
         self.missed += elapsed_ticks - was_due
+
+
+def _find_next_rate_time_ns(at_ns: int) -> int:
+    return max(at_ns + _MIN_RATE_SPAN_NS, (at_ns // 10**9 + 1) * 10**9)
 
 
 class Sampler:
@@ -233,6 +239,24 @@ class Sampler:
             counters = {key: (list(times), list(values)) for key, (times, values) in self._counters.items()}
             late = set(self._delayed_nodes)
         return CpuCounters(counters, psutil.cpu_count() or 1, blind=self._has_unmeasured_servers, late=late)
+
+    def compute_recent_cpu_percent(self, name: str, since_s: float) -> dict[float, float]:
+        """Return a node's or container's CPU use by monotonic time, about once a second. NaN marks a gap or restart."""
+        epoch_ns, percents = self._run.epoch_ns, dict[float, float]()
+        with self._counters_lock:
+            if (name, PROCESS_CPU_SECONDS) not in self._counters:
+                return percents
+            times, values = self._counters[name, PROCESS_CPU_SECONDS]
+            first = bisect.bisect_left(times, since_s * 1e9 - epoch_ns)
+            times, values = times[first:], values[first:]
+        begin = 0
+        # Take the first sample after a whole second, so that the points stay in place as `since_s` advances.
+        while times and (end := bisect.bisect_left(times, _find_next_rate_time_ns(times[begin]), begin)) < len(times):
+            span_s, used_s = (times[end] - times[begin]) / 1e9, values[end] - values[begin]
+            is_gap = used_s < 0 or span_s > self.interval_s + PROBE_TIMEOUT_S
+            percents[(epoch_ns + times[end]) / 1e9] = math.nan if is_gap else 100 * used_s / span_s
+            begin = end
+        return percents
 
     @property
     def not_measured(self) -> dict[str, dict[str, str]]:

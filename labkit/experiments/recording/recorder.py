@@ -17,6 +17,7 @@ from labkit.errors import BadInput, LabkitError, RunError
 from labkit.experiments.imported.parsed_log import sanitize_name
 from labkit.experiments.recording import request_log
 from labkit.kit.background_run import BackgroundRun
+from labkit.kit.measuring.live_display import chart_without_load, validate_live
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_all_metrics
 from labkit.kit.measuring.run_setup import read_log_position, run_on_existing_cluster, save_logs
 from labkit.kit.parameters.base import param, param_with_new_default
@@ -50,6 +51,7 @@ def record(
     sample_interval_s: float = 1.0,
     label: str = "",
     note: str = "",
+    live: bool = True,
 ) -> Recording:
     """Sample a cluster and record its operations while another tool, such as JMeter or k6, sends the load.
 
@@ -68,13 +70,14 @@ def record(
         sample: your own queries by name, as in `labkit.load_test`.
         sample_interval_s: the seconds between two samples.
         label, note: a name and a note for the run.
+        live: whether JupyterLab shows a chart of CPU use and operations until the recording stops.
 
     Raises BadInput listing all invalid arguments. A log that cannot be used raises nothing: the run keeps its samples,
     a warning is logged, and `run.problem` has the reason.
     """
     if not isinstance(cluster, Cluster):
         raise BadInput(f"cluster: {cluster!r:.60} is not a cluster; `labkit.compose()` or `labkit.up()` returns one")
-    problems, path = run_labels.validate_label_and_note(label, note), None
+    problems, path = run_labels.validate_label_and_note(label, note) + validate_live(live), None
     if isinstance(log, str | os.PathLike) and os.fspath(log):
         path = Path(log).expanduser().absolute()
     elif log is not None:
@@ -88,7 +91,7 @@ def record(
         problems += error.problems
     if problems:
         raise BadInput(problems, subject="arguments")
-    return Recording(lambda: _record_run(cluster, options, path, encoding, label, note, queries))
+    return Recording(lambda: _record_run(cluster, options, path, encoding, label, note, queries, live=live))
 
 
 class Recording(BackgroundRun):
@@ -119,6 +122,8 @@ def _record_run(
     label: str,
     note: str,
     queries: Sequence[SampledQuery],
+    *,
+    live: bool,
 ) -> Iterator[Run]:
     """Yield a new run while sampling. On exit, even after an error, store its one block with the log's requests."""
     with contextlib.ExitStack() as stack:
@@ -134,6 +139,8 @@ def _record_run(
             run.record_event(UserOperation(what=operation, at_ns=at_ns - run.epoch_ns))
 
         stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_operation))
+        if live:
+            stack.enter_context(chart_without_load(run, cluster, sampler))
         from_ns = run.now_ns()
         epoch_unix_ns = time.time_ns() - from_ns
         sampler.sample_now()

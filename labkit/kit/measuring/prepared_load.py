@@ -14,12 +14,12 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
 from labkit.kit.measuring import user_scripts
 from labkit.kit.measuring.capacity_checks import resolve_nodes_per_arm
+from labkit.kit.measuring.live_display import open_live_view
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources, sample_all_metrics
 from labkit.kit.parameters.load_parameters import ReadLoadParameters
 from labkit.loadgen import dataset
 from labkit.loadgen.generator.block_runner import BlockRunner
 from labkit.loadgen.generator.generator_pool import GeneratorPool
-from labkit.loadgen.generator.live_view import create_live_view
 from labkit.loadgen.routing import ServingNodes
 from labkit.loadgen.routing.arms import Arm
 from labkit.loadgen.workloads import create_workload
@@ -116,6 +116,8 @@ def start_measurement(
     serving: Mapping[Arm, ServingNodes],
     loads: Mapping[str, Workload],
     extra_sources: ExtraMetricSources | None = None,
+    *,
+    live: bool = True,
 ) -> Iterator[PreparedLoad]:
     """Record the servers' settings, yield the prepared load while sampling metrics, and mark the run "measured"."""
     running = [cluster.node(server.name) for server in run.record.nodes if server.role]
@@ -127,8 +129,7 @@ def start_measurement(
         if not pids:  # the generators were still starting
             generators.wait_ready()
             pids += generators.pids
-        live = create_live_view(run.path)
-        try:
+        with open_live_view(run, cluster, sampler, bar) if live else contextlib.nullcontext() as view:
             yield PreparedLoad(
                 run,
                 generators,
@@ -137,15 +138,12 @@ def start_measurement(
                 prolongs_warmup=p.warmup_s == type(p).model_fields["warmup_s"].default,
                 timeout_s=p.timeout_s,
                 seed=p.seed,
-                live=live,
+                live=view,
                 serving=serving,
                 workloads=loads,
                 sampler=sampler,
                 sampled_pids=pids,
             )
-        finally:
-            if live is not None:
-                live.close()
     _record_replay_pauses(run, cluster, serving)
     run.update(comparisons=list_comparisons(run.experiment, run.blocks))
     run.set_status("measured")

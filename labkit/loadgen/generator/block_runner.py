@@ -164,7 +164,8 @@ class BlockRunner:
         if planned.checked_share and uses_http(serving.targets) and not isinstance(load, ApiWorkload):
             extra_table = "timings"
         seed = self.seed + cell.round  # all arms of a round get the same requests and arrival times
-        live = self.live if self.live and self.live.is_charted_per_second(planned.duration_s) else None
+        writes_stats = self.generators.is_local and not self.generators.uses_external_generator
+        live = self.live if self.live and writes_stats and self.live.is_charted_per_second(planned.duration_s) else None
         spec = replace(
             build_block_spec(
                 run, block_number, load, serving.targets, planned.arrivals, planned.duration_s, self.timeout_s, seed
@@ -201,6 +202,8 @@ class BlockRunner:
             self.bar.update(progress_before_s + min(time.monotonic() - began, length_s))
             if live:
                 live.update()
+            elif self.live and cell.batch is None:  # Redraw only between turns, because a short turn would be slowed.
+                self.live.update()
 
         def on_start(start_ns: int) -> None:
             nonlocal started_ns

@@ -6,6 +6,7 @@ Latencies are sent as histograms with buckets 2 % wide, so that shards can be po
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -24,7 +25,7 @@ class LiveStatsWriter:
 
     def __init__(self, path: Path | None, recorder: RequestRecorder) -> None:
         self._path, self._recorder = path, recorder
-        self._next_ns = 0
+        self._next_ns = self._written_ns = 0
 
     def write_if_due(self, now: int) -> None:
         """Write a line if a new second has begun. `now` is this machine's monotonic time in ns."""
@@ -40,6 +41,8 @@ class LiveStatsWriter:
                 "second": now // _SECOND_NS,
                 "ok": len(latencies),
                 "errors": len(new_records) - len(latencies),
+                "sqlstates": self._recorder.count_errors(new_records),
+                "span_s": (now - self._written_ns) / _SECOND_NS,
                 "classes": dict(zip(map(str, buckets.tolist()), counts.tolist(), strict=True)),
                 "latency_ns": int(latencies.sum()),
                 "wait_ns": int(successes["wait_ns"].sum()),
@@ -47,7 +50,7 @@ class LiveStatsWriter:
             }
             with self._path.open("a", encoding="utf-8") as file:
                 file.write(json.dumps(line) + "\n")
-        self._next_ns = (now // _SECOND_NS + 1) * _SECOND_NS
+        self._next_ns, self._written_ns = (now // _SECOND_NS + 1) * _SECOND_NS, now
 
 
 @dataclass
@@ -63,6 +66,9 @@ class PerSecondStats:
     wait_ns: int = 0
     nodes: Counter[int] = field(default_factory=Counter)
     """The number of successful requests by target index."""
+    span_s: float = 1.0
+    """The time that the counts cover. A load's first second is shorter, and a generator may write its line late."""
+    _percentiles_ms: dict[tuple[float, int], float] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def count_slower_than(self, latency_ms: float) -> int:
         """Return how many successful requests took longer than `latency_ms`."""
@@ -72,6 +78,11 @@ class PerSecondStats:
 
     def percentile_ms(self, q: float) -> float:
         """Return the q-quantile (0 to 1) of the successful requests' latency, or NaN if there were none."""
+        if (q, self.ok) not in self._percentiles_ms:  # `ok` changes when another shard's line arrives
+            self._percentiles_ms[q, self.ok] = self._compute_percentile_ms(q)
+        return self._percentiles_ms[q, self.ok]
+
+    def _compute_percentile_ms(self, q: float) -> float:
         rank, cumulative = q * self.ok, 0
         for bucket, count in sorted(self.classes.items()):
             cumulative += count
@@ -81,14 +92,17 @@ class PerSecondStats:
 
 
 class LiveStatsReader:
-    """Incrementally reads the statistics files of a load's shards."""
+    """Incrementally reads the statistics files of a load's shards, and keeps the last `window_s` seconds."""
 
-    def __init__(self, paths: Iterable[Path]) -> None:
+    def __init__(self, paths: Iterable[Path], window_s: float = math.inf) -> None:
+        self.error_totals = Counter[str]()
+        """The number of unsuccessful requests since the load began, by SQLSTATE."""
+        self._window_s = window_s
         self._offsets = dict.fromkeys(paths, 0)
         self._seconds: defaultdict[int, PerSecondStats] = defaultdict(PerSecondStats)
 
     def read_stats_by_second(self) -> dict[int, PerSecondStats]:
-        """Return the statistics of all completed seconds in order, keyed by the second of the monotonic clock."""
+        """Return the statistics of the completed seconds in order, keyed by the second of the monotonic clock."""
         for path, offset in self._offsets.items():
             if not path.exists():
                 continue
@@ -106,4 +120,9 @@ class LiveStatsReader:
                 second.latency_ns += stats["latency_ns"]
                 second.wait_ns += stats["wait_ns"]
                 second.nodes.update(dict(enumerate(stats["nodes"])))
+                second.span_s = stats.get("span_s", 1.0)
+                self.error_totals.update(stats.get("sqlstates", {}))
+        cutoff = max(self._seconds, default=0) - self._window_s
+        for expired in [key for key in self._seconds if key <= cutoff]:
+            del self._seconds[expired]
         return dict(sorted(self._seconds.items()))

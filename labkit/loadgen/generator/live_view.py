@@ -1,14 +1,17 @@
-"""A live chart of a running load in JupyterLab. Outside Jupyter, only the progress bar is shown.
+"""A live chart of a running load in JupyterLab. Elsewhere, the progress bar shows the latest figures.
 
-The SVG is built as text, because matplotlib would exceed the chart's budget of 2 % of a core.
+The SVG is built as text, because matplotlib would exceed the chart's budget of 3 % of a core.
 """
 
 from __future__ import annotations
 
+import importlib
+import itertools
 import math
 import os
-import sys
+import re
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
@@ -16,6 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from labkit._internal.number_formatting import format_quantity
+from labkit._internal.progress import is_interactive_notebook
+from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.live_stats import LiveStatsReader, PerSecondStats
 from labkit.results import layout
@@ -23,24 +28,41 @@ from labkit.results.schema import BlockSchedulePosition, LoadBlock
 
 _WIDTH, _HEIGHT, _LEFT, _TOP, _GAP, _BOTTOM = 640, 120, 64, 58, 26, 36
 _COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
-_GREY = "#5b6470"
+_CPU_COLOURS = (*_COLOURS, "#7B3294", "#8C510A", "#999933", "#888888")
+_GREY, _RED = "#5b6470", "#c00000"
+_MAX_OPERATION_LABELS, _MAX_LEGEND_CHARACTERS = 6, 80
+_SHARD_DELAY_S = 0.25  # by this time after a second has ended, every shard has written its line
 _WINDOW_S = 120
 _REFRESH_S = 1.0
 _MIN_BLOCK_S = 2.0
 _MIN_BAR_SLOTS = 24  # The bar chart leaves room for this many bars, so that the first few are not too wide.
 _MAX_BARS = 72
 _TIME_TICKS_S = (1, 2, 5, 10, 20, 30, 60)
+_ERROR_NAMES = {
+    records.DEADLINE_EXCEEDED: "timeout",
+    records.SQLSTATE_DROPPED: "dropped",
+    records.SQLSTATE_WRONG_RESPONSE: "wrong response",
+    records.CANNOT_CONNECT: "no connection",
+    records.CONNECTION_LOST: "connection lost",
+}
 
 
 def is_in_jupyter() -> bool:
     """Return whether this process is a notebook kernel started by a Jupyter server, so that a user is watching.
 
-    Both tests are needed: papermill's kernel lacks JPY_SESSION_NAME, and a script started from a notebook inherits that
-    variable but is not a kernel.
+    JPY_SESSION_NAME alone does not show this: papermill and scripts inherit it if a notebook starts them.
     """
-    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
-    has_session = "JPY_SESSION_NAME" in os.environ
-    return has_session and hasattr(shell, "kernel")
+    return "JPY_SESSION_NAME" in os.environ and is_interactive_notebook()
+
+
+@dataclass(frozen=True)
+class ClusterActivity:
+    """The recent CPU use of a cluster, and the operations on it. Times are seconds of the monotonic clock."""
+
+    until_s: float
+    cpu_percent: Mapping[str, Mapping[float, float]]
+    """The series of each node and busy container. NaN marks a gap."""
+    operations: Sequence[tuple[float, str]]
 
 
 @dataclass
@@ -62,13 +84,24 @@ class ChartedBlock:
 
 
 class LiveView:
-    """A chart of throughput and p50/p99 latency per second, updated in place at most once a second.
+    """A chart of throughput, errors, p50/p99 latency and CPU, updated in place at most once a second.
 
-    Blocks that are too short for per-second values are shown as one bar each, after they end.
+    Blocks that are too short for per-second values are shown as one bar each, after they end. Without `display`, there
+    is no chart, and `show_status` gets the latest figures. `read_activity` is called with the seconds to look back.
     """
 
-    def __init__(self, folder: Path, display: Callable[..., Any]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        display: Callable[..., Any] | None,
+        read_activity: Callable[[float], ClusterActivity | None] = lambda _: None,
+        show_status: Callable[[str], None] = lambda _: None,
+    ) -> None:
         self._folder, self._display = folder, display
+        self._read_activity, self._show_status = read_activity, show_status
+        self._created_second, self._shards = int(time.monotonic()), 0
+        self._earlier_errors = Counter[str]()
+        self._cpu_colours: dict[str, str] = {}
         self._blocks: list[ChartedBlock] = []
         self._colours: dict[str, str] = {}
         self._reader: LiveStatsReader | None = None
@@ -83,12 +116,13 @@ class LiveView:
     def add_short_block(self, block: LoadBlock) -> None:
         """Show a finished block as one bar, because it was too short for per-second values.
 
-        Do nothing if a per-second chart is already shown.
+        If a per-second chart is already shown, only count the errors.
         """
+        self._earlier_errors.update(block.sqlstates)
         if not self._blocks:
             self._short_blocks = [*self._short_blocks, block][-_MAX_BARS:]
             self._colours.setdefault(block.arm, _COLOURS[len(self._colours) % len(_COLOURS)])
-            self._display_chart(render_bar_chart(self._short_blocks, self._colours))
+            self.update()
 
     def get_stats_path(self, block: int) -> Path:
         """Return the path of a block's statistics file. Each shard adds its number to the name."""
@@ -96,7 +130,8 @@ class LiveView:
 
     def begin_block(self, cell: BlockSchedulePosition, arrivals: Arrivals, files: Sequence[Path]) -> None:
         """Start showing a new block, whose generators write their statistics to `files`."""
-        self._reader = LiveStatsReader(files)
+        self._earlier_errors = self._count_errors()
+        self._reader, self._shards = LiveStatsReader(files, _WINDOW_S), len(files)
         newest = max((second for block in self._blocks for second in block.seconds), default=0)
         self._blocks = [block for block in self._blocks if any(second > newest - _WINDOW_S for second in block.seconds)]
         self._blocks.append(ChartedBlock(cell, describe_arrivals(arrivals)))
@@ -104,21 +139,63 @@ class LiveView:
 
     def update(self) -> None:
         """Redraw the chart with the new statistics, at most once a second."""
-        if self._reader is None or time.monotonic() - self._shown_at < _REFRESH_S:
+        if (now := time.monotonic()) - self._shown_at < _REFRESH_S:
             return
-        self._shown_at = time.monotonic()
-        self._blocks[-1].seconds = self._reader.read_stats_by_second()
-        self._first_second = self._first_second or min(self._blocks[-1].seconds, default=0)
-        self._display_chart(render_time_series(self._blocks, self._colours, self._first_second))
+        self._shown_at = now
+        if self._reader is not None:
+            seconds = self._blocks[-1].seconds = self._reader.read_stats_by_second()
+            if self._shards > 1 and now % 1 < _SHARD_DELAY_S:
+                seconds.pop(int(now), None)
+            self._first_second = self._first_second or min(seconds, default=0)
+        if self._display is None:
+            self._show_status(self._describe_status())
+        else:
+            self._display_chart(self._render_chart())
+
+    def _count_errors(self) -> Counter[str]:
+        return self._earlier_errors + (self._reader.error_totals if self._reader else Counter())
+
+    def _describe_status(self) -> str:
+        """Describe the latest throughput and p99, and all errors so far."""
+        if self._blocks:
+            status = _describe_latest_second(self._blocks[-1])
+        elif self._short_blocks:
+            status = f"{_compute_block_rate(self._short_blocks[-1]):,.0f}/s"
+        else:
+            return ""
+        errors = self._count_errors()
+        status += f", {format_quantity(errors.total(), 'error')}"
+        if errors:
+            status += f" ({'mostly ' if len(errors) > 1 else ''}{_name_error(errors.most_common(1)[0][0])})"
+        return status
+
+    def _render_chart(self) -> str:
+        activity, status = self._read_activity(_WINDOW_S), self._describe_status()
+        for name in activity.cpu_percent if activity else ():
+            self._cpu_colours.setdefault(name, _CPU_COLOURS[len(self._cpu_colours) % len(_CPU_COLOURS)])
+        if self._blocks:
+            origin = self._first_second or self._created_second
+            return render_time_series(self._blocks, self._colours, origin, status, activity, self._cpu_colours)
+        markup = render_bar_chart(self._short_blocks, self._colours, status) if self._short_blocks else ""
+        if activity:
+            markup += _render_activity_chart(activity, self._cpu_colours, self._created_second)
+        return markup
+
+    def reserve_output(self) -> None:
+        """Create the chart's output in the current cell. From another thread, it could appear in a later cell."""
+        self._display_chart("")
 
     def _display_chart(self, markup: str) -> None:
+        if (display := self._display) is None:
+            return
         if self._handle is None:
-            self._handle = self._display(_HtmlOutput(markup), display_id=True)
+            self._handle = display(_HtmlOutput(markup), display_id=True)
         else:
             self._handle.update(_HtmlOutput(markup))
 
     def close(self) -> None:
-        """Remove the live chart after the run: the final charts replace it, and it breaks in an exported notebook."""
+        """Remove the live chart for good. After a second Ctrl-C, a load's thread may still call `update`."""
+        self._display = None
         if self._handle is not None:
             self._handle.update({"text/plain": ""}, raw=True)
 
@@ -147,17 +224,50 @@ class _HtmlOutput:
         return self._text
 
 
-def create_live_view(folder: Path) -> LiveView | None:
+class _WidgetDisplayHandle:
+    """A display handle that shows HTML in a widget, whose content a notebook saved during the load does not store."""
+
+    def __init__(self, output: _HtmlOutput, *, display_id: bool) -> None:
+        from IPython.display import display
+        from ipywidgets import HTML
+
+        self._widget = HTML(output._repr_html_())
+        self._handle = display(self._widget._repr_mimebundle_() | {"text/plain": ""}, raw=True, display_id=display_id)
+
+    def update(self, output: Any, *, raw: bool = False) -> None:
+        """Show an `_HtmlOutput` in the widget, or replace the widget with a `raw` MIME bundle."""
+        if not raw:
+            self._widget.value = output._repr_html_()
+            return
+        self._handle.update(output, raw=True)
+        for widget in (self._widget, self._widget.layout, self._widget.style):
+            widget.close()
+
+
+def create_live_view(
+    folder: Path, read_activity: Callable[[float], ClusterActivity | None] = lambda _: None
+) -> LiveView | None:
     """Return a live view if running in Jupyter, and None otherwise."""
     if not is_in_jupyter():
         return None
     from IPython.display import display
 
-    return LiveView(folder, display)
+    try:
+        importlib.import_module("ipywidgets")  # now, so that the import takes no CPU from the load
+    except ImportError:  # a slim installation
+        return LiveView(folder, display, read_activity)
+    return LiveView(folder, _WidgetDisplayHandle, read_activity)
 
 
-def render_time_series(blocks: Sequence[ChartedBlock], colours: Mapping[str, str], first_second: int = 0) -> str:
-    """Render an SVG chart of throughput and latency over time, with the latest block's values as its heading.
+def render_time_series(
+    blocks: Sequence[ChartedBlock],
+    colours: Mapping[str, str],
+    first_second: int = 0,
+    status: str = "",
+    activity: ClusterActivity | None = None,
+    cpu_colours: Mapping[str, str] | None = None,
+) -> str:
+    """Render an SVG chart of throughput, errors, latency and CPU over time, with `status` in its heading.
 
     Latency has a log scale, and p99 is dashed. The chart covers the last two minutes. It shows only blocks of the
     current workload, since workloads differ in scale. The time axis starts at `first_second`, when the load began.
@@ -172,29 +282,89 @@ def render_time_series(blocks: Sequence[ChartedBlock], colours: Mapping[str, str
     shown = [(block, seconds) for block, seconds in shown if seconds]
     shown_seconds = [second for _, seconds in shown for second in seconds]
     span = (min(shown_seconds, default=0), max(shown_seconds, default=0))
-    rates = [(block, {second: float(s.ok) for second, s in seconds.items()}) for block, seconds in shown]
-    p50, p99 = (
-        [(block, {second: s.percentile_ms(q) for second, s in seconds.items()}) for block, seconds in shown]
-        for q in (0.5, 0.99)
-    )
-    linear = _AxisScale.linear([v for _, line in rates for v in line.values()])
-    logarithmic = _AxisScale.logarithmic([v for _, line in (*p50, *p99) for v in line.values()])
-    latency_top = _TOP + _HEIGHT + _GAP
-    body = _render_heading(current, [block.cell.arm for block, _ in shown], colours)
-    body += _render_panel(_TOP, "requests/s", [(rates, "")], linear, colours, span)
-    latency_title = "latency, ms (logarithmic): p50, p99 dashed"
-    body += _render_panel(latency_top, latency_title, [(p50, ""), (p99, "5 3")], logarithmic, colours, span)
-    body += _render_time_axis(latency_top + _HEIGHT, [min(seconds) for _, seconds in shown], span)
-    return _wrap_in_svg(body, latency_top + _HEIGHT + _BOTTOM)
+    if activity:  # Time passes even while the generator writes nothing.
+        end = math.ceil(activity.until_s) - first_second
+        span = (span[0] if shown else end - 1, end)
+
+    def build_lines(read: Callable[[PerSecondStats], float], dashes: str = "", colour: str = "") -> list[_Line]:
+        return [
+            _Line({second: read(stats) for second, stats in seconds.items()}, colour or colours[block.cell.arm], dashes)
+            for block, seconds in shown
+        ]
+
+    rates, rate_title = build_lines(lambda s: s.ok / s.span_s), "requests/s"
+    if any(stats.errors for _, seconds in shown for stats in seconds.values()):
+        rates += build_lines(lambda s: s.errors / s.span_s, "1 4", _RED)
+        rate_title += f': successful, <tspan fill="{_RED}" font-weight="bold">errors dotted</tspan>'
+    latencies = build_lines(lambda s: s.percentile_ms(0.5)) + build_lines(lambda s: s.percentile_ms(0.99), "5 3")
+    body = _render_heading(current.title, status or _describe_latest_second(current))
+    body += _render_legend([block.cell.arm for block, _ in shown], colours)
+    body += _render_panel(_TOP, rate_title, rates, _AxisScale.linear(_list_values(rates)), span)
+    top, latency_title = _TOP + _HEIGHT + _GAP, "latency, ms (logarithmic): p50, p99 dashed"
+    body += _render_panel(top, latency_title, latencies, _AxisScale.logarithmic(_list_values(latencies)), span)
+    if activity and activity.cpu_percent:
+        panel, top = _render_cpu_panel(top + _HEIGHT + _GAP, activity, cpu_colours or {}, first_second, span)
+        body += panel
+    body += _render_time_axis(top + _HEIGHT, [min(seconds) for _, seconds in shown], span)
+    if activity:
+        body += _render_operations(_TOP, top + _HEIGHT, activity, first_second, span)
+    return _wrap_in_svg(body, top + _HEIGHT + _BOTTOM)
 
 
-def render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) -> str:
+def _render_activity_chart(activity: ClusterActivity, colours: Mapping[str, str], first_second: int) -> str:
+    """Render only CPU and operations, for a run without per-second request statistics, such as a recording."""
+    if not activity.cpu_percent and not activity.operations:
+        return ""
+    end = math.ceil(activity.until_s) - first_second
+    span = (max(0, end - _WINDOW_S), end)
+    body, top = _render_cpu_panel(_GAP, activity, colours, first_second, span) if activity.cpu_percent else ("", _GAP)
+    body += _render_time_axis(top + _HEIGHT, [], span)
+    body += _render_operations(top, top + _HEIGHT, activity, first_second, span)
+    return _wrap_in_svg(body, top + _HEIGHT + _BOTTOM)
+
+
+def _render_cpu_panel(
+    top: int, activity: ClusterActivity, colours: Mapping[str, str], first_second: int, span: tuple[int, int]
+) -> tuple[str, int]:
+    """Render the legend and the CPU panel below it. Return the markup and the panel's top."""
+    names, text = list(activity.cpu_percent), ""
+    per_row = max(1, _MAX_LEGEND_CHARACTERS // (4 + max(map(len, names))))
+    for first in range(0, len(names), per_row):
+        text += _render_legend(names[first : first + per_row], colours, top - 2)
+        top += 20
+    lines = [
+        _Line({at - first_second: value for at, value in series.items() if at - first_second >= span[0]}, colours[name])
+        for name, series in activity.cpu_percent.items()
+    ]
+    return text + _render_panel(top, "CPU, % of one core", lines, _AxisScale.linear(_list_values(lines)), span), top
+
+
+def _render_operations(top: int, base: int, activity: ClusterActivity, first_second: int, span: tuple[int, int]) -> str:
+    """Render a vertical line for each operation. The latest ones get labels, each in a row of its own."""
+    marks = [
+        (_second_to_x_position(max(at - first_second, span[0]), span), operation)
+        for at, operation in activity.operations
+        if at - first_second >= span[0] - 1  # the first point covers the second before it
+    ]
+    text = "".join(f'<line x1="{x:.1f}" x2="{x:.1f}" y1="{top}" y2="{base}" stroke="#222"/>' for x, _ in marks)
+    halo = 'font-weight="bold" stroke="white" stroke-width="4" paint-order="stroke"'
+    for row, (x, operation) in enumerate(marks[-_MAX_OPERATION_LABELS:], 1):
+        anchor = 'text-anchor="end" dx="-4"' if x > (_LEFT + _WIDTH) / 2 else 'dx="4"'
+        text += f'<text x="{x:.1f}" y="{top + 14 * row}" {anchor} {halo}>{escape(operation)}</text>'
+    return text
+
+
+def _compute_block_rate(block: LoadBlock) -> float:
+    return block.measured / block.measured_s if block.measured_s > 0 else 0.0
+
+
+def render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str], status: str = "") -> str:
     """Render an SVG bar chart of each block's throughput, in the order of measurement."""
-    rates = [block.measured / block.measured_s if block.measured_s > 0 else 0.0 for block in blocks]
+    rates = [_compute_block_rate(block) for block in blocks]
     scale, width = _AxisScale.linear(rates), (_WIDTH - _LEFT) / max(len(blocks), _MIN_BAR_SLOTS)
     title = f"{blocks[-1].workload} · round {blocks[-1].round + 1}"
-    body = f'<text x="8" y="16" font-weight="bold">{escape(title)}</text>'
-    body += _render_panel(_TOP, "requests/s", [], scale, colours, (0, 1))
+    body = _render_heading(title, status)
+    body += _render_panel(_TOP, "requests/s", [], scale, (0, 1))
     for index, (block, rate) in enumerate(zip(blocks, rates, strict=True)):
         bar_height = scale.height(rate) * _HEIGHT
         geometry = f'x="{_LEFT + index * width:.1f}" y="{_TOP + _HEIGHT - bar_height:.1f}" width="{0.8 * width:.1f}"'
@@ -209,16 +379,27 @@ def render_bar_chart(blocks: Sequence[LoadBlock], colours: Mapping[str, str]) ->
 
 def _wrap_in_svg(body: str, height: int) -> str:
     size = f'viewBox="0 0 {_WIDTH + 10} {height}" width="{_WIDTH + 10}"'
-    style = 'font-family="sans-serif" font-size="12" style="background:white; max-width:100%"'
+    style = 'font-family="sans-serif" font-size="12" style="display:block; background:white; max-width:100%"'
     return f'<svg xmlns="http://www.w3.org/2000/svg" {size} {style}>{body}</svg>'
 
 
-def _render_heading(current: ChartedBlock, arms: Sequence[str], colours: Mapping[str, str]) -> str:
-    newest = current.seconds[max(current.seconds)] if current.seconds else PerSecondStats()
-    summary = f"{newest.ok:,}/s, p99 {newest.percentile_ms(0.99):,.3g} ms" if newest.ok else "no response yet"
-    text = f'<text x="8" y="16" font-weight="bold">{escape(current.title)}</text>'
-    text += f'<text x="{_WIDTH}" y="34" text-anchor="end">{summary}</text>'
-    return text + _render_legend(arms, colours)
+def _describe_latest_second(block: ChartedBlock) -> str:
+    if not block.seconds:
+        return "no response yet"
+    latest = block.seconds[max(block.seconds)]
+    if not latest.ok:
+        return "0/s"
+    p99_ms = latest.percentile_ms(0.99)
+    return f"{latest.ok / latest.span_s:,.0f}/s, p99 {p99_ms:{'.3g' if p99_ms < 100 else ',.0f'}} ms"
+
+
+def _name_error(sqlstate: str) -> str:
+    return _ERROR_NAMES.get(sqlstate) or re.sub(r"^LK(?=[1-9])", "HTTP ", sqlstate)
+
+
+def _render_heading(title: str, status: str) -> str:
+    text = f'<text x="8" y="16" font-weight="bold">{escape(title)}</text>'
+    return f'{text}<text x="{_WIDTH}" y="{_TOP - 6}" text-anchor="end">{escape(status)}</text>'
 
 
 def _render_legend(arms: Sequence[str], colours: Mapping[str, str], y: int = 34) -> str:
@@ -226,7 +407,15 @@ def _render_legend(arms: Sequence[str], colours: Mapping[str, str], y: int = 34)
     return f'<text x="8" y="{y}" xml:space="preserve">{spans}</text>'
 
 
-_Lines = Sequence[tuple[ChartedBlock, Mapping[int, float]]]
+@dataclass(frozen=True)
+class _Line:
+    values: Mapping[float, float]
+    colour: str
+    dashes: str = ""
+
+
+def _list_values(lines: Sequence[_Line]) -> list[float]:
+    return [value for line in lines for value in line.values.values() if not math.isnan(value)]
 
 
 @dataclass(frozen=True)
@@ -253,8 +442,8 @@ class _AxisScale:
         return cls((steps[0], *inner, steps[-1]), log=True)
 
     def height(self, value: float) -> float:
-        low, high, value = ((math.log(v) if self.log else v) for v in (self.ticks[0], self.ticks[-1], value))
-        return (value - low) / (high - low)
+        low, high = self.ticks[0], self.ticks[-1]
+        return math.log(value / low, high / low) if self.log else (value - low) / (high - low)
 
 
 def _find_enclosing_ticks(values: Sequence[float]) -> list[float]:
@@ -266,30 +455,24 @@ def _find_enclosing_ticks(values: Sequence[float]) -> list[float]:
     return [step for step in steps if below <= step <= above]
 
 
-def _render_panel(
-    top: int,
-    title: str,
-    lines: Sequence[tuple[_Lines, str]],
-    scale: _AxisScale,
-    colours: Mapping[str, str],
-    span: tuple[int, int],
-) -> str:
-    """Render one panel of the chart, with a line for each block. Seconds without a response are skipped."""
+def _render_panel(top: int, title: str, lines: Sequence[_Line], scale: _AxisScale, span: tuple[int, int]) -> str:
+    """Render one panel of the chart. A line has a gap where its value is NaN."""
     base = top + _HEIGHT
     text = f'<text x="{_LEFT}" y="{top - 6}" fill="{_GREY}">{title}</text>'
     for tick in scale.ticks:
         y = base - scale.height(tick) * _HEIGHT
         text += f'<line x1="{_LEFT}" x2="{_WIDTH}" y1="{y:g}" y2="{y:g}" stroke="#ddd"/>'
         text += f'<text x="{_LEFT - 6}" y="{y + 4:g}" text-anchor="end">{tick:,.6g}</text>'
-    for blocks, dashes in lines:
-        for block, line in blocks:
-            known = {second: v for second, v in line.items() if not math.isnan(v)}
+    for line in lines:
+        for is_gap, segment in itertools.groupby(line.values.items(), lambda point: math.isnan(point[1])):
+            if is_gap:
+                continue
             points = [
                 f"{_second_to_x_position(second, span):.1f},{base - scale.height(v) * _HEIGHT:.1f}"
-                for second, v in known.items()
+                for second, v in segment
             ]
-            dashed = f' stroke-dasharray="{dashes}"' if dashes else ""
-            stroke = f'fill="none" stroke="{colours[block.cell.arm]}" stroke-width="1.8" stroke-linecap="round"'
+            dashed = f' stroke-dasharray="{line.dashes}"' if line.dashes else ""
+            stroke = f'fill="none" stroke="{line.colour}" stroke-width="1.8" stroke-linecap="round"'
             # Repeat a single point: the round caps make the zero-length line visible.
             text += f'<polyline points="{" ".join(points * (1 + (len(points) == 1)))}" {stroke}{dashed}/>'
     return text
@@ -311,4 +494,4 @@ def _render_time_axis(base: int, block_starts: Sequence[int], span: tuple[int, i
         if x > _LEFT:
             text += f'<line x1="{x:.1f}" x2="{x:.1f}" y1="{_TOP}" y2="{base}" stroke="#bbb" stroke-dasharray="1 3"/>'
     middle = (_LEFT + _WIDTH) / 2
-    return f'{text}<text x="{middle:g}" y="{base + 31}" text-anchor="middle">seconds since the load began</text>'
+    return f'{text}<text x="{middle:g}" y="{base + 31}" text-anchor="middle">seconds since the start</text>'

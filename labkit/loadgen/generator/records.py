@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import struct
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -132,6 +133,14 @@ class RequestRecorder:
         parts = [*self._unseen, self._view[self._taken_rows : end].copy()]
         self._unseen, self._taken_rows = [], end
         return np.concatenate(parts)
+
+    def count_errors(self, records: np.ndarray[Any, Any]) -> Counter[str]:
+        """Count the unsuccessful requests among this recorder's `records`, by SQLSTATE."""
+        counts, errors = np.bincount(records["ended"], minlength=len(self._codes)), Counter[str]()
+        for (sqlstate, _), code in self._codes.items():
+            if code != SUCCESS_CODE and counts[code]:
+                errors[sqlstate] += int(counts[code])
+        return errors
 
     def estimate_usual_service_times_ns(self) -> dict[int, int]:
         """Map each script number to the upper quartile of the service times of its recent successful requests.

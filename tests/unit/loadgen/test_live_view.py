@@ -26,9 +26,11 @@ def second(per_s: int, latency_ms: float) -> PerSecondStats:
 class Load:
     """Feeds blocks to a live view as a run does, and collects the rendered charts."""
 
-    def __init__(self) -> None:
+    def __init__(self, activity: live.ClusterActivity | None = None) -> None:
         self.pictures: list[Any] = []
-        self.view = live.LiveView(Path(), lambda picture, **_: self.pictures.append(picture) or self)
+        self.view = live.LiveView(
+            Path(), lambda picture, **_: self.pictures.append(picture) or self, lambda _: activity
+        )
         self.at = 5_000
 
     def update(self, picture: Any) -> None:
@@ -46,7 +48,7 @@ class Load:
 
 class FakeReader:
     def __init__(self, seconds: dict[int, PerSecondStats]) -> None:
-        self._seconds = seconds
+        self._seconds, self.error_totals = seconds, Counter(LK404=sum(each.errors for each in seconds.values()))
 
     def read_stats_by_second(self) -> dict[int, PerSecondStats]:
         return self._seconds
@@ -73,13 +75,13 @@ def lines(picture: ElementTree.Element) -> list[list[tuple[float, float]]]:
 def test_title_names_workload_round_arm_and_load(when: Arrivals, words: str) -> None:
     picture = Load().block([second(500, 2.0)] * 3, when, arm="replicas-round-robin", round=2)
     assert f"get-user · round 3 · replicas-round-robin · {words}" in texts(picture)
-    assert "500/s, p99 1.99 ms" in texts(picture)
+    assert "500/s, p99 1.99 ms, 0 errors" in texts(picture)
 
 
 def test_live_chart_title_names_the_phase_and_the_factor_being_changed() -> None:
     load = Load()
     assert texts(load.block([], phase="doubling"))[0] == "get-user · round 1 (doubling) · primary-only · 1,000 users"
-    assert "no response yet" in texts(load.block([]))
+    assert "no response yet, 0 errors" in texts(load.block([]))
     for intervention, words in (("nothing", "nothing changed"), ("users halved", "users halved")):
         shown = texts(load.block([], phase="intervention", intervention=intervention))
         assert shown[0].startswith(f"get-user · round 1 (intervention: {words}) · ")
@@ -130,6 +132,21 @@ def test_only_the_last_two_minutes_are_kept() -> None:
     assert len(lines(picture)) <= 3 * 13
     assert "580" in texts(picture)
     assert "400" not in texts(picture)
+
+
+def test_outage_shows_errors_gaps_and_operations_whose_labels_do_not_overlap() -> None:
+    cpu = {"<db>": {5000.0: 80.0, 5001.0: 90.0, 5002.0: math.nan, 5003.0: 5.0}}
+    load = Load(live.ClusterActivity(5003, cpu, [(10, "kill old"), (5001, "kill <db>"), (5001.01, "start <db>")]))
+    picture = load.block([second(500, 2), second(500, 2), PerSecondStats(errors=250, span_s=0.5), second(9, 2500)])
+    successes, errors, *others = lines(picture)
+    assert errors[2][1] == successes[0][1], "both are 500 a second, on one axis"
+    assert len(others) == 3 * 2, "p50, p99 and CPU each have a gap"
+    assert any(re.fullmatch(r"9/s, p99 2,\d{3} ms, 250 errors \(HTTP 404\)", text) for text in texts(picture))
+    labels = {element.text: element.attrib for element in picture}
+    assert float(labels["kill <db>"]["x"]) == successes[1][0]
+    assert float(labels["start <db>"]["y"]) - float(labels["kill <db>"]["y"]) >= 12
+    assert "kill old" not in labels
+    assert any("251 errors" in text for text in texts(load.block([PerSecondStats(errors=1)])))
 
 
 def test_single_second_is_rendered_as_a_dot() -> None:
