@@ -253,7 +253,7 @@ class Sampler:
         # Take the first sample after a whole second, so that the points stay in place as `since_s` advances.
         while times and (end := bisect.bisect_left(times, _find_next_rate_time_ns(times[begin]), begin)) < len(times):
             span_s, used_s = (times[end] - times[begin]) / 1e9, values[end] - values[begin]
-            is_gap = used_s < 0 or span_s > self.interval_s + PROBE_TIMEOUT_S
+            is_gap = used_s < 0 or span_s > 2 * (self.interval_s + PROBE_TIMEOUT_S)  # a kill delays `docker stats`
             percents[(epoch_ns + times[end]) / 1e9] = math.nan if is_gap else 100 * used_s / span_s
             begin = end
         return percents

@@ -33,8 +33,8 @@ class LiveStatsWriter:
             return
         new_records = self._recorder.take_new_records()
         if self._next_ns:
-            successes = new_records[new_records["ended"] == SUCCESS_CODE]
-            latencies = successes["latency_ns"]
+            is_success = new_records["ended"] == SUCCESS_CODE  # Filter single columns: whole records copy slowly.
+            latencies = new_records["latency_ns"][is_success]
             bucket = (np.log(np.maximum(latencies, 1)) / _LOG_BUCKET_WIDTH).astype(np.int64)
             buckets, counts = np.unique(bucket, return_counts=True)
             line = {
@@ -45,8 +45,8 @@ class LiveStatsWriter:
                 "span_s": (now - self._written_ns) / _SECOND_NS,
                 "classes": dict(zip(map(str, buckets.tolist()), counts.tolist(), strict=True)),
                 "latency_ns": int(latencies.sum()),
-                "wait_ns": int(successes["wait_ns"].sum()),
-                "nodes": np.bincount(successes["node"]).tolist(),
+                "wait_ns": int(new_records["wait_ns"][is_success].sum()),
+                "nodes": np.bincount(new_records["node"][is_success]).tolist(),
             }
             with self._path.open("a", encoding="utf-8") as file:
                 file.write(json.dumps(line) + "\n")

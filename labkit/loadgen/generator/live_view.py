@@ -399,7 +399,8 @@ def _name_error(sqlstate: str) -> str:
 
 def _render_heading(title: str, status: str) -> str:
     text = f'<text x="8" y="16" font-weight="bold">{escape(title)}</text>'
-    return f'{text}<text x="{_WIDTH}" y="{_TOP - 6}" text-anchor="end">{escape(status)}</text>'
+    y = _TOP - 6 if len(status) < 50 else 34  # A longer status would run into the panel's title.
+    return f'{text}<text x="{_WIDTH}" y="{y}" text-anchor="end">{escape(status)}</text>'
 
 
 def _render_legend(arms: Sequence[str], colours: Mapping[str, str], y: int = 34) -> str:
@@ -439,6 +440,8 @@ class _AxisScale:
         """
         steps = _find_enclosing_ticks([v for v in values if v > 0] or [1.0])
         inner = [step for step in steps[1:-1] if len(steps) <= 5 or math.log10(step) % 1 == 0]
+        margin = (steps[-1] / steps[0]) ** 0.1  # The labels of ticks within a tenth of the axis would overlap.
+        inner = [step for step in inner if steps[0] * margin < step < steps[-1] / margin]
         return cls((steps[0], *inner, steps[-1]), log=True)
 
     def height(self, value: float) -> float:
@@ -463,12 +466,13 @@ def _render_panel(top: int, title: str, lines: Sequence[_Line], scale: _AxisScal
         y = base - scale.height(tick) * _HEIGHT
         text += f'<line x1="{_LEFT}" x2="{_WIDTH}" y1="{y:g}" y2="{y:g}" stroke="#ddd"/>'
         text += f'<text x="{_LEFT - 6}" y="{y + 4:g}" text-anchor="end">{tick:,.6g}</text>'
+    x_per_s = _second_to_x_position(span[0] + 1, span) - _LEFT
     for line in lines:
         for is_gap, segment in itertools.groupby(line.values.items(), lambda point: math.isnan(point[1])):
             if is_gap:
                 continue
             points = [
-                f"{_second_to_x_position(second, span):.1f},{base - scale.height(v) * _HEIGHT:.1f}"
+                f"{_LEFT + (second - span[0]) * x_per_s:.1f},{base - scale.height(v) * _HEIGHT:.1f}"
                 for second, v in segment
             ]
             dashed = f' stroke-dasharray="{line.dashes}"' if line.dashes else ""

@@ -130,9 +130,10 @@ class RequestRecorder:
     def take_new_records(self) -> np.ndarray[Any, Any]:
         """Return copies of the records added since the last call. The recorder must have `keep_fresh` set."""
         end = self.offset // self.record_size
-        parts = [*self._unseen, self._view[self._taken_rows : end].copy()]
+        parts = [*self._unseen, self._view[self._taken_rows : end]]
         self._unseen, self._taken_rows = [], end
-        return np.concatenate(parts)
+        # Copy as bytes: numpy copies structured records field by field, which would stall the event loop for longer.
+        return np.concatenate([part.view(np.uint8) for part in parts]).view(REQUEST_RECORD_DTYPE)
 
     def count_errors(self, records: np.ndarray[Any, Any]) -> Counter[str]:
         """Count the unsuccessful requests among this recorder's `records`, by SQLSTATE."""
