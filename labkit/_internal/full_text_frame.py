@@ -1,4 +1,4 @@
-"""A DataFrame for query results, plans, log entries and tables of sentences."""
+"""A DataFrame for query plans, log entries and tables of sentences."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pandas as pd
 
 from labkit._internal.error_text import escape_control_characters
 
-_PLAN = "QUERY PLAN"
+PLAN_COLUMN = "QUERY PLAN"
 # pandas strips indentation and escapes newlines, so these Unicode noncharacters replace them while it renders.
 _INDENT, _NEWLINE = "\ufdd0", "\ufdd1"
 
@@ -26,7 +26,7 @@ class FullTextFrame(pd.DataFrame):
     def _select_shown_rows(self) -> tuple[pd.DataFrame, int | None, str]:
         """Return the rows to render, the `max_rows` to render them with, and the size of a truncated frame."""
         limit = pd.get_option("display.max_rows")
-        if not limit or len(self) <= limit or _PLAN in list(self.columns):
+        if not limit or len(self) <= limit or PLAN_COLUMN in list(self.columns):
             return pd.DataFrame(self), None, ""
         limit = min(limit, pd.get_option("display.min_rows") or limit)
         ends = pd.DataFrame(self).iloc[[*range(limit), *range(-limit, 0)]]
@@ -47,7 +47,7 @@ class FullTextFrame(pd.DataFrame):
 
     def _find_text_column(self) -> str | None:
         """Return the name of the column that holds a plan or log messages."""
-        return next((name for name in (_PLAN, "message") if list(self.columns).count(name) == 1), None)
+        return next((name for name in (PLAN_COLUMN, "message") if list(self.columns).count(name) == 1), None)
 
     def __repr__(self) -> str:
         rows, max_rows, size = self._select_shown_rows()

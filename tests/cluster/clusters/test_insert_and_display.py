@@ -9,6 +9,7 @@ import pytest
 from bs4 import BeautifulSoup
 
 import labkit
+from labkit._internal.full_text_frame import FullTextFrame
 from labkit.errors import BadInput, ClusterError, LabkitError
 
 pytestmark = pytest.mark.xdist_group("insert_and_display")
@@ -77,7 +78,7 @@ def test_insert_matches_columns_and_index_by_name(node):
     for table, problem in [("pets", r"(?s)row 0.*\(id\)=\(7\)"), ("cats", "cats")]:
         with pytest.raises(ClusterError, match=problem):
             node.insert(table, pets)
-    assert node.sql("SELECT name, id FROM pets").equals(pets)
+    pd.testing.assert_frame_equal(pets, node.sql("SELECT name, id FROM pets"))
 
 
 def test_plans_and_log_entries_are_shown_in_full(node):
@@ -95,7 +96,7 @@ def test_plans_and_log_entries_are_shown_in_full(node):
 
 @pytest.mark.parametrize("columns", ["i::text AS message", "i, i, '0/1'::pg_lsn, ARRAY[i], nullif(i, 1)::text"])
 def test_long_result_shows_only_its_first_and_last_rows(node, columns):
-    frame = node.sql(f"SELECT {columns} FROM generate_series(1, 1000) i")
+    frame = FullTextFrame(node.sql(f"SELECT {columns} FROM generate_series(1, 1000) i"))
     for shown in (repr(frame), frame._repr_html_()):
         assert "998" in shown
         assert "1000 rows" in shown
