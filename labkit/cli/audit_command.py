@@ -62,7 +62,7 @@ def audit_command(context: click.Context, run_name: str, block: int | None, as_j
     if block is not None and not selected:
         raise BadInput(f"--block: {run.id} has no trial {block}; there are {_format_range([b.block for b in trials])}")
     damaged = run.find_damaged_files()
-    if not trials and (run.events_of(InsertWorkloadTarget) or run.events_of(KeyedWritesTarget)):
+    if not trials and any(run.events_of(kind) for kind in (InsertWorkloadTarget, KeyedWritesTarget)):
         if damaged:
             raise damaged[0]
         context.exit(_print_stored_audits(run, as_json))

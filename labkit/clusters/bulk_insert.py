@@ -15,7 +15,7 @@ import pandas as pd
 import psycopg
 import pyarrow as pa
 import pyarrow.compute as pc
-from psycopg import sql
+from psycopg import abc, sql
 from psycopg.adapt import PyFormat, Transformer
 
 from labkit.clusters.sql import Connection
@@ -68,7 +68,7 @@ def _locate(rows: pd.DataFrame, position: int, column: object) -> str:
     return f"{row}, column {column}" if column else row
 
 
-def _encode_chunk(rows: pd.DataFrame, start: int, types: dict[str, str], adapters: Transformer) -> memoryview:
+def _encode_chunk(rows: pd.DataFrame, start: int, types: dict[str, str], adapters: abc.Transformer) -> memoryview:
     fields = []
     for name, column in rows.iloc[start : start + _CHUNK_ROWS].items():
         try:
@@ -88,7 +88,7 @@ def _concatenate(texts: pa.Array) -> memoryview:
     return memoryview(pc.binary_join(pa.ListArray.from_arrays([0, len(texts)], texts), "")[0].as_buffer()).cast("B")
 
 
-def _encode_column(column: pd.Series[Any], sql_type: str, adapters: Transformer) -> pa.Array:
+def _encode_column(column: pd.Series[Any], sql_type: str, adapters: abc.Transformer) -> pa.Array:
     """Return the escaped text of each value."""
     texts = _format_with_arrow(column, sql_type)
     if texts is None:
@@ -132,7 +132,7 @@ def _format_with_arrow(column: pd.Series[Any], sql_type: str) -> pa.Array | None
     return texts
 
 
-def _format_value(value: Any, sql_type: str, adapters: Transformer) -> str | bytes:
+def _format_value(value: Any, sql_type: str, adapters: abc.Transformer) -> str | bytes:
     if isinstance(value, np.ndarray):
         value = value.tolist()
     if isinstance(value, str | np.datetime64):

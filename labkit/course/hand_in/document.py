@@ -36,8 +36,8 @@ def write_hand_in(notebook_file: Path, output: Path, *, with_code: bool = False)
         raise BadInput(f"{output}: the output's name must end in .md or .html, as in report/README.md")
     notebook = _read_executed_notebook(notebook_file)
     preprocessor = HandInPreprocessor(notebook, notebook_file.parent, output, with_code=with_code)
-    exporter = MarkdownExporter(default_preprocessors=[])
-    exporter.register_preprocessor(preprocessor, enabled=True)
+    exporter = MarkdownExporter(default_preprocessors=[])  # type: ignore[no-untyped-call]
+    exporter.register_preprocessor(preprocessor, enabled=True)  # type: ignore[no-untyped-call]
     text, pictures = exporter.from_notebook_node(notebook)[0].replace("\r\n", "\n"), preprocessor.pictures
     if output.suffix.lower() == ".html":
         text, pictures = _render_page(text, pictures, notebook_file.stem), {}
@@ -58,7 +58,7 @@ def write_hand_in(notebook_file: Path, output: Path, *, with_code: bool = False)
 
 def _read_executed_notebook(file: Path) -> Any:
     try:
-        notebook = nbformat.reads(file.read_text(encoding="utf-8-sig"), as_version=4)
+        notebook = nbformat.reads(file.read_text(encoding="utf-8-sig"), as_version=4)  # type: ignore[no-untyped-call]
         cells = {number: cell for number, cell in enumerate(notebook.cells, 1) if cell.cell_type == "code"}
         errors = [(number, out.ename) for number, cell in cells.items() for out in cell.outputs if "ename" in out]
     except (ValueError, AttributeError, TypeError, nbformat.ValidationError):

@@ -53,7 +53,7 @@ def _escape_inline(text: str) -> str:
 
 def drop_routine_lines(text: str, prompts: Sequence[str], *, is_stderr: bool) -> str:
     """Remove progress, the `prompts` of input() with their answers, routine notices, and the paths in warnings."""
-    text = _PYTHON_WARNING.sub(r"Warning: \1", strip_ansi(text))
+    text = _PYTHON_WARNING.sub(r"Warning: \1", strip_ansi(text))  # type: ignore[no-untyped-call]
     lines = [line.rstrip("\r").rpartition("\r")[2] for line in text.split("\n")]
     if is_stderr:
         lines = [line for line in lines if not _PROGRESS_ON_STDERR.fullmatch(line)]

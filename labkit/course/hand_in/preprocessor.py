@@ -51,7 +51,7 @@ class HandInPreprocessor:
         self.pictures: dict[str, bytes] = {}
 
     def __call__(self, notebook: Any, resources: Any) -> tuple[Any, Any]:
-        notebook, resources = CoalesceStreamsPreprocessor().preprocess(notebook, resources)
+        notebook, resources = CoalesceStreamsPreprocessor().preprocess(notebook, resources)  # type: ignore[no-untyped-call]
         blocks: list[str] = []
         for cell in reversed(notebook.cells):
             if not is_omitted(cell):
@@ -60,7 +60,7 @@ class HandInPreprocessor:
                 for heading in reversed([*_HEADING.finditer(re.sub(r"(?s)```.*?```", "", cell.source))]):
                     if blocks and not re.match(rf"#{{1,{len(heading[1])}}} ", blocks[0]):
                         blocks.insert(0, self._convert_markdown(heading[0], {}))
-        notebook.cells, notebook.nbformat_minor = [new_markdown_cell(block) for block in blocks], 5
+        notebook.cells, notebook.nbformat_minor = [new_markdown_cell(block) for block in blocks], 5  # type: ignore[no-untyped-call]
         return notebook, resources
 
     def _convert_cell(self, cell: Any) -> Iterator[str]:
