@@ -7,7 +7,6 @@ from pathlib import Path
 import click
 
 from labkit.cli import nbformat_import_speedup
-from labkit.cli.options import as_json_option, print_result
 
 
 @click.command("hand-in")
@@ -19,8 +18,7 @@ from labkit.cli.options import as_json_option, print_result
     help="FILE.md, with its pictures in a folder beside it, or a single FILE.html.  [default: NOTEBOOK.md]",
 )
 @click.option("--code", is_flag=True, help="Include the code cells.")
-@as_json_option
-def hand_in_command(notebook: Path, output: Path | None, code: bool, as_json: bool) -> None:
+def hand_in_command(notebook: Path, output: Path | None, code: bool) -> None:
     """Write the headings, your own Markdown cells and the results of an executed notebook as Markdown or HTML.
 
     Cells tagged `instructions` are left out, so write your text in new cells. Passwords and tokens are masked, except
@@ -32,4 +30,4 @@ def hand_in_command(notebook: Path, output: Path | None, code: bool, as_json: bo
     output = output or notebook.with_suffix(".md")
     pictures = write_hand_in(notebook, output, with_code=code)
     lines = [f"hand-in   {output}", *(f"pictures  {picture.parent}" for picture in pictures[:1])]
-    print_result(as_json, {"output": str(output), "pictures": list(map(str, pictures))}, *lines)
+    click.echo("\n".join(lines))
