@@ -99,6 +99,24 @@ class StackLab:
             print_notice('This primary cannot return after a kill, so run mode = "async" separately.')
             self.modes = self.modes[1:]
 
+    def has_finished_kills(self, stack: ComposeCluster) -> bool:
+        """Return whether the last experiment was audited, and its primary is down. If so, say how to repeat it."""
+        with contextlib.suppress(RunNotFound):
+            run = self.open_run(self.modes[-1])
+            is_current = run.record.epoch.utc > self.open_run("after").record.epoch.utc
+            if is_current and run.audits()["leading"].any() and not stack.roles().get(_get_primary_name(run)):
+                print_notice(
+                    "These are the stored results. To kill the primary again, first call "
+                    "`stack.undo_failover(discard_writes=True)`, which discards the writes since the failover."
+                )
+                return True
+        return False
+
+    def list_reported_modes(self) -> list[str]:
+        """Return `modes`, followed by the other modes that this project has a stored experiment for."""
+        stored = [mode for mode in _MODES if run_labels.find_runs_with_label(paths.runs_folder(), self.label(mode))]
+        return list(dict.fromkeys([*self.modes, *stored]))
+
     def may_undo(self, stack: ComposeCluster) -> bool:
         """Return whether `undo_failover` is both allowed and possible."""
         if not (self._is_example or self._allow_undo) or managers.find_manager(stack.nodes):

@@ -187,7 +187,9 @@ assert list(runs) == ["before: primary", "after: primary"] and "Warning" in find
 assert old._read_undo_time() == 0
 stack = labkit.compose(project)
 with pytest.raises(labkit.ClusterError, match="undo_failover"):
-    exec({kill!r})
+    lab.check_stack(stack)
+exec({kill!r})
+assert is_repeated and stack.primary().name == survivor.name
 restarted = dict(project=project, url=url, mode=mode, allow_undo=allow_undo)
 exec({imports!r}, restarted)
 exec({conclusion!r}, restarted)

@@ -23,7 +23,9 @@ _LITERAL = re.compile(
 )
 _YAML_VALUE = re.compile(rf"(?im)^([ \t-]*[\w.-]*{_NAME}: +)(?:basic )?[^\s$]\S*(?= *(?:#|$))")
 # These passwords are masked only beside their label. Elsewhere a mask would damage the results, and reveal the word.
-_ORDINARY_WORD = re.compile(r"(?i).{,3}|\d{,5}|pass(word)?|postgres|replica(tor|tion)?|primary|standby|users?|test")
+_ORDINARY_WORD = re.compile(
+    r"(?i).{,3}|\d{,5}|pass(word)?|postgres|replica(tor|tion)?|primary|standby|users?|test|secret"
+)
 
 
 class SecretMasker:

@@ -22,9 +22,10 @@ _ROUTINE_LINE = re.compile(
             rf"✓ .+ took {_DURATION}",
             r".*\d%\|.*\| .*",  # tqdm
             r".*(?:[Pp]ress Enter|\[y/N\]).*",
-            r"writing on \S+ to the table .*|writes on \S+: .*|load on .*Ctrl-C stops all load.*",
+            r"writing on \S+ to the table .*|writes on \S+: \D.*|load on .*Ctrl-C stops all load.*",
             r"needs a users table of .*|creates tables on \S+ and leaves them .*|setup replaces .*",
             r"Using database .* that the variables name\.|an experiment uses cluster .*",
+            r"These are the stored results\. To kill the primary again.*",
             r".*PostgreSQL logs the new primary_conninfo.*|`docker [^`]+` would start \S+ again, as a read-only .*",
         ]
     )

@@ -349,7 +349,8 @@ def _render_operations(top: int, base: int, activity: ClusterActivity, first_sec
     text = "".join(f'<line x1="{x:.1f}" x2="{x:.1f}" y1="{top}" y2="{base}" stroke="#222"/>' for x, _ in marks)
     halo = 'font-weight="bold" stroke="white" stroke-width="4" paint-order="stroke"'
     for row, (x, operation) in enumerate(marks[-_MAX_OPERATION_LABELS:], 1):
-        anchor = 'text-anchor="end" dx="-4"' if x > (_LEFT + _WIDTH) / 2 else 'dx="4"'
+        fits_on_the_left = x > 8 * len(operation)  # Labels on both sides of close lines would read in the wrong order.
+        anchor = 'text-anchor="end" dx="-4"' if fits_on_the_left else 'dx="4"'
         text += f'<text x="{x:.1f}" y="{top + 14 * row}" {anchor} {halo}>{escape(operation)}</text>'
     return text
 

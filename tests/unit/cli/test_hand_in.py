@@ -70,6 +70,11 @@ def test_keeps_headings_own_text_results_and_warnings(export):
     ]
 
 
+def test_own_text_that_resembles_a_notice_or_a_password_is_kept(export):
+    text = "writes on db-primary: 5114\nThe secret is the index"
+    assert text in export(code(printed(text), source='password = "secret"')).read_text()
+
+
 def test_multi_index_and_markdown_syntax_survive_in_tables(export):
     values = [["a|b \\| c", "$1 < $2 <b>"], ["*x* _y_ `z` ~~ ~~", "[a](b) &amp;"]]
     index = pd.MultiIndex.from_product([["get"], ["до", "после"]], names=["workload", "arm"])
