@@ -18,6 +18,8 @@ from labkit.experiments import explain_statements
 from labkit.experiments.read_scaling import findings
 from labkit.experiments.read_scaling.summary import summarize_run
 from labkit.loadgen.explain import ReplayConflict, time_concurrent_cpu_query
+from labkit.loadgen.workloads.script import validation
+from labkit.loadgen.workloads.script.parser import parse_script
 
 SLOW = "SELECT count(*), pg_sleep(0.05) FROM towns"
 
@@ -68,6 +70,23 @@ def test_replay_conflicts_are_diagnosed_even_when_many_requests_fail(
             labkit.explain(towns, "SELECT count(*), pg_sleep(20) FROM towns", seconds=0.001)
     assert summarize_run(run).next[0].answer.startswith("Replay conflicts cancelled")
     assert "replay conflicts" in set(findings.tabulate_slowdown_causes(run)["cause"])
+
+
+def test_validation_continues_after_a_replay_conflict_terminates_its_session(towns, monkeypatch):
+    validate, terminated = validation._ScriptValidator.validate, []
+
+    def conflict_once(validator, script):
+        if validator._replica and not terminated:
+            terminated.append(validator._connection)
+            validator._connection.execute("BEGIN; TABLE towns")
+            towns.primary().sql("TRUNCATE towns")
+            towns.wait_for_catchup(20)
+        return validate(validator, script)
+
+    monkeypatch.setattr(validation._ScriptValidator, "validate", conflict_once)
+    result = validation.validate_scripts([parse_script("TABLE towns;", "read", set())], towns.nodes, {}, 10)
+    assert terminated[0].broken
+    assert result.script_write_flags == (False,)
 
 
 def test_lock_timeout_is_a_replay_conflict_only_if_the_primary_is_not_locked(towns: Cluster) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Final
 
-from psycopg import generators, pq
+from psycopg import OperationalError, generators, pq
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.clusters.node import Node
@@ -40,6 +40,8 @@ _STATIC_ERROR_CLASSES: Final = (b"42", b"0A", b"3F")
 """SQLSTATE classes of errors that occur with any variable values: syntax or access, unsupported feature, bad schema."""
 _UNRELATED_ERROR_CLASSES: Final = (b"34", b"40")
 """SQLSTATE classes for an unknown cursor and a transaction conflict. A valid statement may get them in a dry run."""
+_MAX_REPLICA_SESSIONS: Final = 3
+"""A recovery conflict usually cancels a dry run, but may terminate its session. Validation then opens another."""
 _INTEGER_OIDS: Final = (20, 21, 23)  # OIDs of int8, int2, int4
 _FLOAT_OIDS: Final = (700, 701)
 _TEXT_OIDS: Final = (19, 25, 1042, 1043)
@@ -100,18 +102,30 @@ def validate_scripts(
     write_reasons: list[dict[str, None]] = [{} for _ in scripts]
     current: Sequence[Script] = scripts
     trials: _Trials = {}
+
+    def validate_on(connection: Connection, replica: str) -> tuple[_ScriptValidator, list[Script]]:
+        validator, validated = _ScriptValidator(connection, variables, timeout_s, trials, replica), []
+        for script, reasons in zip(current, write_reasons, strict=True):
+            if reasons:
+                continue
+            validated.append(validator.validate(script))
+            if script.is_marked_as_writing:
+                reasons[f"{script.name}: a comment marks the script as writing"] = None
+            reasons |= dict.fromkeys(validator.writes)
+            validator.writes.clear()
+        if replica and connection.broken:  # the reason arrived as a statement's error
+            raise OperationalError("; ".join(validator.problems) or "the replica has closed the connection")
+        return validator, validated
+
     for i, node in enumerate(nodes):
-        with node.session(user="app") as connection:
-            validator = _ScriptValidator(connection, variables, timeout_s, trials, node.name if i else "")
-            validated = []
-            for script, reasons in zip(current, write_reasons, strict=True):
-                if reasons:
-                    continue
-                validated.append(validator.validate(script))
-                if script.is_marked_as_writing:
-                    reasons[f"{script.name}: a comment marks the script as writing"] = None
-                reasons |= dict.fromkeys(validator.writes)
-                validator.writes.clear()
+        for sessions_left in reversed(range(_MAX_REPLICA_SESSIONS if i else 1)):
+            with node.session(user="app") as connection:
+                try:
+                    validator, validated = validate_on(connection, node.name if i else "")
+                    break
+                except OperationalError:
+                    if not (connection.broken and sessions_left):
+                        raise
         variable_problems = [] if i else _find_problems_by_reparsing(scripts, validator.names)
         if problems := variable_problems + validator.problems:
             lag_hint = _build_replica_lag_hint(node, nodes[0]) if i else []
