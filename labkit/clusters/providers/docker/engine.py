@@ -76,6 +76,11 @@ class Engine:
                 remedy=[make_text_remedy("upgrade Docker"), USE_EMBEDDED_REMEDY],
             )
 
+    @property
+    def client(self) -> docker.DockerClient:
+        """The SDK's client, for containers that have none of labkit's labels."""
+        return self._client
+
     def containers(self, cluster: str) -> dict[str, Container]:
         """Return a cluster's containers, running or not, by node name and in node order."""
         with translate_errors():
