@@ -120,7 +120,8 @@ def test_asynchronous_replication_loses_exactly_the_rows_that_the_table_lacks(ow
         keys = {"serial": {"key": "data.id"}, "uuid": {"key": "uuid"}, "sent": {"sent_key": "name"}}
         requests = [backend.register(name=name, **key) for name, key in keys.items()]
         with labkit.background_load(own_cluster, requests, rate=100) as writes:
-            backend.wait_for(30)
+            backend.wait_for(50)
+            own_cluster.wait_for_catchup()  # the audit warns if a request has no surviving row
             disconnect(own_cluster.replicas())
             backend.wait_for(80)
             backend.node.kill()
