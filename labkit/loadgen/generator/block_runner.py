@@ -31,7 +31,6 @@ from labkit.results.schema import BLOCK_CLASSES, BlockSchedulePosition, LoadBloc
 from labkit.results.store import Run
 
 _KEYS_PER_BLOCK = 10**12
-_TURN_START_DELAY_NS = 15_000_000  # the time allowed for the load generator to receive a turn
 _MAX_WARMUP_SHARE_OF_TIMEOUT = 0.9  # a longer warm-up would hide the timeouts of the first requests
 
 
@@ -210,6 +209,9 @@ class BlockRunner:
             started_ns = start_ns
             self.on_block_start(start_ns + int(spec.warmup_s * 1e9), start_ns + int(length_s * 1e9))
 
+        def on_turn_start(start_ns: int) -> None:
+            self.on_turn_start(start_ns, start_ns + int(length_s * 1e9))
+
         def on_warmup_end(from_ns: int) -> None:
             nonlocal is_warmup_open
             is_warmup_open = False
@@ -220,10 +222,7 @@ class BlockRunner:
             if cell.batch is None:
                 shards = self.generators.run_sharded_load(spec, show_progress, on_start, on_warmup_end)
             else:
-                start_ns = time.monotonic_ns() + _TURN_START_DELAY_NS
-                self.on_turn_start(start_ns, start_ns + int(length_s * 1e9))
-                turn = Turn(cell.arm, replace(spec, start_ns=start_ns))
-                shards = [self.generators.run_job(run_turn, turn, show_progress)]
+                shards = [self.generators.run_job(run_turn, Turn(cell.arm, spec), show_progress, on_turn_start)]
         except LoadInterrupted as interrupt:
             if interrupt.results:
                 run.record_blocks(build_block_record(run, spec, cell, interrupt.results, **extra))

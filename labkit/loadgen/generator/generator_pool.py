@@ -214,13 +214,8 @@ class GeneratorPool:
             deadline = _compute_result_deadline(specs)
         try:
             if on_start and (uses_barrier or not self.is_local):
-                while (
-                    uses_barrier
-                    and not self._start_ns.value
-                    and concurrent.futures.wait(futures, timeout=0.005).not_done
-                ):
-                    pass  # wait until all workers have connected and set the start time
-                if start_ns := max(self._start_ns.value, specs[0].start_ns):
+                published_ns = self._wait_for_start_time(futures) if uses_barrier else 0
+                if start_ns := max(published_ns, specs[0].start_ns):
                     on_start(start_ns)
             if on_warmup_end and uses_barrier and specs[0].max_warmup_s > specs[0].warmup_s:
                 self._wait_for_warmup_end(futures, while_waiting, on_warmup_end)
@@ -265,10 +260,23 @@ class GeneratorPool:
         self._background_jobs.append((future, spec))
         return future
 
-    def run_job(self, run: Callable[[S], T], spec: S, while_waiting: Callable[[], None]) -> T:
-        """Run `run(spec)` on one worker, and return its result. Raises LoadError, KeyboardInterrupt."""
+    def run_job(
+        self,
+        run: Callable[[S], T],
+        spec: S,
+        while_waiting: Callable[[], None],
+        on_start: Callable[[int], None] | None = None,
+    ) -> T:
+        """Run `run(spec)` on one worker, and return its result. Raises LoadError, KeyboardInterrupt.
+
+        `on_start` gets the time that a local worker passes to `publish_start_time`.
+        """
+        if on_start:
+            self._start_ns.value = 0
         future = self.submit_job(run, spec)
         try:
+            if on_start and (start_ns := self._wait_for_start_time([future])):
+                on_start(start_ns)
             while concurrent.futures.wait([future], timeout=0.25).not_done:
                 while_waiting()
             return future.result()
@@ -280,6 +288,12 @@ class GeneratorPool:
                 if concurrent.futures.wait([future], timeout=_STOP_TIMEOUT_S).done:
                     spec.stop_file.unlink()
             raise
+
+    def _wait_for_start_time(self, futures: Sequence[Future[Any]]) -> int:
+        """Return the start time that the local workers publish, or 0 if they end without one."""
+        while not self._start_ns.value and concurrent.futures.wait(futures, timeout=0.005).not_done:
+            pass
+        return int(self._start_ns.value)
 
     def _submit_load(self, task: Callable[[], T]) -> Future[T]:
         return submit_once(self._executor, task, self.clock_offsets)
@@ -467,8 +481,13 @@ def _exit_with_parent() -> None:
 
 def _set_start_time() -> None:
     """Set the common start time. The last worker to reach the barrier calls this."""
-    assert _start_ns is not None
-    _start_ns.value = time.monotonic_ns() + _START_DELAY_NS
+    publish_start_time(time.monotonic_ns() + _START_DELAY_NS)
+
+
+def publish_start_time(start_ns: int) -> None:
+    """Pass the monotonic start time of a local worker's load to the parent process."""
+    if _start_ns is not None:
+        _start_ns.value = start_ns
 
 
 def _wait_at_barrier() -> int:

@@ -19,6 +19,7 @@ from labkit.loadgen.generator import records
 from labkit.loadgen.generator.arrivals import ClosedLoop
 from labkit.loadgen.generator.connections import BUSY
 from labkit.loadgen.generator.engine import LoadEngine, make_stop_check
+from labkit.loadgen.generator.generator_pool import publish_start_time
 from labkit.loadgen.generator.spec import LoadSpec
 from labkit.results.schema import TURN_LEAD_OUT_NS, LoadStats
 
@@ -95,6 +96,7 @@ class _ResumableEngine(LoadEngine):
         return self.measure(lambda: 0, should_stop)
 
     def _start_arrivals(self) -> None:
+        publish_start_time(self._start_ns)
         self._restore_queues()
 
     def _run_warmup(self, until: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+import time
 
 import pytest
 
@@ -13,6 +14,7 @@ from labkit.analysis.statistics import compare
 from labkit.clusters.waiting import wait_until
 from labkit.experiments import explain_statements
 from labkit.kit.measuring.prepared_load import PreparedLoad
+from labkit.loadgen.generator.generator_pool import GeneratorPool
 
 SMALL = {"cluster": "shared", "keep_cluster": True, "users": 2000, "vus": 8, "connections": 4, "warmup_s": 0.1}
 SMALL |= {"arms": f"{PRIMARY_ONLY},{REPLICAS}", "workloads": "get-user", "repeat_disturbed": 0, "interventions_s": 0}
@@ -142,6 +144,21 @@ def test_stall_in_a_turn_counts_as_measured_time_and_as_the_latency_of_every_use
     assert (requests["latency_ms"] > 1000 * stalled.measured_s / 2).sum() > 2, "not only the two requests in flight"
     assert "freeze pg2" in run.answer.heading
     assert labkit.frames.faults(run).query("arm == 'replicas'")["what"].tolist() == ["freeze pg2", "resume pg2"]
+
+
+def test_turns_that_start_late_have_cpu_figures(cluster, steady, monkeypatch):
+    steady.never_skip_turns()
+    submit_job = GeneratorPool.submit_job
+
+    def submit_late(*arguments):
+        time.sleep(0.5)
+        return submit_job(*arguments)
+
+    monkeypatch.setattr(GeneratorPool, "submit_job", submit_late)
+    targets = {"primary": "primary", "replicas": "replicas"}
+    run = labkit.load_test(cluster, "SELECT 1", on=targets, vus=4, connections=2, duration_s=2)
+    cpu = run.resources().groupby(["arm", "node"])["cpu_percent"].mean()
+    assert cpu["primary"].idxmax() == cpu["replicas"].idxmin() == "pg1"
 
 
 def test_replica_that_dies_between_turns_invalidates_the_run(own_cluster, steady, monkeypatch):
