@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, Protocol, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 StopMode = Literal["fast", "smart", "immediate"]
 KillScope = Literal["tree", "postmaster"]
@@ -148,6 +148,51 @@ class SupportsUsageMetrics(Protocol):
 
     def disk_usage(self) -> Mapping[str, int]:
         """Return the allocated disk space: `data_directory_bytes`, which includes pg_wal, and `pg_wal_bytes`."""
+        ...
+
+
+class CpuTimes(NamedTuple):
+    """The seconds that all cores have spent in each state since boot, in the order of /proc/stat."""
+
+    user: float
+    nice: float
+    system: float
+    idle: float
+    iowait: float
+    irq: float
+    softirq: float
+    steal: float
+
+
+class KernelLoad(NamedTuple):
+    """One reading of a Linux kernel's /proc/loadavg and /proc/stat."""
+
+    averages: tuple[float, float, float]
+    runnable: int  # without the reader itself
+    cpu_times: CpuTimes
+
+
+class KernelReader(Protocol):
+    """A reader of the load of a kernel on which labkit itself does not run."""
+
+    cores: int
+    os: str
+
+    def read_load(self) -> KernelLoad:
+        """Return the current load. Raises ClusterError; a later call tries again."""
+        ...
+
+    def close(self) -> None:
+        """Release the reader's resources."""
+        ...
+
+
+@runtime_checkable
+class SupportsSeparateKernel(Protocol):
+    """A node that may run in a virtual machine on labkit's computer, as with Docker Desktop."""
+
+    def find_separate_kernel(self) -> KernelReader | None:
+        """Return a reader of the node's kernel; None if that is also labkit's kernel. Raises ClusterError."""
         ...
 
 

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ipaddress
 import os
 import socket
 import time
 from collections.abc import Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import psutil
 
+from labkit.clusters.capabilities import KernelReader, SupportsSeparateKernel
+from labkit.clusters.node import Node
 from labkit.clusters.system import procfs
+from labkit.errors import ClusterError
 from labkit.metrics.probe import Probe, Reading
 from labkit.results.checkers.host_cpu import (
     BUSY,
@@ -29,6 +34,7 @@ from labkit.results.checkers.host_cpu import (
 NO_CPU_ACCOUNTING = (
     "this system has no CPU accounting: the CPU time of other programs and the hypervisor's steal time are unknown"
 )
+_LOAD_AVERAGES = ("load1", "load5", "load15")
 
 
 class HostProbe(Probe):
@@ -56,25 +62,26 @@ class HostProbe(Probe):
         self._cpu_before = None
 
     async def read(self) -> list[Reading]:
-        load = psutil.getloadavg()
+        load = await self._read_load_and_cpu()
         memory = psutil.virtual_memory()
         # psutil's correction for overflows is shared by all threads, and takes two samplers' readings for an overflow.
         network = psutil.net_io_counters(nowrap=False)
         values = {
-            "load1": load[0],
-            "load5": load[1],
-            "load15": load[2],
+            **load,
             "memory_used_bytes": memory.used,
             "memory_available_bytes": memory.available,
             "received_bytes_total": network.bytes_recv,
             "sent_bytes_total": network.bytes_sent,
         }
-        if procfs.HAS_PROCFS:
-            values["runnable"] = procfs.count_runnable_tasks()
-        values |= self._compute_cpu_metrics(psutil.cpu_times())
         if "cached_bytes" not in self.not_measured:
             values["cached_bytes"] = memory.cached
         return [(self.node, metric, float(value)) for metric, value in values.items()]
+
+    async def _read_load_and_cpu(self) -> dict[str, float]:
+        values: dict[str, float] = dict(zip(_LOAD_AVERAGES, psutil.getloadavg(), strict=True))
+        if procfs.HAS_PROCFS:
+            values["runnable"] = procfs.count_runnable_tasks()
+        return values | self._compute_cpu_metrics(psutil.cpu_times())
 
     def _compute_cpu_metrics(self, times: Any) -> dict[str, float]:
         """Return the host's CPU time counters, and `cpu_percent` since the previous reading if there was one."""
@@ -90,6 +97,46 @@ class HostProbe(Probe):
             metrics["cpu_percent"] = max(100 * (1 - idle_s / total_s), 0.0)
         self._cpu_before = total, idle
         return metrics
+
+
+class VirtualMachineProbe(HostProbe):
+    """A HostProbe that takes the load averages and CPU use from the virtual machine in which the servers run."""
+
+    _KERNEL_METRICS = (*_LOAD_AVERAGES, "runnable", "cpu_percent", BUSY, IDLE, STOLEN)
+
+    def __init__(self, kernel: KernelReader) -> None:
+        super().__init__()
+        self._kernel, self.has_cpu_accounting = kernel, True
+        self._thread = ThreadPoolExecutor(1, "labkit-kernel-probe")
+        for metric in self._KERNEL_METRICS:
+            self.not_measured.pop(metric, None)
+        try:
+            kernel.read_load()  # the first reading starts a container, which may take longer than a tick
+        except ClusterError as error:
+            self.not_measured |= dict.fromkeys(self._KERNEL_METRICS, error.reason)
+
+    async def _read_load_and_cpu(self) -> dict[str, float]:
+        try:
+            load = await asyncio.wrap_future(self._thread.submit(self._kernel.read_load))
+        except ClusterError:
+            if BUSY in self.not_measured:  # The run already has the reason. Keep sampling memory and network traffic.
+                return {}
+            raise
+        averages = dict(zip(_LOAD_AVERAGES, load.averages, strict=True))
+        return {**averages, "runnable": load.runnable, **self._compute_cpu_metrics(load.cpu_times)}
+
+    def close(self) -> None:
+        self._thread.submit(self._kernel.close)
+        self._thread.shutdown(wait=False)
+
+
+def find_separate_kernel(nodes: Sequence[Node]) -> KernelReader | None:
+    """Return a reader of the nodes' kernel if they are containers in a virtual machine that labkit is outside of."""
+    for node in nodes:
+        if isinstance(node.control, SupportsSeparateKernel):
+            with contextlib.suppress(ClusterError):  # this node's container has been removed
+                return node.control.find_separate_kernel()
+    return None
 
 
 class CpuSpeedProbe(Probe):

@@ -32,7 +32,9 @@ from labkit.metrics.host_probes import (
     KernelThreadProbe,
     LabkitCpuProbe,
     ProcessProbe,
+    VirtualMachineProbe,
     find_docker_proxies,
+    find_separate_kernel,
     is_local_host,
 )
 from labkit.metrics.lag_tracker import InitialLag, LagTracker
@@ -44,7 +46,7 @@ from labkit.metrics.server_probe import (
     explain_unmeasurable_metrics,
 )
 from labkit.metrics.setting_changes import SettingChangeLog
-from labkit.results.checkers.host_cpu import COUNTERS, PROCESS_CPU_SECONDS, CpuCounters
+from labkit.results.checkers.host_cpu import COUNTERS, LOCAL_PROCESSES, PROCESS_CPU_SECONDS, CpuCounters
 from labkit.results.schema import Event, SamplerOverhead
 from labkit.results.schema.events import ProbeFailed, ProbeRecovered, SamplerFailed
 from labkit.results.store import Run
@@ -153,11 +155,16 @@ class Sampler:
         self._unmeasurable: dict[str, dict[str, str]] = {}
         self._sampled: set[tuple[str, str]] = set()  # (node, metric)
         self.setting_log = SettingChangeLog(run)
-        self._host = host = HostProbe()
         groups = dict(pids or {})
+        kernel = find_separate_kernel(nodes)
+        self._host = host = VirtualMachineProbe(kernel) if kernel else HostProbe()
+        self._cores = kernel.cores if kernel else psutil.cpu_count() or 1
+        self._outside = {*LOCAL_PROCESSES, *groups} if kernel else set()
+        if kernel and run.record.host:
+            run.update(host=run.record.host.with_changes(engine_cores=kernel.cores, engine_os=kernel.os))
         self._every_tick: list[Probe] = [host, CpuSpeedProbe()]
         self._every_tick += [ProcessProbe(name, members) for name, members in groups.items()]
-        if host.has_cpu_accounting:
+        if host.has_cpu_accounting and not kernel:
             self._every_tick.append(LabkitCpuProbe(list(groups.values())))
             self._every_tick += [KernelThreadProbe()] if KernelThreadProbe.is_available() else []
         if proxies := find_docker_proxies({*(node.port for node in nodes), *published_ports}):
@@ -238,7 +245,7 @@ class Sampler:
         with self._counters_lock:
             counters = {key: (list(times), list(values)) for key, (times, values) in self._counters.items()}
             late = set(self._delayed_nodes)
-        return CpuCounters(counters, psutil.cpu_count() or 1, blind=self._has_unmeasured_servers, late=late)
+        return CpuCounters(counters, self._cores, blind=self._has_unmeasured_servers, late=late, outside=self._outside)
 
     def compute_recent_cpu_percent(self, name: str, since_s: float) -> dict[float, float]:
         """Return a node's or container's CPU use by monotonic time, about once a second. NaN marks a gap or restart."""

@@ -40,7 +40,8 @@ def host_cpu(run: Run) -> pd.DataFrame:
     - CPU usage in cores (float), one column per consumer: each server on this machine, generator (the load generator),
       lab (the labkit process and its children), kernel (kernel threads), others (other programs), idle, stolen (by the
       hypervisor), and service if an HTTP service was used. These columns add up to the column `cores`. An unknown value
-      is NaN. If lab, kernel or stolen is unknown, its CPU usage is included in others.
+      is NaN. If lab, kernel or stolen is unknown, its CPU usage is included in others. If `cores` are those of
+      Docker's virtual machine, generator, lab and service ran outside it, and are not part of the sum.
     - disturbed (bool or None): whether others and stolen together exceeded 10 % of the cores.
     """
     usage_by_block = cpu_usage_by_block(run)
@@ -95,7 +96,8 @@ def disturbances(run: Run) -> list[str]:
     if (summary := summarize_cpu_interference(run)) is None:
         return []
     blocks, total, mean = summary
-    others = "other programs" if mean.lab is not None else "other programs, labkit among them,"
+    includes_labkit = mean.lab is None and not (run.record.host and run.record.host.engine_cores)
+    others = "other programs, labkit among them," if includes_labkit else "other programs"
     consumers = [(others, "used", mean.others or 0.0), ("the hypervisor", "took", mean.stolen or 0.0)]
     listed = [part for part in consumers if part[2] >= 0.01] or consumers[:1]
     first, *more = [f"{consumer} {verb} {format_cores(amount)}" for consumer, verb, amount in listed]
@@ -195,4 +197,5 @@ def _build_cpu_counters_from_samples(run: Run) -> CpuCounters | None:
         busy = np.cumsum(seconds * percent["value"].to_numpy() / 100 * host.cores)
         series[HOST, BUSY] = times, busy
         series[HOST, IDLE] = times, np.cumsum(seconds) * host.cores - busy
-    return CpuCounters(series, host.cores, blind=has_unmeasured_servers)
+    outside = checker.LOCAL_PROCESSES if host.engine_cores else ()
+    return CpuCounters(series, host.sampled_cores, blind=has_unmeasured_servers, outside=outside)

@@ -135,6 +135,10 @@ def _collect_header_facts(runs: Sequence[Run]) -> list[str]:
         _describe_samples(runs),
         [f"{day.day} {day:%b %Y}" for day in days],
         [f"PostgreSQL {record.postgresql.version.partition(' ')[0]}" for record in records if record.postgresql],
-        [format_quantity(record.host.cores, "core") for record in records if record.host],
+        [
+            format_quantity(host.sampled_cores, "core") + (" in Docker's virtual machine" if host.engine_cores else "")
+            for record in records
+            if (host := record.host)
+        ],
     )
     return [", ".join(dict.fromkeys(values)) for values in facts if values]

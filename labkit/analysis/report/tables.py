@@ -386,6 +386,11 @@ def _collect_run_conditions(run: Run) -> dict[str, str]:
         "checksums": _describe_checksums(run),
         "sampling cost": record.sampler and f"{format_measurement(100 * record.sampler.cost_fraction)} % of a core",
     }
+    if host and host.engine_cores:
+        facts["load average and host CPU"] = (
+            f"of Docker's virtual machine ({format_quantity(host.engine_cores, 'core')}, {host.engine_os}); "
+            "labkit and its load generator ran outside it, so their CPU use is additional"
+        )
     facts |= {name: value for name, value in run.parameters.items() if name != "run_id"}
     # A parameter may have the name of a setting, and keeps its row.
     facts |= {name: value for name, value in server_settings.describe_settings(run).items() if name not in facts}

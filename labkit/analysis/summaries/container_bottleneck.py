@@ -56,6 +56,6 @@ def describe_container_bottleneck(run: Run) -> str:
     if _SATURATED_PERCENT <= cpu <= _MAX_ONE_CORE_PERCENT:
         return f"{claim}, all that one thread can use, {comparison}"
     host_percent = usage["cpu_percent"].get("host", 0.0)
-    if run.record.host and host_percent >= _SATURATED_PERCENT and 2 * cpu > host_percent * run.record.host.cores:
+    if (host := run.record.host) and host_percent >= _SATURATED_PERCENT and 2 * cpu > host_percent * host.sampled_cores:
         return f"{claim}, most of a saturated machine, {comparison}"
     return ""

@@ -26,6 +26,7 @@ from labkit.loadgen.generator.arrivals import Arrivals, ClosedLoop
 from labkit.loadgen.generator.block_runner import ScheduledBlock
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 from labkit.loadgen.routing import ServingNodes
+from labkit.metrics.host_probes import find_separate_kernel
 from labkit.results.checkers import offered_load
 from labkit.results.checkers.host_cpu import compute_average_usage
 from labkit.results.schema import Intervention, LoadBlock
@@ -194,10 +195,12 @@ def _double_cpu_limits_temporarily(planned: ScheduledBlock[ServingNodes]) -> Ite
     def apply_doubled_limits() -> None:
         planned.prepare_servers()
         for node, cpus in limits.items():
-            node.limit_cpu(min(2 * cpus, float(psutil.cpu_count() or 1)))
+            node.limit_cpu(min(2 * cpus, float(cores)))
 
     planned.prepare_servers()
     limits = {node: cpus for node in planned.target_provider.nodes if (cpus := get_cpu_limit(node))}
+    kernel = find_separate_kernel(list(limits))
+    cores = kernel.cores if kernel else psutil.cpu_count() or 1
     try:
         yield dataclasses.replace(planned, prepare_servers=apply_doubled_limits)
     finally:

@@ -19,7 +19,9 @@ import numpy.typing as npt
 from labkit.results.schema import Block, HostCpu, LoadBlock
 
 HOST, GENERATOR, LAB, KERNEL, SERVICE = "host", "generator", "lab", "kernel", "service"
-NON_SERVERS = (HOST, SERVICE, GENERATOR, LAB, KERNEL, "docker-proxy")
+LOCAL_PROCESSES = (SERVICE, GENERATOR, LAB, KERNEL, "docker-proxy")
+"""The process groups that are sampled on labkit's own kernel, wherever the servers run."""
+NON_SERVERS = (HOST, *LOCAL_PROCESSES)
 """The names in the column `node` of the samples that are neither nodes nor containers."""
 BUSY, IDLE, STOLEN = "cpu_busy_seconds_total", "cpu_idle_seconds_total", "cpu_stolen_seconds_total"
 PROCESS_CPU_SECONDS = "cpu_seconds_total"
@@ -41,6 +43,8 @@ class CpuCounters:
         blind: whether the machine runs servers whose CPU time could not be measured.
         late: the servers whose counters are updated with a delay, as Docker's are. CPU time that they have not
             reported yet must not be attributed to other programs.
+        outside: the process groups that use none of these cores, because the machine is Docker's virtual machine.
+            Their usage is reported, but explains none of the machine's busy time.
     """
 
     def __init__(
@@ -50,12 +54,14 @@ class CpuCounters:
         *,
         blind: bool = False,
         late: Collection[str] = (),
+        outside: Collection[str] = (),
     ) -> None:
         self._monotonic = {
             key: _remove_counter_resets(series, restarts=key[0] != HOST)
             for key, series in counters.items()
             if len(series[0]) > 1
         }
+        self._outside = outside
         self._cores, self._has_unmeasured_servers, self._delayed_nodes = cores, blind, late
 
     def usage_between(self, from_ns: int, to_ns: int) -> HostCpu | None:
@@ -83,7 +89,8 @@ class CpuCounters:
             2 * self._measure_covered_ns(node, PROCESS_CPU_SECONDS, *span) < span[1] - span[0]
             for node in self._delayed_nodes
         )
-        others = max((busy or 0.0) - sum(cpu_by_process.values()), 0.0)
+        attributed = sum(used for name, used in cpu_by_process.items() if name not in self._outside)
+        others = max((busy or 0.0) - attributed, 0.0)
         generator = cpu_by_process.pop(GENERATOR, 0.0)
         lab, kernel, service = (cpu_by_process.pop(name, None) for name in (LAB, KERNEL, SERVICE))
         return HostCpu(

@@ -60,6 +60,14 @@ class Host(StoredModel):
     memory_bytes: int
     cpu: str
     os: str
+    # Docker's virtual machine, if the servers ran inside it and labkit outside. Load average and CPU use are then its.
+    engine_cores: int | None = None
+    engine_os: str | None = None
+
+    @property
+    def sampled_cores(self) -> int:
+        """The core count to which the run's load average and CPU use refer."""
+        return self.engine_cores or self.cores
 
 
 class PostgresqlInstallation(StoredModel):

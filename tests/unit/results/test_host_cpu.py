@@ -339,3 +339,16 @@ def test_cpu_interference_is_reported_only_for_blocks_that_were_not_rerun(make_r
     assert [doubt.tag for doubt in caveats.add_cpu_warnings(run, [own])] == ["own", "shared CPU"]
     run.update(blocks=[block.with_changes(replaced=True) for block in run.blocks[:4]] + list(run.blocks[4:]))
     assert frames.disturbances(run) == [], "the disturbed blocks were replaced"
+
+
+def test_a_generator_outside_dockers_virtual_machine_hides_no_other_program_inside_it() -> None:
+    used_s = {
+        ("host", "cpu_busy_seconds_total"): 3.0,
+        ("host", "cpu_idle_seconds_total"): 1.0,
+        ("pg1", "cpu_seconds_total"): 2.0,
+        ("generator", "cpu_seconds_total"): 1.5,
+    }
+    counters = {key: ([0, 10**9], [0.0, seconds]) for key, seconds in used_s.items()}
+    usage = CpuCounters(counters, 4, outside=["generator"]).usage_between(0, 10**9)
+    assert usage is not None
+    assert (usage.servers, usage.others, usage.idle, usage.generator) == ({"pg1": 2.0}, 1.0, 1.0, 1.5)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import platform
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -10,11 +11,12 @@ from pathlib import Path
 from labkit._internal import files
 from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters.capabilities import MIN_CPUS, KillScope, ResourceUsage, SignalTiming, StopMode
+from labkit.clusters.capabilities import MIN_CPUS, KernelReader, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.providers.config_files import EXPERIMENT_FILE
 from labkit.clusters.providers.docker import engine, stats
 from labkit.clusters.providers.docker.engine import Container, Engine
+from labkit.clusters.providers.docker.engine_kernel import EngineKernel
 from labkit.errors import ClusterError, WaitTimeout
 
 VOLUME_MOUNT_POINT = "/var/lib/postgresql"
@@ -50,6 +52,12 @@ class ContainerControl:
     def read_exit_time(self) -> float:
         """Return the Unix time at which the container last exited. Raises ClusterError."""
         return dt.datetime.fromisoformat(self.container().attrs["State"]["FinishedAt"]).timestamp()
+
+    def find_separate_kernel(self) -> KernelReader | None:
+        """Return a reader of the engine's kernel; None if labkit runs on it too, as in a container or under WSL2."""
+        if self._engine.kernel_release in ("", platform.release()):
+            return None
+        return EngineKernel(self._engine, self.container().attrs["Image"])
 
     # --- NodeControl ----------------------------------------------------------------------------------------------
 

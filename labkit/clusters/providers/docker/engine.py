@@ -44,7 +44,7 @@ CLUSTER_LABEL = "labkit"
 SIDECAR_LABEL = "labkit.program"
 """The Docker label of sidecars: short-lived containers that run one program, such as pg_rewind, on a node's files.
 
-The label's value is the name of the cluster.
+The label's value is the name of the cluster, or empty if the sidecar belongs to no node.
 """
 SERVICE_LABEL = "com.docker.compose.service"
 MIN_API_VERSION = (1, 41)
@@ -65,6 +65,7 @@ class Engine:
         version = str(version_info["ApiVersion"])
         endpoint = _find_endpoint()
         self.description = f"engine {version_info['Version']} at {endpoint.host} ({endpoint.source})"
+        self.kernel_release = str(version_info.get("KernelVersion") or "")
         api = tuple(int(part) for part in version.split("."))
         # Podman responds to a request for statistics at once, but streams them only every 5 s.
         is_podman = any(component["Name"] == "Podman Engine" for component in version_info.get("Components") or ())
