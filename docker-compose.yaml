@@ -1,5 +1,7 @@
 # A primary and its streaming replicas in containers, with the same configs/postgresql/ as everywhere else.
 #
+#   docker compose up lab                       only JupyterLab with labkit; needs none of the steps below
+#
 #   sh configs/postgresql/passwords.sh          once: creates the passwords, data/docker/lab/passwords
 #   docker compose up -d --wait                 pg1 (the first primary), pg2, pg3
 #   docker compose --profile 4-replicas up -d --wait       … and pg4, pg5; up to 8-replicas
@@ -14,7 +16,9 @@
 #   LABKIT_CLUSTER      name of the cluster: of its containers, volumes and network
 #   LABKIT_PASSWORDS    the file of passwords
 #   LABKIT_PORT_1 …     the port of pg1 … on 127.0.0.1
-#   LABKIT_PYTHON_IMAGE an image with Python 3.11 or later and pip, which the service is built on
+#   LABKIT_PYTHON_IMAGE an image with Python 3.11 or later and pip, which the service and the lab are built on
+#   LABKIT_LAB_PORT     the port of JupyterLab on 127.0.0.1
+#   LABKIT_DOCKER_SOCKET the engine's socket, which the lab uses
 #   LABKIT_SERVICE_PORT the port of the service on 127.0.0.1
 #   LABKIT_DEBIAN_IMAGE an image of Debian, which the balancers are installed on
 #   LABKIT_HAPROXY_READ_PORT, LABKIT_HAPROXY_WRITE_PORT, LABKIT_PGBOUNCER_PORT, LABKIT_PGPOOL_PORT   the balancers' ports on 127.0.0.1
@@ -193,8 +197,28 @@ services:
     command: [pgpool]
     ports: ["127.0.0.1:${LABKIT_PGPOOL_PORT:-9999}:9999"]
     healthcheck: {test: [CMD, sh, /etc/labkit/balancer.sh, healthy, "9999"], interval: 5s, timeout: 5s, start_period: 10m}
+  lab: # see docs/installing.md; it has no label `labkit`, because it is not part of the cluster
+    profiles: [lab]
+    build:
+      context: .
+      args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.13-slim}"}
+    environment: [LABKIT_LAB_PORT, LABKIT_PG_IMAGE, LABKIT_PYTHON_IMAGE, LABKIT_DEBIAN_IMAGE, LABKIT_NODE_CPUS, LABKIT_NODE_MEMORY]
+    ports: ["127.0.0.1:${LABKIT_LAB_PORT:-8888}:8888"] # loopback only: the socket gives control of the host
+    volumes:
+      - .:/lab
+      - lab:/var/lib/labkit # PostgreSQL's data, whose permissions a folder of Windows or macOS would not keep
+      - ${LABKIT_DOCKER_SOCKET:-/var/run/docker.sock}:/var/run/docker.sock
+    networks: [lab]
+    extra_hosts: ["host.docker.internal:host-gateway"]
+    security_opt: ["label=disable"] # SELinux would deny access to the clone and the socket
+    init: true # reaps the servers' processes
+    shm_size: 1g # parallel queries and the load generators
+    stop_grace_period: 2m # lets runs store their results, and servers write a checkpoint
+    restart: "no"
+    logging: {driver: json-file, options: {max-size: 20m, max-file: "3"}}
 
 volumes:
+  lab: {}
   pg1: {labels: {labkit: "${LABKIT_CLUSTER:-lab}"}}
   pg2: {labels: {labkit: "${LABKIT_CLUSTER:-lab}"}}
   pg3: {labels: {labkit: "${LABKIT_CLUSTER:-lab}"}}
@@ -206,6 +230,8 @@ volumes:
   pg9: {labels: {labkit: "${LABKIT_CLUSTER:-lab}"}}
 
 networks:
+  # The lab joins other networks. Before Docker 28, its published port then moves to the network whose name sorts first.
+  lab: {name: "0-labkit-${LABKIT_CLUSTER:-lab}"}
   cluster: {labels: {labkit: "${LABKIT_CLUSTER:-lab}"}}
 
 configs:

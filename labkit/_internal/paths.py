@@ -14,6 +14,7 @@ USER_NOTEBOOKS = "my_notebooks"
 """The subfolder of the working folder that holds the user's copies of the notebooks. Git ignores it."""
 LABS = "labs"
 """The subfolder for the lab exercises, both in the shipped notebooks and in the user's copies."""
+CLUSTERS_VARIABLE = "LABKIT_CLUSTERS_FOLDER"
 _WORKING_FOLDER_MARKERS = (
     USER_NOTEBOOKS,
     "data/clusters/.*.lock",
@@ -119,4 +120,7 @@ def runs_folder() -> Path:
 
 
 def clusters_folder() -> Path:
+    """Return the folder of the embedded clusters. The lab's container moves it to a volume."""
+    if override := os.environ.get(CLUSTERS_VARIABLE):
+        return Path(override).expanduser().resolve()
     return data_folder() / "clusters"

@@ -209,7 +209,7 @@ def _check_disk() -> DoctorCheckResult:
 
 def _check_permissions() -> DoctorCheckResult:
     private_folders.check_permissions_can_be_set(paths.clusters_folder())
-    return DoctorCheckResult("permissions", "ok", f"no problem with chmod found in {paths.data_folder()}")
+    return DoctorCheckResult("permissions", "ok", f"no problem with chmod found in {paths.clusters_folder()}")
 
 
 def _check_memory() -> DoctorCheckResult:

@@ -64,7 +64,9 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
     if requested_folder:
         click.echo(f"In another terminal, first: export LABKIT_DATA={shlex.quote(os.environ['LABKIT_DATA'])}")
-    options = ["--ip=127.0.0.1", "--no-browser", f"--ServerApp.root_dir={work_folder}"]
+    options = ["--no-browser", f"--ServerApp.root_dir={work_folder}"]
+    if not any(argument.partition("=")[0] == "--ip" for argument in arguments):  # Jupyter rejects a repeated option
+        options.insert(0, "--ip=127.0.0.1")
     options.append("--ServerApp.contents_manager_class=labkit.cli.readonly_notebooks.ReadOnlyNotebookContentsManager")
     options.append("--MappingKernelManager.kernel_manager_class=labkit.cli.kernels.PrivateKernel")
     options.append(f"--LabApp.default_url=/lab/tree/{paths.USER_NOTEBOOKS}/{_FIRST_LAB}")

@@ -15,6 +15,8 @@ from labkit.errors import ClusterError, ProviderUnavailable
 
 DEADLINE_S = 600.0
 MIN_VERSION = (2, 19)  # the first version that accepts --progress before the subcommand
+CLUSTER_PROFILES = ("8-replicas", "service", "haproxy", "pgbouncer", "pgpool")
+"""The profiles that together enable every service but `lab`, in which labkit itself may be running."""
 
 
 def find_compose_command() -> list[str]:
@@ -33,6 +35,12 @@ def find_compose_command() -> list[str]:
             USE_EMBEDDED_REMEDY,
         ],
     )
+
+
+def remove_cluster(compose: Sequence[str], environment: Mapping[str, str]) -> None:
+    """Remove the project's containers, volumes and network, except those of the service `lab`. Raises ClusterError."""
+    overrides = {"COMPOSE_PROFILES": ",".join(CLUSTER_PROFILES), "COMPOSE_REMOVE_ORPHANS": "false"}
+    run_compose([*compose, "down", "--volumes", "--timeout", "0"], {**environment, **overrides})
 
 
 def read_compose_version(command: Sequence[str]) -> str:

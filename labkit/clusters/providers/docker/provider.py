@@ -188,7 +188,7 @@ class DockerProvider:
 
 
 def _compose_down(compose: Sequence[str], environment: Mapping[str, str]) -> None:
-    compose_cli.run_compose([*compose, "--profile", "*", "down", "--volumes", "--timeout", "0"], environment)
+    compose_cli.remove_cluster(compose, environment)
 
 
 def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, int]:

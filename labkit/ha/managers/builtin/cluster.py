@@ -52,7 +52,9 @@ class BuiltinCluster(ManagedCluster):
         """Start the watcher unless it is already running. Raises ClusterError."""
         self.watcher.folder.mkdir(exist_ok=True)
         (self.watcher.folder / STATUS_FILE).unlink(missing_ok=True)
-        inherited = {name: os.environ[name] for name in ("LABKIT_PG_USER",) if name in os.environ}
+        inherited = {
+            name: os.environ[name] for name in ("LABKIT_PG_USER", paths.CLUSTERS_VARIABLE) if name in os.environ
+        }
         command = [sys.executable, "-P", "-m", "labkit.ha.managers.builtin", self.name]
         # Run the watcher as the current user, not the servers' user: it must kill the servers and read their passwords.
         self.watcher.start(
