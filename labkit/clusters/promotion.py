@@ -28,14 +28,17 @@ mv -f standby.signal.new standby.signal 2> /dev/null && exit 0
 rm -f standby.signal.new
 exit 43
 """
+UNDELETABLE_STANDBY_SIGNAL = (
+    "standby.signal cannot be deleted: the file is a mount point, is immutable, or belongs to another user in a "
+    "sticky directory. The promotion would end with a crash; "
+    "unmount it, or make it an ordinary file of the server's user"
+)
 _EXIT_CODE_PROBLEMS = {
     41: "standby.signal is gone: it was deleted by hand. The promotion would end with a crash; "
     "put an empty file of that name back into the data directory",
     42: "the data directory is not writable for the server: pg_promote would be refused; "
     "make the server's user its owner (mode 0700)",
-    43: "standby.signal cannot be deleted: the file is a mount point, is immutable, or belongs to another user in a "
-    "sticky directory. The promotion would end with a crash; "
-    "unmount it, or make it an ordinary file of the server's user",
+    43: UNDELETABLE_STANDBY_SIGNAL,
 }
 _DISK_FULL = re.compile(r"(?:FATAL|PANIC):  (.*: (?:No space left on device|Disk quota exceeded))")
 _SLOW_PROMOTION_S = 1.0

@@ -12,7 +12,7 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
-from labkit.clusters import sql
+from labkit.clusters import promotion, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import checks, managers, primaries, records, replication, replication_access
@@ -112,10 +112,12 @@ class ComposeFailoverSteps(FailoverSteps):
     def _run_preflight_checks(self, new: Node) -> tuple[list[str], list[Remedy]]:
         """Also refuse a candidate whose commits would hang, because labkit cannot lower its synchronous setting."""
         problems, remedies = super()._run_preflight_checks(new)
-        if mounted := list(checks.find_mount_problems(replication.get_control(new))):
-            problems = [problem for problem in problems if "mount point" not in problem]
-            problems += [f"{new.name}: {problem.problem}" for problem in mounted]
-            remedies += [make_text_remedy(problem.remedy) for problem in mounted]
+        control = replication.get_control(new)
+        if "standby.signal" in control.list_mounted_entries():  # The mount's own problem has a more exact remedy.
+            problems = [problem for problem in problems if promotion.UNDELETABLE_STANDBY_SIGNAL not in problem]
+        for mounted in checks.find_mount_problems(control):
+            problems.append(f"{new.name}: {mounted.problem}")
+            remedies.append(make_text_remedy(mounted.remedy))
         session, name = self._get_session(new), "synchronous_standby_names"
         if replication.is_set_on_command_line(session, name) and (value := sql.read_settings(session, [name])[name]):
             listed = {standby.lower() for standby in list_standby_names(value)}

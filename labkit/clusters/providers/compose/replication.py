@@ -242,7 +242,10 @@ def wait_until_following(
             remedy = make_text_remedy(REBUILD_ADVICE.format(node=node.name))
             raise ClusterError(problem, node=node.name, remedy=remedy, log_tail=node.control.log_tail())
         if time.monotonic() >= probe_at and sql.read_upstream_address(connection) is None:
-            refusal = replication_access.find_refusal(get_control(node), keywords | {"host": host, "port": port})
+            timeout_s = int(min(max(deadline_s / 3, 3), 20))  # Two probes must fit into the deadline.
+            refusal = replication_access.find_refusal(
+                get_control(node), keywords | {"host": host, "port": port}, timeout_s
+            )
             if refusal and refusal == last_refusal:  # a single failure may be transient
                 edit = replication_access.describe_edit(refusal, get_control(to), [], str(keywords.get("user", "all")))
                 remedy = make_text_remedy(f"{edit}; then {retry}")

@@ -21,11 +21,14 @@ _HBA_LINE = re.compile(r'(\S+)\s+((?:"[^"]*"|,\s*|[^\s",])+)\s+(.*)')
 _BEFORE_COMMENT = re.compile(r'(?:"[^"]*"|[^"#])*')
 
 
-def find_refusal(replica: ServerControlWithFiles, keywords: Mapping[str, str | int | None]) -> str:
-    """Run IDENTIFY_SYSTEM from a replica's container with these libpq keywords, and return the error; empty if none."""
+def find_refusal(replica: ServerControlWithFiles, keywords: Mapping[str, str | int | None], timeout_s: int = 20) -> str:
+    """Run IDENTIFY_SYSTEM from a replica's container with these libpq keywords, and return the error; empty if none.
+
+    A timeout is reported as a network problem, so `timeout_s` must allow for a login on an overloaded machine.
+    """
     login = {name: value for name, value in keywords.items() if name not in ("password", "hostaddr")}
     conninfo = make_conninfo(
-        "", **login | {"replication": "true", "connect_timeout": 3, "application_name": "labkit_check"}
+        "", **login | {"replication": "true", "connect_timeout": timeout_s, "application_name": "labkit_check"}
     )
     try:
         replica.run_program("psql", "-Xwc", "IDENTIFY_SYSTEM", conninfo, password=str(keywords.get("password") or ""))
