@@ -21,6 +21,7 @@ from urllib.parse import unquote, urlsplit
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import SECRET_KEY_FIELD, mask_known_secrets, mask_request_path
 from labkit.errors import BadInput, LoadError
+from labkit.kit.localhost_routing import create_router
 from labkit.kit.parameters.notebook_parameters import describe_unknown_parameter
 from labkit.loadgen.http_api import logins, responses
 from labkit.loadgen.http_api.origin import Origin
@@ -73,6 +74,9 @@ def http(
         headers: sent with every request.
         verify: for HTTPS, the PEM file of a certificate or CA to trust instead of the system's; False trusts any.
 
+    In a container that has the Docker engine's socket, localhost is a server in that container, or else the container
+    that publishes the port, or else the host. The first request prints which.
+
     Nothing is sent yet. Redirects are never followed. Raises BadInput.
     """
     try:
@@ -86,8 +90,10 @@ def http(
     if url.query or url.fragment:
         raise BadInput("base_url: it cannot have a query or a fragment; put the query in each request's path")
     authority = (f"[{host}]" if ":" in host else host) + (f":{port}" if port else "")
-    default_port = 443 if url.scheme == "https" else 80
-    origin = Origin(f"{url.scheme}://{authority}", host, port or default_port, _read_trusted_certificates(verify))
+    port = port or (443 if url.scheme == "https" else 80)
+    origin = Origin(
+        f"{url.scheme}://{authority}", host, port, _read_trusted_certificates(verify), create_router(host, port)
+    )
     defaults = {"Host": authority, "User-Agent": "labkit", "Accept": "*/*"}
     if url.username or url.password:
         credentials = f"{unquote(url.username or '')}:{unquote(url.password or '')}"

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import re
+import socket
+import sys
 from pathlib import Path
 
 _MOUNT_TABLE = Path("/proc/self/mountinfo")
+_ROUTING_TABLE = Path("/proc/net/route")
 _NETWORK_FILE_MOUNT = re.compile(r"/([0-9a-f]{64})/(?:userdata/)?(hostname|hosts|resolv\.conf) /etc/\2 ")
 
 
@@ -20,3 +25,25 @@ def read_container_id() -> str | None:
     except OSError:
         return None
     return match[1] if match else None
+
+
+def read_default_gateway() -> str | None:
+    """Return the IPv4 gateway, which in a container is the engine's machine; None in an internal network."""
+    with contextlib.suppress(OSError):
+        for line in _ROUTING_TABLE.read_text(encoding="utf-8").splitlines()[1:]:
+            _, destination, gateway, *_ = line.split()
+            if int(destination, 16) == 0 and int(gateway, 16):
+                return socket.inet_ntoa(int(gateway, 16).to_bytes(4, sys.byteorder))
+    return None
+
+
+def find_host_address() -> str | None:
+    """Return the address of the user's machine. Under Docker Desktop, the gateway is only its virtual machine."""
+    return _resolve_docker_host() or read_default_gateway()
+
+
+@functools.cache
+def _resolve_docker_host() -> str | None:
+    with contextlib.suppress(OSError):
+        return socket.gethostbyname("host.docker.internal")
+    return None

@@ -7,6 +7,7 @@ import json
 import re
 import socket
 import ssl
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -17,12 +18,15 @@ from labkit.loadgen.generator.http import FAILED, IDLE_CHECK_NS, SUCCEEDED, Base
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.socket_polling import IN, OUT, Poller, create_poller
 from labkit.loadgen.generator.spec import LoadSpec, Target
+from labkit.loadgen.http_api.origin import Origin, Route
 from labkit.loadgen.http_api.responses import contains_text, decompress_body, excerpt_response
 from labkit.loadgen.http_api.workload import ApiWorkload, NamedRequest
 from labkit.loadgen.workloads.base import HttpResponse
 from labkit.results.key_log import KeyLogFile
 
 _PROBE_TIMEOUT_S = 1.5
+_LOOKUP_INTERVAL_S = 0.25
+_REFUSING_ADDRESS = ("127.0.0.1", 0)
 _FINAL_HEAD = re.compile(rb"^HTTP/\d\.\d [2-9]\d\d.*?\r?\n\r?\n", re.DOTALL | re.MULTILINE)
 _LOCATION_HEADER = re.compile(rb"^location:([^\r\n]*)", re.IGNORECASE | re.MULTILINE)
 _BODY_LENGTH_HEADER = re.compile(rb"^(?:content-length:|transfer-encoding:.*chunked)", re.IGNORECASE | re.MULTILINE)
@@ -36,6 +40,7 @@ class ApiTransport:
         self.workload, self.tls = workload, workload.origin.create_tls_context()
         self.key_log = KeyLogFile(spec.part.parents[1], spec.epoch_ns) if workload.logs_keys else None
         self.known_heads: KnownHeads = {}
+        self.follower: _ContainerFollower | None = None
         self.quoted_statuses: set[int] = set()
         """The failure statuses for which a response body has been quoted."""
         self.closing_statuses: set[int] = set(range(500, 600)) if workload.writes else set()
@@ -47,18 +52,22 @@ class ApiTransport:
     def create_connections(self, target: Target, hosts: HostSelector | None = None) -> list[ApiConnection]:  # noqa: ARG002
         """Create the connections, for the host's first address that can be reached. Raises LoadError."""
         try:
-            family, address = self._choose_address()
+            route = self.workload.origin.find_route()
+            family, address = self._choose_address(route)
         except (BadInput, OSError) as error:
             raise LoadError(str(error)) from None
+        if route and route.may_move and self.follower is None:
+            self.follower = _ContainerFollower(self.workload.origin, address)
         return [ApiConnection(self, family, address) for _ in range(target.connections)]
 
-    def _choose_address(self) -> tuple[int, Any]:
+    def _choose_address(self, route: Route | None) -> tuple[int, Any]:
         """Return the family and the address to connect to. Raises BadInput or OSError.
 
         A timeout does not rule an address out, because another load generator may have filled the server's backlog.
         """
         origin, unresponsive = self.workload.origin, []
-        for family, _, _, _, address in socket.getaddrinfo(origin.host, origin.port, type=socket.SOCK_STREAM):
+        server = route or origin
+        for family, _, _, _, address in socket.getaddrinfo(server.host, server.port, type=socket.SOCK_STREAM):
             with contextlib.suppress(OSError), socket.socket(family) as probe:
                 probe.settimeout(_PROBE_TIMEOUT_S)
                 try:
@@ -78,6 +87,37 @@ class ApiTransport:
     def close(self) -> None:
         if self.key_log is not None:
             self.key_log.close()
+        if self.follower is not None:
+            self.follower.close()
+
+
+class _ContainerFollower:
+    """The address of a backend's container. A thread updates it as clients connect, so the event loop never waits."""
+
+    def __init__(self, origin: Origin, address: Any) -> None:
+        self._origin, self._address = origin, address
+        self._requested, self._closed = threading.Event(), threading.Event()
+        threading.Thread(target=self._update_on_request, name="labkit-backend-address", daemon=True).start()
+
+    def request_address(self) -> tuple[int, Any]:
+        """Return the latest known family and address, and have the address looked up again."""
+        self._requested.set()
+        address = self._address
+        return socket.AF_INET6 if ":" in address[0] else socket.AF_INET, address
+
+    def _update_on_request(self) -> None:
+        while self._requested.wait() and not self._closed.wait(_LOOKUP_INTERVAL_S):
+            self._requested.clear()
+            with contextlib.suppress(BadInput):  # The backend may outlast the engine's API.
+                route = self._origin.find_route()
+                # Never keep a stopped container's address: Docker gives it to the next container that starts.
+                self._address = (route.host, route.port) if route and route.may_move else _REFUSING_ADDRESS
+            if self._address == _REFUSING_ADDRESS or self._closed.is_set():
+                self._requested.set()
+
+    def close(self) -> None:
+        self._closed.set()
+        self._requested.set()
 
 
 class ApiConnection(BaseHttpConnection):
@@ -98,6 +138,11 @@ class ApiConnection(BaseHttpConnection):
     @property
     def is_reading_only(self) -> bool:
         return not self._request.writes
+
+    def start_connect(self) -> None:
+        if (follower := self._transport.follower) is not None:
+            self._family, self._address = follower.request_address()
+        super().start_connect()
 
     def poll_connect(self) -> int:
         sock, tls = self._socket, self._transport.tls

@@ -54,6 +54,7 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
         control, found = get_control(node), list[Problem]()
         try:
             found += find_mount_problems(control)
+            found += find_auto_removal(control)
             if roles[node] is None:
                 found.append(_describe_unresponsive(node, has_primary=not is_managed and "primary" in roles.values()))
             elif not is_managed:
@@ -86,7 +87,11 @@ def find_mount_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
         if (mount := find_mount(container, path)) and mount["Destination"] == path:
             remedy = f"{addition}remove {name} from the volumes of {control.name}, and {control.describe_recreation()}"
             yield Problem(control.name, f"{name} is a mounted file, so {consequence}", remedy, stops_failover=True)
-    if container.attrs["HostConfig"].get("AutoRemove"):
+
+
+def find_auto_removal(control: ServerControlWithFiles) -> Iterator[Problem]:
+    """Yield a problem if Docker deletes the container when it exits. Such a replica can still be promoted."""
+    if control.container().attrs["HostConfig"].get("AutoRemove"):
         problem = "it was started with --rm, so a kill would delete the container"
         yield Problem(control.name, problem, WITHOUT_RM, stops_failover=True)
 
@@ -153,7 +158,7 @@ def _describe_unresponsive(node: Node, *, has_primary: bool) -> Problem:
         return Problem(node.name, "it is frozen", f"call `.node({node.name!r}).resume()`")
     if not control.running():
         return Problem(node.name, "it is down", f"call `.node({node.name!r}).start()`")
-    remedy = f"publish its port {control.server.port}, or see `docker logs {control.container().name}`"
+    remedy = f"{control.advise_on_access()}, or see `docker logs {control.container().name}`"
     return Problem(node.name, "its container runs, but labkit cannot connect to the server", remedy)
 
 

@@ -114,6 +114,13 @@ class ComposeCluster(Cluster):
         rows = [(problem.node, problem.problem, problem.remedy) for problem in problems]
         return FullTextFrame(rows, columns=["node", "problem", "remedy"])
 
+    def close(self) -> None:
+        """Release the project's networks, which labkit has joined if it runs in a container. The servers keep running.
+
+        Python's exit does the same. Stop any background load first. A later query or request joins the network again.
+        """
+        self._engine.leave_networks()
+
     def node(self, name: str | Node) -> Node:
         """Return the node of that name. Raises ClusterError if there is none, BadInput for another cluster's node."""
         if isinstance(name, Node) and any(name.identity == node.identity for node in self.nodes):

@@ -17,7 +17,7 @@ from labkit.clusters.capabilities import KillScope, SignalTiming, StopMode
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.providers.compose import logins
-from labkit.clusters.providers.compose.project import ProjectEngine, find_address, list_ip_addresses
+from labkit.clusters.providers.compose.project import ProjectEngine, list_ip_addresses
 from labkit.clusters.providers.compose.servers import Server
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.container import ContainerControl
@@ -63,7 +63,12 @@ class ServiceControl(ContainerControl):
         self._stop_container(None)
 
     def _check_survives_exit(self) -> None:
-        if self.container().attrs["HostConfig"].get("AutoRemove"):
+        container = self.container()
+        if container in (self._engine.labkit_container, self._engine.network_container):
+            reason = "labkit runs in this container or shares its network, so it would lose all its connections"
+            remedy = make_text_remedy("run labkit in a container of its own, without `network_mode: service:…`")
+            raise Declined(reason, node=self.name, remedy=remedy)
+        if container.attrs["HostConfig"].get("AutoRemove"):
             reason = "it was started with --rm, so Docker would delete the container when it exits"
             raise Declined(reason, node=self.name, remedy=make_text_remedy(WITHOUT_RM))
 
@@ -144,7 +149,13 @@ class ServerControl(ServiceControl):
             return None
         owner = self._engine.find_network_owner(container)
         self.last_addresses = list_ip_addresses(owner) or self.last_addresses
-        return find_address(owner, self.server.port)
+        return self._engine.reach_port(owner, self.server.port)
+
+    def advise_on_access(self) -> str:
+        """Return the remedy for a running server that labkit cannot connect to."""
+        if self._engine.network_container:
+            return "check that listen_addresses and pg_hba.conf admit other containers"
+        return f"publish port {self.server.port}, because container addresses are reachable only on Linux"
 
     def list_ip_addresses(self) -> list[str]:
         """Return the server's current addresses in the project's networks."""

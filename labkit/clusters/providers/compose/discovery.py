@@ -21,6 +21,7 @@ from labkit.clusters.providers.compose.logins import DEFAULT_USER, Login
 from labkit.clusters.providers.compose.node import ComposeNode
 from labkit.clusters.providers.compose.operable_node import OperableNode
 from labkit.clusters.providers.compose.project import ProjectEngine, list_host_names
+from labkit.clusters.providers.compose.project_paths import PROJECT_LABEL
 from labkit.clusters.providers.compose.records import UNFINISHED_UNDO, StackRecords
 from labkit.clusters.providers.compose.servers import Server, find_servers
 from labkit.clusters.providers.docker.engine import Container
@@ -57,6 +58,9 @@ def compose(
 
     Prints a line for each problem that would make a failover fail; `stack.check()` lists all problems.
 
+    If labkit runs in a container, that container joins the servers' network until `stack.close()` or Python's exit.
+    The folder may then be a path of the host.
+
     The nodes have their service names, and include servers that are down. Raises BadInput, which lists what was found
     and names the argument to pass, if the project, cluster, login or database is unclear. Raises ClusterError if no
     server responds, and ProviderUnavailable without Docker.
@@ -74,6 +78,9 @@ def compose(
     servers = _choose_cluster(name, containers, service)
     members = [containers[member] for member in servers]
     clients = [container for other, container in containers.items() if other not in servers]
+    if (own := source.labkit_container) and own.labels.get(PROJECT_LABEL) == name:
+        clients.append(own)  # A dev container's variables may name the login and the database.
+    source.join_networks(members)
     mentioned = _list_logins(members, servers.values(), clients)
     secrets = {password or "", *(login.password for login in mentioned)}
     controls = [ServerControlWithFiles(source, name, member, server, secrets) for member, server in servers.items()]
@@ -189,7 +196,7 @@ def _log_in(
         )
     remedies = [
         make_text_remedy("start the servers, or unpause them with `docker unpause`"),
-        make_text_remedy("publish their ports, because container addresses are reachable only on Linux"),
+        make_text_remedy(controls[0].advise_on_access()),
     ]
     raise ClusterError(f"no server responds: {'; '.join(dict.fromkeys(failures))}", remedy=remedies)
 

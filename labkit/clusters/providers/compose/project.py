@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
+from functools import cached_property, partial
 from typing import Any
 
+from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
+from labkit.clusters.providers.compose.project_paths import PROJECT_LABEL, match_projects
+from labkit.clusters.providers.docker import own_container
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL, Container, Engine, translate_errors
+from labkit.clusters.system.containerization import read_default_gateway
 from labkit.errors import BadInput, ClusterError
 
-PROJECT_LABEL = "com.docker.compose.project"
 LISTED_PROJECT = "docker.run"
 """The name of a stack that is a list of containers. No Compose project can have a dot in its name."""
+_LAB_ENTRYPOINT = "labkit.cli.lab_container"
 _LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
@@ -21,6 +25,17 @@ class ProjectEngine(Engine):
     """A connection to the Docker engine that looks containers up by Compose project and service name."""
 
     _listed_names: Sequence[str] = ()
+    _networks: frozenset[str] = frozenset()  # remembered, because the project may be removed before labkit leaves them
+
+    @cached_property
+    def labkit_container(self) -> Container | None:
+        """The container in which labkit runs; None on the engine's host."""
+        return own_container.find_own_container(self)
+
+    @cached_property
+    def network_container(self) -> Container | None:
+        """The container whose network labkit uses; None if it uses that of the engine's host."""
+        return own_container.find_network_container(self)
 
     def resolve_project(self, project: str | os.PathLike[str] | Sequence[str]) -> str:
         """Return the name of the project with this name, folder or Compose file. Raises BadInput.
@@ -34,16 +49,21 @@ class ProjectEngine(Engine):
                 raise BadInput(f"project: Docker has no container {listing}")
             self._listed_names = list(project)
             return LISTED_PROJECT
-        labels = [summary["Labels"] for summary in existing.values() if PROJECT_LABEL in (summary["Labels"] or ())]
+        others = [each for each in existing.values() if not self._runs_labkit(each["Id"], each["Command"] or "")]
+        labels = [summary["Labels"] for summary in others if PROJECT_LABEL in (summary["Labels"] or ())]
         names = sorted({label_set[PROJECT_LABEL] for label_set in labels})
         if isinstance(project, str) and project in names:
             return project
-        path = os.path.realpath(Path(project).expanduser())
-        matches = sorted({str(label_set[PROJECT_LABEL]) for label_set in labels if path in _list_paths(label_set)})
+        path, own = os.fspath(project), self.labkit_container
+        matches = match_projects(path, labels, partial(find_path_on_host, own) if own else None)
         if len(matches) == 1:
             return matches[0]
         if matches:
             raise BadInput(f"project: {path} has the projects {', '.join(matches)}; pass one of these names")
+        if own and project in (own.name, own.labels.get(PROJECT_LABEL)):
+            raise BadInput(
+                f"project: {path} only runs labkit itself; Docker has {', '.join(names) or 'no other project'}"
+            )
         if project in existing:
             remedy = f"list all containers of the stack, as in `labkit.compose([{project!r}, …])`"
             if owner := (existing[str(project)]["Labels"] or {}).get(PROJECT_LABEL):
@@ -58,6 +78,11 @@ class ProjectEngine(Engine):
             ],
         )
 
+    def _runs_labkit(self, container_id: str | None, command: str) -> bool:
+        """Return whether a container runs this process or the service `lab`, whose embedded servers are not nodes."""
+        own = self.labkit_container
+        return _LAB_ENTRYPOINT in command or (own is not None and container_id == own.id)
+
     def _list_by_name(self) -> dict[str, dict[str, Any]]:
         """Return the summary of every container by its name. The further names that `--link` adds have two slashes."""
         with translate_errors():
@@ -67,7 +92,8 @@ class ProjectEngine(Engine):
     def containers(self, cluster: str) -> dict[str, Container]:
         """Return the project's containers, running or not, by service name, without those of `docker compose run`.
 
-        The further containers of a scaled service have their number appended, as in `backend-2`.
+        The further containers of a scaled service have their number appended, as in `backend-2`. labkit's own
+        container is left out.
         """
         with translate_errors():
             labelled = self._list_labelled_containers(f"{PROJECT_LABEL}={cluster}")
@@ -75,11 +101,14 @@ class ProjectEngine(Engine):
             by_name = {name: self._client.containers.get(name) for name in listed}
         # While Compose recreates a service, it has two containers. The newer one wins.
         for container in sorted(labelled, key=lambda container: container.attrs["Created"]):
+            if self._runs_labkit(container.id, " ".join(container.attrs["Args"])):
+                continue
             labels = container.labels
             if SERVICE_LABEL in labels and labels.get("com.docker.compose.oneoff") != "True":
                 number = labels.get("com.docker.compose.container-number", "1")
                 by_name[labels[SERVICE_LABEL] if number == "1" else f"{labels[SERVICE_LABEL]}-{number}"] = container
         self._container_ids.update({(cluster, name): str(container.id) for name, container in by_name.items()})
+        self._networks = self._networks.union(*map(_read_networks, by_name.values()))
         return dict(sorted(by_name.items()))
 
     def container(self, cluster: str, node: str) -> Container:
@@ -96,15 +125,40 @@ class ProjectEngine(Engine):
         """Return the container whose network `container` uses: itself, except with `network_mode: service:NAME`."""
         kind, _, owner_id = container.attrs["HostConfig"]["NetworkMode"].partition(":")
         project = LISTED_PROJECT if self._listed_names else container.labels[PROJECT_LABEL]
-        others = self.containers(project).values() if kind == "container" else ()
-        return next((other for other in others if owner_id in (other.id, other.name)), container)
+        others = [*self.containers(project).values(), self.labkit_container] if kind == "container" else []
+        return next((other for other in others if other and owner_id in (other.id, other.name)), container)
+
+    def reach_port(self, container: Container, port: int) -> tuple[str, int] | None:
+        """Return the address at which this process reaches a container's `port`; None if it has none at present.
+
+        From a container, that is the other container's own address, in a network that labkit joins if necessary.
+        """
+        if self.network_container is None:
+            return find_address(container, port)
+        if container.attrs["HostConfig"]["NetworkMode"] == "host":
+            host = read_default_gateway()
+        else:
+            host = own_container.reach_container(self.network_container, container)
+        return (host, port) if host else None
+
+    def join_networks(self, containers: Iterable[Container]) -> None:
+        """Join the networks that labkit's container needs to reach `containers`, and print how to release them."""
+        if own := self.network_container:
+            for container in containers:
+                own_container.reach_container(own, self.find_network_owner(container))
+            for network in sorted(self._networks.intersection(own_container.list_joined_networks(own))):
+                print_notice(own_container.describe_joined_network(own, network, "stack.close()"))
+
+    def leave_networks(self) -> None:
+        """Leave the project's networks that labkit has joined, and print those that another process still uses."""
+        if own := self.network_container:
+            own_container.leave_networks(own, self._networks)
+            for network in sorted(self._networks.intersection(own_container.list_joined_networks(own))):
+                print_notice(f"labkit's container stays in the network {network}, which another kernel or script uses.")
 
 
-def _list_paths(labels: Mapping[str, str]) -> set[str]:
-    """Return the working directory of a container's project, its Compose files and their folders."""
-    files = [Path(file) for file in labels.get(f"{PROJECT_LABEL}.config_files", "").split(",") if file]
-    paths = [labels.get(f"{PROJECT_LABEL}.working_dir"), *files, *(file.parent for file in files)]
-    return {os.path.realpath(path) for path in paths if path and Path(path).is_absolute()}
+def _read_networks(container: Container) -> Mapping[str, Any]:
+    return container.attrs["NetworkSettings"]["Networks"] or {}
 
 
 def read_environment(container: Container) -> dict[str, str]:
@@ -135,20 +189,20 @@ def find_path_on_host(container: Container, path: str) -> str:
 
 def list_ip_addresses(container: Container) -> list[str]:
     """Return a container's addresses in its networks. A stopped container has none."""
-    networks = container.attrs["NetworkSettings"]["Networks"] or {}
+    networks = _read_networks(container)
     return [ip for key in ("IPAddress", "GlobalIPv6Address") for each in networks.values() if (ip := each.get(key))]
 
 
 def list_host_names(container: Container) -> set[str]:
     """Return the lower-case names under which other containers reach this one."""
-    networks = container.attrs["NetworkSettings"]["Networks"] or {}
+    networks = _read_networks(container)
     aliases = [alias for network in networks.values() for alias in network.get("Aliases") or ()]
     names = (container.labels.get(SERVICE_LABEL), container.name, container.attrs["Config"]["Hostname"], *aliases)
     return {str(name).lower() for name in names if name}
 
 
 def find_address(container: Container, port: int) -> tuple[str, int] | None:
-    """Return the address at which this machine reaches a container's `port`; None if it has none at present.
+    """Return the address at which the engine's host reaches a container's `port`; None if it has none at present.
 
     A published port is preferred, because container addresses are reachable only on Linux.
     """

@@ -26,7 +26,7 @@ from labkit.clusters.providers.docker.engine import (
     translate_errors,
 )
 from labkit.clusters.system.containerization import read_container_id
-from labkit.errors import ClusterError, ProviderUnavailable
+from labkit.errors import ClusterError
 
 _JOINED_OPTION = "labkit.joined"
 """The driver option that marks an endpoint as labkit's. labkit never leaves a network that the user has connected."""
@@ -68,10 +68,10 @@ def _find_network_owner(engine: Engine) -> Container | None:
     return None
 
 
-def reach_container(own: Container, target: Container) -> str | None:
+def reach_container(own: Container, target: Container, *, may_join: bool = True) -> str | None:
     """Return the IP address at which `own` reaches `target`; None if `target` has none, because it is down.
 
-    Join one of its networks if the two share none. Raises ClusterError.
+    Join one of its networks if the two share none, or without `may_join` return None. Raises ClusterError.
     """
     if own.id == target.id:
         return "127.0.0.1"
@@ -85,6 +85,8 @@ def reach_container(own: Container, target: Container) -> str | None:
     with translate_errors():
         connected = read_container_networks(own)
     network = min(addresses, key=lambda name: (name not in connected, _is_joined(connected.get(name, {})), name))
+    if not may_join:
+        return addresses[network] if network in connected else None
     if network not in connected or network not in _lock_descriptors:
         join_network(own, network)
     return addresses[network]
@@ -140,6 +142,15 @@ def list_joined_networks(own: Container) -> list[str]:
         return sorted(name for name, endpoint in read_container_networks(own).items() if _is_joined(endpoint))
 
 
+def describe_joined_network(own: Container, network: str, call: str = "") -> str:
+    """Return the notice that labkit has joined a network, with the ways to release it. `call` is one of them."""
+    alternative = f"call `{call}`, " if call else ""
+    return (
+        f"labkit's container has joined the network {network}, so Docker cannot remove that network until you "
+        f"{alternative}end Python or run `docker network disconnect {network} {own.name}`."
+    )
+
+
 def leave_networks(own: Container, networks: Collection[str] | None = None, *, force: bool = False) -> None:
     """Disconnect `own` from these networks, or from all, if labkit has joined them. Raises ClusterError.
 
@@ -167,7 +178,7 @@ def leave_networks(own: Container, networks: Collection[str] | None = None, *, f
 
 def _leave_at_exit(own: Container, pid: int) -> None:
     if pid == os.getpid():
-        with contextlib.suppress(ClusterError, ProviderUnavailable):
+        with contextlib.suppress(ClusterError):
             leave_networks(own)
 
 
