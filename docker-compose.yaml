@@ -209,6 +209,7 @@ services:
       - lab:/var/lib/labkit # PostgreSQL's data, whose permissions a folder of Windows or macOS would not keep
       - ${LABKIT_DOCKER_SOCKET:-/var/run/docker.sock}:/var/run/docker.sock
     networks: [lab]
+    dns_opt: ["ndots:1"] # the name of a dead node fails at once, and is not looked up outside
     extra_hosts: ["host.docker.internal:host-gateway"]
     security_opt: ["label=disable"] # SELinux would deny access to the clone and the socket
     init: true # reaps the servers' processes

@@ -37,7 +37,21 @@ def compose_example(project: str, command: str, **variables: str) -> None:
     """Run a `docker compose` command on the example, with extra environment variables. Raises ClusterError."""
     if not shutil.which("docker") or subprocess.run(["docker", "compose", "ls"], capture_output=True).returncode:
         raise ProviderUnavailable("this lab needs a running Docker engine with Compose; labs 1 and 2 do not")
-    arguments, environment = ["docker", "compose", "--project-name", project, *command.split()], os.environ | variables
-    done = subprocess.run(arguments, cwd=example_stack_folder(), env=environment, capture_output=True, text=True)
+    # Imported late, because `labkit lab` copies the example even without the package docker.
+    from labkit.clusters.providers.docker import file_volumes, own_container, provider
+    from labkit.clusters.providers.docker.engine import Engine
+
+    engine, folder, environment = Engine(), example_stack_folder(), os.environ | variables
+    compose = ["docker", "compose", "--project-name", project, "--project-directory", str(folder.absolute())]
+    is_teardown, compose_file = command.startswith("down"), ""
+    if is_teardown:
+        own_container.release_network(engine, f"{project}_default")
+    elif own_container.find_own_container(engine):
+        compose_file = file_volumes.copy_files_to_volumes(engine, compose, environment, provider.read_image_name())
+        compose += ["--file", "-"]
+    arguments = [*compose, *command.split()]
+    done = subprocess.run(arguments, input=compose_file, cwd=folder, env=environment, capture_output=True, text=True)
     if done.returncode:
         raise ClusterError(f"docker compose {command} failed", log_tail=done.stderr[-2000:])
+    if is_teardown:
+        file_volumes.remove_copies(engine, project)

@@ -55,8 +55,8 @@ def read_compose_version(command: Sequence[str]) -> str:
     return "" if result.returncode else result.stdout.strip().removeprefix("v")
 
 
-def run_compose(command: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Run Compose. Raises ClusterError with the end of its output."""
+def run_compose(command: Sequence[str], environment: Mapping[str, str]) -> str:
+    """Run Compose, and return its standard output. Raises ClusterError with the end of its output."""
     try:
         result = subprocess.run(
             command, env=environment, capture_output=True, text=True, check=False, timeout=DEADLINE_S
@@ -68,3 +68,4 @@ def run_compose(command: Sequence[str], environment: Mapping[str, str]) -> None:
     if result.returncode:
         lines = [line for line in result.stderr.splitlines() if "level=warning" not in line]
         raise ClusterError(f"Docker Compose failed (exit {result.returncode}): {' '.join(lines[-5:]).strip()}")
+    return result.stdout

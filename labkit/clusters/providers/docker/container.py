@@ -8,13 +8,13 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from labkit._internal import files
+from labkit._internal import files, paths
 from labkit._internal.number_formatting import MIB
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.capabilities import MIN_CPUS, KernelReader, KillScope, ResourceUsage, SignalTiming, StopMode
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.providers.config_files import EXPERIMENT_FILE
-from labkit.clusters.providers.docker import engine, stats
+from labkit.clusters.providers.docker import engine, file_volumes, stats
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.clusters.providers.docker.engine_kernel import EngineKernel
 from labkit.errors import ClusterError, WaitTimeout
@@ -29,6 +29,10 @@ STOP_DEADLINE_S = 60.0
 _SIGNALS = {"smart": "SIGTERM", "fast": "SIGINT", "immediate": "SIGQUIT"}
 _POSTGRES_UID = 999  # user and group of the server in the official image
 _SIGKILLED = 137  # 128 + SIGKILL
+
+
+def format_network_name(cluster: str) -> str:
+    return f"labkit-{cluster}_cluster"
 
 
 class ContainerControl:
@@ -69,12 +73,17 @@ class ContainerControl:
     def start(self) -> None:
         """Start or unpause the container. The server keeps its previous role. Raises ClusterError."""
         container = self.container()
+        if container.status not in ("running", "paused"):
+            self._prepare_start(container)
         mark_effect()
         with engine.translate_errors(self.name, self.cluster):
             if container.status == "paused":
                 container.unpause()
             elif container.status != "running":
                 container.start()
+
+    def _prepare_start(self, container: Container) -> None:
+        """Update the files that a stopped container reads when it starts."""
 
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the container's log, preceded by the cause of its exit if it was killed."""
@@ -207,7 +216,10 @@ class ContainerServer(ContainerControl):
 
     @property
     def network_name(self) -> str:
-        return f"labkit-{self.cluster}_cluster"
+        return format_network_name(self.cluster)
+
+    def _prepare_start(self, container: Container) -> None:
+        file_volumes.refresh_copy(self._engine, container, "/etc/labkit", paths.configs_folder() / "postgresql")
 
     def stop(self, mode: StopMode = "fast") -> None:
         """Stop the server and wait until its container has ended. Raises WaitTimeout, ClusterError."""

@@ -122,6 +122,16 @@ class Engine:
             volumes = self._client.volumes.list(filters={"label": f"{CLUSTER_LABEL}={cluster}"})
         return sorted(str(volume.name) for volume in volumes)
 
+    def has_network(self, name: str) -> bool:
+        with translate_errors():
+            return any(network["Name"] == name for network in self._client.api.networks(names=[name]))
+
+    def list_published_ports(self) -> set[int]:
+        """Return the ports of the engine's host that its running containers have taken."""
+        with translate_errors():
+            ports = [port for summary in self._client.api.containers() for port in summary["Ports"] or ()]
+        return {port["PublicPort"] for port in ports if "PublicPort" in port}
+
     def remove_container_and_volume(self, container: Container, volume: str) -> None:
         """Remove a container, running or not, and the volume with its data."""
         with translate_errors():

@@ -176,6 +176,14 @@ def leave_networks(own: Container, networks: Collection[str] | None = None, *, f
                 os.close(descriptor)
 
 
+def release_network(engine: Engine, network: str) -> None:
+    """Disconnect every container in which labkit has joined a network, so that Compose can remove the network."""
+    with translate_errors():
+        for container in engine.client.containers.list(filters={"network": network}, ignore_removed=True):
+            if _is_joined(container.attrs["NetworkSettings"]["Networks"].get(network, {})):
+                leave_networks(container, [network], force=True)
+
+
 def _leave_at_exit(own: Container, pid: int) -> None:
     if pid == os.getpid():
         with contextlib.suppress(ClusterError):

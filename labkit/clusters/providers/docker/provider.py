@@ -2,6 +2,9 @@
 
 labkit finds a cluster by querying Docker: containers and volumes have the cluster's name in their label `labkit`. The
 only state on disk is the password file, data/docker/<cluster>/passwords.
+
+If labkit itself runs in a container, it joins the cluster's network, and creates the containers from a generated file,
+data/docker/<cluster>/compose.json, which mounts copies of the configs and secrets.
 """
 
 from __future__ import annotations
@@ -12,14 +15,14 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from labkit._internal import paths
+from labkit._internal import files, paths
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node
 from labkit.clusters.providers import config_files, settings_change, startup_checks
-from labkit.clusters.providers.docker import compose_cli, container_limits
-from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer
+from labkit.clusters.providers.docker import compose_cli, container_limits, file_volumes, own_container
+from labkit.clusters.providers.docker.container import PASSFILE, ContainerNetwork, ContainerServer, format_network_name
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import DOCKER
@@ -29,6 +32,11 @@ from labkit.errors import ClusterError
 IMAGE_VARIABLE, DEFAULT_IMAGE = "LABKIT_PG_IMAGE", "postgres:18"
 READY_DEADLINE_S = 120.0
 _SERVER_PORT = 5432
+
+
+def read_image_name() -> str:
+    """Return the name of the servers' image."""
+    return os.environ.get(IMAGE_VARIABLE) or DEFAULT_IMAGE
 
 
 class DockerProvider:
@@ -54,16 +62,18 @@ class DockerProvider:
             is_new = not existing and not engine.list_volumes(spec.name)
             shrink = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
             startup_checks.check_replica_count(spec, len(existing), shrink)
-            ports = _assign_ports(spec, existing)
-            engine.ensure_image(os.environ.get(IMAGE_VARIABLE) or DEFAULT_IMAGE)
+            ports = _assign_ports(engine, spec, existing)
+            engine.ensure_image(read_image_name())
             environment = self._build_compose_environment(spec.name, ports)
             _ensure_passwords(spec.name, is_new)
             try:
-                compose_cli.run_compose([*compose, "up", "--no-start", "--quiet-pull", *spec.node_names], environment)
+                _create_containers(engine, spec, compose, environment)
                 return self._start_cluster(engine, spec)
             except BaseException:
                 if is_new:
+                    own_container.release_network(engine, format_network_name(spec.name))
                     _compose_down(compose, environment)
+                    file_volumes.remove_copies(engine, f"labkit-{spec.name}")
                     shutil.rmtree(_password_file_path(spec.name).parent)
                 raise
 
@@ -87,11 +97,15 @@ class DockerProvider:
         with startup_checks.lock_cluster(DOCKER.root(), name, self.lock_deadline_s):
             containers = engine.containers(name)
             engine.remove_sidecars(name)
+            if purge:
+                own_container.release_network(engine, format_network_name(name))
             if containers and not purge:
                 _stop_servers([ContainerServer(engine, name, node) for node in containers])
-            elif purge and (containers or engine.list_volumes(name)):
+            elif purge and (containers or engine.list_volumes(name) or engine.has_network(format_network_name(name))):
                 _compose_down(compose_cli.find_compose_command(), self._build_compose_environment(name, {}))
                 shutil.rmtree(_password_file_path(name).parent, ignore_errors=True)
+            if purge:  # `docker compose down --volumes` on the host leaves these volumes
+                file_volumes.remove_copies(engine, f"labkit-{name}")
 
     # --- replicas -------------------------------------------------------------------------------------------------
 
@@ -161,11 +175,16 @@ class DockerProvider:
     def _build_cluster(self, engine: Engine, name: str) -> Cluster:
         passwords = _read_passwords(name)
         containers = engine.containers(name)
+        own = own_container.find_network_container(engine)
+        if own and engine.has_network(format_network_name(name)):
+            own_container.join_network(own, format_network_name(name))
         nodes = [
             Node(
                 node,
-                local_ports.HOST,
-                _read_published_port(container) or 0,
+                # Use the container's name, because nodes can swap IP addresses after a kill or a partition. The final
+                # dot keeps the resolver from trying its search domains while the node is down.
+                f"{container.name}." if own else local_ports.HOST,
+                _SERVER_PORT if own else _read_published_port(container) or 0,
                 ContainerServer(engine, name, node),
                 passwords,
                 startup_checks.CONNECTION_OPTIONS,
@@ -191,9 +210,23 @@ def _compose_down(compose: Sequence[str], environment: Mapping[str, str]) -> Non
     compose_cli.remove_cluster(compose, environment)
 
 
-def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, int]:
+def _create_containers(
+    engine: Engine, spec: ClusterSpec, compose: Sequence[str], environment: Mapping[str, str]
+) -> None:
+    command = list(compose)
+    if own_container.find_own_container(engine):
+        text = file_volumes.copy_files_to_volumes(engine, compose, environment, read_image_name())
+        file = _password_file_path(spec.name).with_name("compose.json")
+        files.write_atomically(file, text, mode=0o600, durable=False)
+        command[command.index("--file") + 1] = str(file)
+    compose_cli.run_compose([*command, "up", "--no-start", "--quiet-pull", *spec.node_names], environment)
+
+
+def _assign_ports(engine: Engine, spec: ClusterSpec, containers: Mapping[str, Container]) -> dict[str, int]:
     """Return the port of every node; existing containers keep theirs. Raises ClusterError if a port is taken."""
     existing = {node: port for node, container in containers.items() if (port := _read_published_port(container))}
+    # A container cannot probe the host's ports. The engine then reports a taken port when it starts the node.
+    can_probe = own_container.find_network_container(engine) is None
     if spec.base_port:
         ports = {node: spec.base_port + int(node.removeprefix("pg")) - 1 for node in spec.node_names}
         if moved := [node for node in existing if existing[node] != ports[node]]:
@@ -203,10 +236,11 @@ def _assign_ports(spec: ClusterSpec, containers: Mapping[str, Container]) -> dic
             )
     else:
         missing = [node for node in spec.node_names if node not in existing]
-        free = local_ports.find_free_ports(len(missing), 0, missing, list(existing.values()))
+        taken = [*existing.values(), *(() if can_probe else engine.list_published_ports())]
+        free = local_ports.find_free_ports(len(missing), 0, missing, taken)
         ports = existing | dict(zip(missing, free, strict=True))
     for node in spec.node_names:
-        if node not in containers or containers[node].status == "exited":
+        if can_probe and (node not in containers or containers[node].status == "exited"):
             local_ports.claim_port(ports[node])
             local_ports.check_port_free(node, ports[node], spec.name, DOCKER.name)
     return {node: ports[node] for node in spec.node_names}
