@@ -10,6 +10,7 @@ UV     := $(or $(shell command -v uv 2>/dev/null),$(BIN)/uv)
 WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 
 PYTEST   = $(BIN)/python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --max-worker-restart 0
+QUICK    = quick and not long and not needs
 
 # For compatibility with earlier releases: PARTS=alone, the timing tests, now runs `make bench-speed`.
 PARTS ?= together
@@ -69,11 +70,11 @@ unit: install-dev
 
 # List the test files explicitly, so that the workers do not import all the others.
 test: install-dev $(ALONE)
-	$(TOGETHER) -m quick $$(grep -Eo '^tests/(cluster|notebooks)/[^:]*' tests/quick.txt | uniq) tests/unit
+	$(TOGETHER) -m '$(QUICK)' $$(grep -rlF --include='test_*.py' mark.quick tests/cluster tests/notebooks | sort) tests/unit
 
-# CI leaves out the tests in tests/before_release.txt.
+# CI leaves out the tests that are marked `before_release`.
 test-more: install-dev $(ALONE)
-	$(TOGETHER) -m 'not quick$(if $(CI), and not before_release)'
+	$(TOGETHER) -m 'not ($(QUICK))$(if $(CI), and not before_release)'
 
 test-all: install-dev
 	$(PYTEST)

@@ -2,7 +2,6 @@
 
 import gc
 import os
-import re
 import signal
 import sys
 from collections.abc import Generator, Sequence
@@ -60,42 +59,25 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests of `make test`, and order all for several workers (--dist loadgroup).
+    """Mark the fast unit tests as `quick`, and order all tests for several workers (--dist loadgroup).
 
     The tests of a file share one worker, and with it their clusters, unless they name a group of their own. The longest
     begin first: notebooks, then those on Docker.
     """
-    _mark_quick(items)
-    _mark_before_release(items)
+    for item in items:
+        if _get_folder(item) == "unit" and not any(map(item.get_closest_marker, ("slow", "long"))):
+            item.add_marker(pytest.mark.quick)
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
     for item in items:
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
     folders = ("notebooks", "cluster", "unit")
-    items.sort(
-        key=lambda item: (folders.index(item.path.relative_to(Path(__file__).parent).parts[0]), not _on_docker(item))
-    )
+    items.sort(key=lambda item: (folders.index(_get_folder(item)), not _on_docker(item)))
 
 
-def _mark_quick(items: Sequence[pytest.Item]) -> None:
-    """Mark the tests that quick.txt selects."""
-    lines = set(Path(__file__).with_name("quick.txt").read_text(encoding="utf-8").splitlines())
-    for item in items:
-        file, function = item.nodeid.partition("::")[0], item.nodeid.partition("[")[0]
-        is_fast_unit = file.startswith("tests/unit/") and f"not {file}" not in lines
-        is_selected = (is_fast_unit or {file, function, item.nodeid} & lines) and f"not {item.nodeid}" not in lines
-        if is_selected and not item.get_closest_marker("long") and not item.get_closest_marker("needs"):
-            item.add_marker(pytest.mark.quick)
-
-
-def _mark_before_release(items: Sequence[pytest.Item]) -> None:
-    """Mark the tests that before_release.txt lists."""
-    lines = Path(__file__).with_name("before_release.txt").read_text(encoding="utf-8").splitlines()
-    listed = re.compile("|".join(re.escape(line).replace(r"\*", ".*") for line in lines if line.startswith("tests/")))
-    for item in items:
-        if listed.fullmatch(item.nodeid):
-            item.add_marker(pytest.mark.before_release)
+def _get_folder(item: pytest.Item) -> str:
+    return item.path.relative_to(Path(__file__).parent).parts[0]
 
 
 def _on_docker(item: pytest.Item) -> bool:

@@ -58,8 +58,15 @@ def test_displayed_run_is_readable_in_exports_with_the_nbconvert_sanitizer(execu
     assert set(SOURCE.findall(page.get_text())) <= {"</tbody>"}  # it adds that tag to every table, then escapes it
 
 
-@pytest.mark.parametrize(("number", "sample"), [(1, "bda1f1"), (11, "422c93")])
-@pytest.mark.parametrize("in_person", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.parametrize(
+    ("in_person", "number", "sample"),
+    [
+        (True, 1, "bda1f1"),
+        (True, 11, "422c93"),
+        pytest.param(False, 1, "bda1f1", marks=[pytest.mark.long, pytest.mark.before_release]),
+        pytest.param(False, 11, "422c93", marks=pytest.mark.long),
+    ],
+)
 def test_a_lesson_is_readable_in_every_export(number, sample, in_person, execute):
     notebook = nbformat.read(outline.list_lesson_notebooks()[number], as_version=4)
     for cell in notebook.cells:

@@ -14,7 +14,7 @@ from benchmarks.jupyterlab import launch_jupyterlab
 from labkit._internal import paths
 from labkit.clusters.waiting import wait_until
 
-pytestmark = [pytest.mark.long, needs("chromium")]
+pytestmark = [pytest.mark.before_release, pytest.mark.long, needs("chromium")]
 CELLS = (
     "import labkit\nlabkit.playground()",
     'labkit.exercises("01", labkit.open_run("bda1f1"))',

@@ -58,6 +58,7 @@ def execute(lab_data, provider, tmp_path):
         labkit.down(name, provider=provider, purge=True)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("lab", outline.list_lab_notebooks(), ids=lambda lab: lab.stem)
 def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     notebook = nbformat.read(lab, as_version=4)
@@ -76,7 +77,13 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     assert not any(cell.outputs for cell in cells)
 
 
-@pytest.mark.parametrize("provider", ["embedded", pytest.param("docker", marks=needs("docker"))])
+@pytest.mark.parametrize(
+    "provider",
+    [
+        pytest.param("embedded", marks=pytest.mark.quick),
+        pytest.param("docker", marks=[needs("docker"), pytest.mark.before_release]),
+    ],
+)
 @pytest.mark.xdist_group("lab-1")
 def test_lab_1_moves_the_load_to_the_replicas(execute, provider):
     duration_s = 8 if provider == "docker" else 3  # a CPU figure needs two readings, and a busy Docker sends few
@@ -100,7 +107,7 @@ assert len(comparisons) == (3 if sys.platform == "linux" or provider == "docker"
 @pytest.mark.parametrize(
     ("mode", "loses", "provider"),
     [
-        ("ANY 1", False, "embedded"),
+        pytest.param("ANY 1", False, "embedded", marks=pytest.mark.quick),
         ("async", True, "embedded"),
         pytest.param("ANY 1", False, "docker", marks=needs("docker")),
     ],

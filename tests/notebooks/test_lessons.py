@@ -66,6 +66,7 @@ def person(jupyter: Jupyter, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return shown
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
 @pytest.mark.parametrize("cell", [cell, cell_with_every_parameter, earlier_cell])
 def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
@@ -81,6 +82,7 @@ def test_batch_run_of_a_lesson_uses_full_size_parameters_unless_quick_is_set(
     )
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("notebook", LESSONS_WITH_RUNS)
 @pytest.mark.parametrize("who", ["person", "batch", "quick batch"])
 def test_displayed_parameter_values_match_those_that_run(jupyter, request, notebook, who):

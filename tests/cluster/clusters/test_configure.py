@@ -26,6 +26,7 @@ def read_state(node: Node) -> tuple[object, ...]:
         return connection.execute(query).fetchall()[0]
 
 
+@pytest.mark.quick
 def test_failed_configure_names_every_problem_and_changes_nothing(cluster: Cluster) -> None:
     node = cluster.node("pg2")
     before, started = read_state(node), node.sql("SELECT pg_postmaster_start_time()").iloc[0, 0]

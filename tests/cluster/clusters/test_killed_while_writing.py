@@ -72,6 +72,7 @@ except labkit.LabkitError: pass
         assert labkit.up("own", 0).primary().settings(["work_mem"]) == {"work_mem": "5MB"}
 
 
+@pytest.mark.before_release
 @pytest.mark.long
 def test_killed_failover(make_cluster: MakeCluster) -> None:
     def commit_and_kill_primary() -> None:

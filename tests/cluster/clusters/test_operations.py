@@ -10,6 +10,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError
 
 
+@pytest.mark.quick
 def test_sql_returns_a_frame_of_plain_values(cluster):
     node = cluster.primary()
     found = node.sql("SELECT %s AS name, 0.5 AS rough, (1::int8 << 60)::numeric + 1 AS exact", ["a'b"])
@@ -24,6 +25,7 @@ def test_sql_returns_a_frame_of_plain_values(cluster):
     assert refused.value.node == "pg2"
 
 
+@pytest.mark.quick
 def test_rows_survive_partition_failover_rejoin_and_switchover(own_cluster):
     cluster = own_cluster
     old, behind, fresh = cluster.nodes

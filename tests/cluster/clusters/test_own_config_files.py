@@ -10,6 +10,7 @@ from pathlib import Path
 import psycopg
 import pytest
 from fixtures.clusters import MakeCluster, from_scratch
+from fixtures.each_provider import docker_before_release
 
 import labkit
 from labkit._internal import paths
@@ -95,6 +96,7 @@ def test_file_that_would_cause_a_timeout_is_refused(configs: Path, role: str, co
         config_files.check_files({}, replicas=2)
 
 
+@docker_before_release
 def test_files_with_a_lower_max_connections_work_in_an_existing_cluster(
     configs: Path, make_each: Callable[..., Cluster]
 ) -> None:

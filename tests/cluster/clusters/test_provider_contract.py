@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from fixtures.clusters import insert, paused, rows, taken_port
+from fixtures.each_provider import docker_before_release
 from fixtures.new_cluster_checks import check_folds_case_and_sorts_bytes, check_url_creates_tables
 
 from labkit._internal import paths
@@ -133,6 +134,7 @@ def test_paused_node_is_unresponsive_until_resumed(each_cluster: Cluster) -> Non
     each_cluster.wait_streaming(30)
 
 
+@docker_before_release
 def test_cluster_can_be_reconfigured_restarted_rebuilt_and_purged(
     each_provider: Provider, make_each: Callable[..., Cluster]
 ) -> None:

@@ -90,6 +90,7 @@ def test_usage_in_a_container_equals_the_usage_that_real_root_reads(
     assert in_container(lambda: (os.geteuid(), ctypes.CDLL(None).prctl(PR_GET_DUMPABLE))) == (0, 1)
 
 
+@pytest.mark.quick
 def test_fencing_in_a_container_kills_orphaned_backends_and_frees_shared_memory(
     in_container: Call, make_cluster: MakeCluster
 ) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
+from fixtures.each_provider import docker_before_release
 
 from labkit.clusters.providers.interface import Provider
 from labkit.clusters.system import procfs
@@ -12,6 +13,8 @@ from labkit.experiments.streaming_replication import findings as replication
 from labkit.experiments.streaming_replication.parameters import StreamingReplication
 from labkit.experiments.streaming_replication.runner import streaming_replication
 from labkit.results.store import Run
+
+pytestmark = docker_before_release
 
 
 @pytest.fixture(scope="module")

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from fixtures.clusters import MakeCluster, taken_port
+from fixtures.each_provider import docker_before_release
 
 import labkit
 from labkit.clusters.cluster import Cluster
@@ -28,6 +29,7 @@ def read_start_time(cluster: Cluster) -> object:
         return connection.execute("SELECT pg_postmaster_start_time()").fetchone()
 
 
+@docker_before_release
 def test_settings_are_kept_until_replaced_and_a_failed_change_is_undone(
     each_provider: Provider, make_each: Callable[..., Cluster]
 ) -> None:

@@ -177,6 +177,7 @@ def test_ctrl_c_stops_the_playground_and_notifies_the_page(playground):
     assert "Traceback" not in playground.process.stdout.read()
 
 
+@pytest.mark.before_release
 @pytest.mark.long
 @pytest.mark.needs("patroni")
 def test_patroni_promotes_after_the_lease_expires():

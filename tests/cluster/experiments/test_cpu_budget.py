@@ -15,6 +15,7 @@ from labkit.experiments.cpu_budget.parameters import CpuBudget
 from labkit.experiments.cpu_budget.runner import cpu_budget
 
 
+@pytest.mark.before_release
 @needs("docker")
 def test_cpu_limited_containers_are_measured_on_every_arm(docker_engine: str, lab_data: Path) -> None:
     assert docker_engine

@@ -18,7 +18,7 @@ from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USER
 from labkit.analysis.report import html_embedding
 from labkit.kit.measuring import cpu_quota
 
-pytestmark = pytest.mark.usefixtures("lab_data")
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("lab_data")]
 ON_LINUX = sys.platform == "linux"
 PER_NODE = ["cpu_percent", *["memory_bytes", "read_bytes_per_s", "written_bytes_per_s"] * ON_LINUX]
 IN_DOCKER = ["cached_bytes", "received_bytes_per_s", "sent_bytes_per_s"]
@@ -32,7 +32,10 @@ def arguments_of(target, *variables):
     return shlex.split(line)[1:]
 
 
-@pytest.fixture(scope="module", params=["report", pytest.param("docker-report", marks=needs("docker"))])
+@pytest.fixture(
+    scope="module",
+    params=["report", pytest.param("docker-report", marks=[needs("docker"), pytest.mark.before_release])],
+)
 def made(request):
     """The run and the command's output. The table is smaller than by default: seeding takes long.
 

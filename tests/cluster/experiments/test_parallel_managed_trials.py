@@ -32,6 +32,7 @@ SMALL = {
 PROGRAM = "import labkit; labkit.managed_failover(labkit.ManagedFailover.build({}))"
 
 
+@pytest.mark.before_release
 @pytest.mark.long
 def test_sigterm_removes_parallel_clusters_and_the_run_can_be_resumed(provider: EmbeddedProvider) -> None:
     runs = RunStore(paths.runs_folder())

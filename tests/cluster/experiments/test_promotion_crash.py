@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 
 import pytest
+from fixtures.each_provider import docker_before_release
 
 from labkit.clusters.providers import get_provider
 from labkit.clusters.providers.interface import Provider
 from labkit.experiments.promotion_crash import findings as crash
 from labkit.experiments.promotion_crash.parameters import CAUSES, PromotionCrash
 from labkit.experiments.promotion_crash.runner import promotion_crash
+
+pytestmark = docker_before_release
 
 CRASHES = {
     "deleted": "No such file or directory",

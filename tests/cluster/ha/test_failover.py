@@ -51,6 +51,7 @@ def containers(docker_engine: str, lab_data: Path) -> Iterator[Cluster]:
     yield from temporary_cluster(get_provider("docker"), "failover")
 
 
+@pytest.mark.before_release
 @needs("docker")
 @pytest.mark.timeout(400)
 def test_a_partitioned_replica_and_a_partitioned_and_fenced_primary_rejoin(containers: Cluster) -> None:
@@ -190,6 +191,7 @@ def check_failover_under_load(
     ]  # fmt: skip
 
 
+@pytest.mark.quick
 def test_rows_lost_in_an_async_failover_are_listed_with_key_and_commit_time(
     own_cluster: Cluster, run: Run, generators: GeneratorPool
 ) -> None:

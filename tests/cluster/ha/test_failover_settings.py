@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 from fixtures.clusters import MakeCluster, commits, insert, lose_disk, restart, rows
 from fixtures.command_line import on_own
+from fixtures.each_provider import docker_before_release
 
 from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import fault_injection, sql, sync_replication
@@ -25,6 +26,7 @@ def sync_setting(node: Node) -> SyncReplicationSetting:
         return sync_replication.read_sync_setting(connection)
 
 
+@docker_before_release
 def test_sync_setting_is_read_from_the_files_of_a_dead_server(make_each: MakeCluster) -> None:
     """The setting may be in labkit's own file, in that of `--set`, or in that of ALTER SYSTEM."""
     (pg1,) = make_each(replicas=0, settings={"synchronous_standby_names": "ANY 1 (pg2)"}).nodes

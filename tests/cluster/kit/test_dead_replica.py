@@ -45,6 +45,7 @@ def refused_after(ops, victim):
     return ops[is_refused], ops[~is_refused & (ops["start_ns"] > ops[is_refused]["start_ns"].min())]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("when", "how", "routed"),
     [(ClosedLoop(20), "kill", False), (OpenLoop(200), "stop", False), (ClosedLoop(20), "stop", True)],

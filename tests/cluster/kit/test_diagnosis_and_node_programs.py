@@ -104,6 +104,7 @@ def test_subscriber_stops_at_the_conflict_and_its_lag_rises():
     assert lag.iloc[-1] > 5000  # over 100 commits
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("own_clusters_are_removed")
 def test_point_in_time_recovery_returns_the_100_dropped_rows():
     variables = run_program(RECOVERY)

@@ -57,6 +57,7 @@ def test_writes_are_acknowledged_until_each_fault_marker_and_not_after_it(make_c
             assert writes.run.epoch_ns + event.at_ns >= last_listing_ns, event.what
 
 
+@pytest.mark.quick
 def test_every_declared_fault_is_injected_healed_and_marked(make_cluster):
     cluster = make_cluster(replicas=0)
     primary, expected = cluster.primary(), []

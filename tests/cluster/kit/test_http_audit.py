@@ -115,6 +115,7 @@ def test_synchronous_replication_loses_no_serial_id_before_or_after_a_failover(o
             assert list(audit.acknowledged_keys) == sorted(row[0] for row in backend.acknowledged)
 
 
+@pytest.mark.quick
 def test_asynchronous_replication_loses_exactly_the_rows_that_the_table_lacks(own_cluster):
     with serve(own_cluster) as backend:
         keys = {"serial": {"key": "data.id"}, "uuid": {"key": "uuid"}, "sent": {"sent_key": "name"}}

@@ -50,6 +50,7 @@ def figures_are_closed():
     plt.close("all")
 
 
+@pytest.mark.quick
 def test_load_test_run_supports_expect_report_export_and_listing(seeded, tmp_path):
     # At a rate, a stall of the machine leaves none of the six pieces that `labkit.expect` compares without requests.
     load = {"rate": 200, "connections": 4, "duration_s": np.float64(2), "sample_interval_s": 0.25}
@@ -69,6 +70,7 @@ def test_load_test_run_supports_expect_report_export_and_listing(seeded, tmp_pat
     assert run.id in [row["id"] for row in json.loads(listed) if row["valid"]]
 
 
+@pytest.mark.quick
 def test_all_bad_arguments_are_reported_before_anything_starts(cluster):
     before = labkit.runs()
     with pytest.raises(BadInput) as refused:
@@ -139,6 +141,7 @@ def test_two_background_loads_follow_a_failover_and_record_it(own_cluster):
     assert f"{new.name} (replica → primary)" in [text.get_text() for text in ax.get_legend().get_texts()]
 
 
+@pytest.mark.quick
 def test_the_audit_finds_exactly_the_rows_that_a_partition_loses(own_cluster, make_cluster):
     kept = labkit.load_test(own_cluster, "insert", rounds=2, **BRIEF)
     own_cluster.wait_for_catchup()

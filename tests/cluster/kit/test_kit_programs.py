@@ -8,7 +8,7 @@ from installed import kit_programs
 
 import labkit
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
+pytestmark = [pytest.mark.before_release, pytest.mark.timeout(900), pytest.mark.usefixtures("lab_data")]
 
 
 @needs("docker")

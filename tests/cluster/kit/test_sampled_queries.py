@@ -47,6 +47,7 @@ def test_all_unusable_queries_are_reported_before_the_load(cluster: Cluster) -> 
     assert labkit.runs() == runs
 
 
+@pytest.mark.quick
 def test_columns_become_series_whose_names_stay_text(cluster: Cluster) -> None:
     replica = cluster.replicas()[0]
     sample = {NAME: (replica, TYPES), "empty": "SELECT 1 AS one WHERE false"}

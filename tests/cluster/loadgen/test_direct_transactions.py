@@ -161,7 +161,9 @@ def test_writes_bypass_libpq_and_each_acknowledged_one_is_a_row(node, tmp_path, 
     assert name != "insert" or count_logged_outcomes(spec) == (result.requests, result.requests, 0)
 
 
-@pytest.mark.parametrize("name", WRITERS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.quick if name == "insert" else ()) for name in WRITERS]
+)
 def test_commit_whose_response_is_cut_off_at_any_byte_is_unknown(node, tmp_path, name):
     """Every third commit loses the end of its response, each time one byte later. The two others precede it."""
     tag = b"INSERT 0 1\0" if name == "insert" else b"COMMIT\0"

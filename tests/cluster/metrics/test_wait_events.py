@@ -22,6 +22,7 @@ def read_samples(run, node, after_ns=0):
     return [dict(zip(sample.wait_event, sample.sessions, strict=True)) for _, sample in rows.groupby("t_ns")]
 
 
+@pytest.mark.quick
 def test_a_recording_counts_blocked_and_open_transactions_but_no_idle_or_background_process(own_cluster):
     primary = own_cluster.primary()
     with contextlib.ExitStack() as stack:

@@ -69,7 +69,13 @@ def clusters() -> Iterator[Path]:
         labkit.down(storing.CLUSTER, purge=True)
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(release, id=release.name, marks=pytest.mark.quick if release.name == "cc4d001" else ())
+        for release in RELEASES
+    ],
+)
 def test_cluster_stored_by_an_earlier_release_starts_and_fails_over(release: Path, clusters: Path) -> None:
     unpack(release, clusters)
     cluster = labkit.up(storing.CLUSTER, 1)

@@ -19,6 +19,8 @@ from labkit.results.checkers import offered_load
 from labkit.results.schema import LoadBlock
 from labkit.results.store import Run, read_run
 
+pytestmark = pytest.mark.slow
+
 BOTH = ("get-user", "search-users")
 SATURATED = a_host_cpu(servers={"pg1": 1.3}, generator=0.6, lab=0.03, others=0.02, idle=0.05)
 # Get-user, 1,000 users, 32 connections, servers and generator on two cores: twice the connections cost 28 %.

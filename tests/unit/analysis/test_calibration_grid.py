@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 
 import labkit
 
+pytestmark = pytest.mark.slow
+
 CONNECTIONS = {"HTTP": 1000, "SQL": 32}  # HTTP users queue inside the server, and SQL users for a connection.
 LOADS = {"1 user": {"vus": 1}, "10 users": {"vus": 10}, "1000 users": {"vus": 1000}, "rate": {"rate": 80}}
 STATES = ["idle", "saturated", "starving", "stalling"]

@@ -17,6 +17,8 @@ from labkit.experiments.read_consistency.policy_stats import compute_policy_cost
 from labkit.experiments.routing.route_costs import cost_per_route
 from labkit.results.schema.answer import KeyFigure
 
+pytestmark = pytest.mark.slow
+
 SAMPLES = sorted((paths.project_folder() / "data" / "sample").glob("*/2*"))
 
 

@@ -25,11 +25,14 @@ from labkit.errors import BadInput
 from labkit.experiments import catalogue
 from labkit.results.store import Run, open_run
 
+pytestmark = pytest.mark.slow
+
 RunsAt = Callable[[Sequence[float], int, int], list[Run]]
 BASELINE_RATES = (490.0, 500.0, 510.0)
 SHORT: dict[str, Any] = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.1, "rate": 500.0}
 
 
+@pytest.mark.quick
 def test_arms_are_paired_by_round_and_match_the_summary_table(make_run: MakeRun) -> None:
     run = make_run(rates={("get-user", "replicas-round-robin"): 900.0}, rounds=5)
     compared = compare.arms(run).set_index(["workload", "metric"])

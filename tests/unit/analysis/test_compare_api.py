@@ -15,7 +15,10 @@ from labkit.errors import BadInput
 from labkit.experiments.catalogue import EXPERIMENTS
 from labkit.results.store import Run
 
-pytestmark = pytest.mark.filterwarnings("ignore:With fewer than three runs", "ignore:No change is ruled out")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:With fewer than three runs", "ignore:No change is ruled out"),
+]
 ONE = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.2}
 
 

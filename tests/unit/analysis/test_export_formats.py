@@ -24,6 +24,8 @@ from labkit.analysis.frames.measured_blocks import read_measured_blocks
 from labkit.errors import BadInput
 from labkit.results.store import Run
 
+pytestmark = pytest.mark.slow
+
 
 def new_histogram() -> Any:
     """Return an empty histogram of the reference package, which is installed only where it has a wheel."""

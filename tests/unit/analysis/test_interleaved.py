@@ -15,6 +15,8 @@ from labkit.experiments import quick_preset
 from labkit.metrics.sampler import SampleSchedule
 from labkit.results.schema import SQLSTATE_WRONG_RESPONSE, ArmTimeSlices, InterleavedResult
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("given", "interleaves"),

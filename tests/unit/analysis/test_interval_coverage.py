@@ -18,6 +18,8 @@ from labkit.analysis.frames.measured_blocks import MeasuredBlock, OpsRowGroup
 from labkit.analysis.statistics import compare, intervals
 from labkit.results.parquet import RowGroupLocation
 
+pytestmark = pytest.mark.slow
+
 Draw = Callable[[np.random.Generator, tuple[int, ...]], np.ndarray]
 NOISE: dict[str, Draw] = {
     "normal": lambda rng, shape: 1 + 0.1 * rng.normal(size=shape),

@@ -14,6 +14,8 @@ import labkit
 from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.analysis.frames.disk_write_counter import OVERCOUNT_WARNING
 
+pytestmark = pytest.mark.slow
+
 SECOND = 10**9
 
 

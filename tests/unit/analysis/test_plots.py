@@ -22,6 +22,8 @@ from labkit.analysis.statistics import compare
 from labkit.experiments import catalogue
 from labkit.results.store import Run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def check_rcparams_unchanged() -> Iterator[None]:
@@ -43,6 +45,7 @@ def one(frame: pd.DataFrame) -> pd.DataFrame:
     return frame[(frame["workload"] == "get-user") & (frame["arm"] == "primary-only")]
 
 
+@pytest.mark.quick
 def test_plot_has_a_column_per_arm_and_a_row_per_workload_with_a_shared_scale(make_run: MakeRun) -> None:
     run = make_run(rates={("get-user", "replicas-round-robin"): 5000.0})
     sheet = plots.beside(frames.per_second(run), plots.THROUGHPUT)
@@ -58,6 +61,7 @@ def test_plot_has_a_column_per_arm_and_a_row_per_workload_with_a_shared_scale(ma
     assert 5000 < highest < 6500  # nothing of the higher arm is cut off
 
 
+@pytest.mark.quick
 def test_lines_match_the_frame_and_break_between_rounds(seconds: pd.DataFrame) -> None:
     ax = panels.draw_throughput(one(seconds), Figure().subplots())
     drawn = ax.get_lines()[0].get_ydata()

@@ -30,6 +30,8 @@ from labkit.errors import BadInput, RunDamaged
 from labkit.results.schema import BuiltinFailoverBlock, FailoverBlockBase
 from labkit.results.store import Run, open_run, read_run
 
+pytestmark = pytest.mark.slow
+
 RELEASED = sorted((Path(__file__).parents[2] / "releases").glob("*/runs/failover/2*"), key=lambda run: run.name)
 WITHOUT_POSITIONS = [run for run in RELEASED if not (run / "positions").exists()]
 SAMPLES = sorted((paths.sample_runs_folder() / "failover").iterdir())

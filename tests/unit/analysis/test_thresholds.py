@@ -24,6 +24,8 @@ from labkit.results import run_labels
 from labkit.results.schema import HostCpu, NonDefaultSetting, ServerConfiguration
 from labkit.results.store import Run
 
+pytestmark = pytest.mark.slow
+
 ONE = ("get-user",)
 PRIMARY, REPLICAS = (("get-user", arm) for arm in ARMS)
 

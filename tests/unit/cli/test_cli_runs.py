@@ -23,6 +23,8 @@ from labkit.experiments import catalogue
 from labkit.kit.measuring import run_setup
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

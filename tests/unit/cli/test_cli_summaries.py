@@ -27,6 +27,8 @@ from labkit.experiments import catalogue
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.store import RunStore, open_run
 
+pytestmark = pytest.mark.slow
+
 SAMPLES = {path.parent.name: path for path in RunStore(paths.sample_runs_folder()).paths()}
 
 

@@ -25,6 +25,8 @@ from labkit.cli import jupyter_lab
 from labkit.clusters.waiting import wait_until
 from labkit.course import outline
 
+pytestmark = pytest.mark.slow
+
 START_S = 120
 
 

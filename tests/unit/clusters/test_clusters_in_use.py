@@ -21,6 +21,8 @@ from labkit.errors import ClusterError
 from labkit.ha.managers import manager_record
 from labkit.ha.managers.manager_record import ManagerRecord
 
+pytestmark = pytest.mark.slow
+
 IN_USE = "an experiment uses cluster lab now (process "
 
 

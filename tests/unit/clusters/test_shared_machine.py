@@ -20,6 +20,8 @@ from labkit.results.schema import BLOCK_CLASSES, Block, HostCpu
 from labkit.results.schema.answer import Answer
 from labkit.results.store import Run, RunStore, read_run
 
+pytestmark = pytest.mark.slow
+
 SECOND = 1_000_000_000
 QUIET, BUSY = a_host_cpu(), a_host_cpu(others=0.9, idle=0.0)
 TIMED = ("quorum-commit", "streaming-replication", "failover", "durability-matrix")

@@ -27,6 +27,8 @@ from labkit._internal import paths
 from labkit.course.site import api_reference
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.slow
+
 
 def test_deprecated_name_works_and_warns_at_the_call_site() -> None:
     with pytest.warns(DeprecationWarning, match=r"labkit\.findings\.conclusions\.verdicts .* labkit\.verdicts") as told:

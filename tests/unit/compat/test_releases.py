@@ -12,6 +12,8 @@ from fixtures.synthetic_runs import shares_samples
 from releases import answers, commands, lists
 from releases.lists import KINDS, Kind
 
+pytestmark = pytest.mark.slow
+
 RELEASES = sorted(file.parent for file in lists.FOLDER.glob(f"*/{lists.LIST}"))
 WITHOUT_SERVERS = [kind for kind in KINDS if kind != lists.ON_A_CLUSTER]
 
@@ -27,7 +29,10 @@ def own_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @shares_samples
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
-@pytest.mark.parametrize("kind", WITHOUT_SERVERS)
+@pytest.mark.parametrize(
+    "kind",
+    [pytest.param(kind, marks=() if kind in ("answers", "columns") else pytest.mark.quick) for kind in WITHOUT_SERVERS],
+)
 def test_interface_of_each_earlier_release_still_exists(release: Path, kind: str) -> None:
     offered = lists.read(release)
     gone, corrected = list(lists.gone(KINDS[kind], offered[kind])), offered.get(lists.CORRECTED, {}).get(kind, {})

@@ -16,6 +16,8 @@ from labkit._internal import paths
 from labkit.errors import BadInput, RunError
 from labkit.experiments.catalogue import EXPERIMENTS
 
+pytestmark = pytest.mark.slow
+
 IMPORTS = """
 import labkit.results.store as store, labkit.compare
 from labkit.results import layout

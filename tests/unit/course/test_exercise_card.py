@@ -21,6 +21,8 @@ from labkit.course.exercises.ui.view import ExerciseCardView
 from labkit.errors import BadInput
 from labkit.results.store import open_run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

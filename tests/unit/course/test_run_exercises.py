@@ -29,6 +29,8 @@ from labkit.experiments.service import pool_size
 from labkit.results import store
 from labkit.results.store import Run, open_run, read_run, save_script
 
+pytestmark = pytest.mark.slow
+
 
 def sample(experiment: str) -> str:
     """Return the newest sample without a script. For `failover`, this is the run that lost rows."""

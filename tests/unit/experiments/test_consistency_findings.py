@@ -22,6 +22,8 @@ from labkit.experiments.read_consistency.summary import build_summary_chart, sum
 from labkit.loadgen.generator.records import DEADLINE_EXCEEDED
 from labkit.results.schema import AnomalySummary, ConsistencyBlock, NodeAvailabilityInterval, ReadsAfterWrite
 
+pytestmark = pytest.mark.slow
+
 OWN, FORK = {"stale-own-write": 460, "long-fork": 64}, {"long-fork": 58}
 
 

@@ -20,6 +20,8 @@ from labkit.experiments import catalogue
 from labkit.results.schema.answer import MAX_SHORT_LENGTH, Answer
 from labkit.results.store import Run, RunStore, read_run
 
+pytestmark = pytest.mark.slow
+
 EVERY_EXPERIMENT = pytest.mark.parametrize("experiment", catalogue.EXPERIMENTS)
 ALSO_SHOWN_IN = {"failover": ["00_start_here.ipynb"], "read-scaling": ["15_your_own_queries.ipynb"]}
 FORMATTING_ERRORS = re.compile(

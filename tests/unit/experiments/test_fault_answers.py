@@ -20,6 +20,8 @@ from labkit.experiments.quorum_commit.summary import describe_sync_commit_cost
 from labkit.results.schema import AuditRowCounts, Block, BuiltinFailoverBlock, PromotionAttemptBlock, QuorumCommitBlock
 from labkit.results.store import Run
 
+pytestmark = pytest.mark.slow
+
 MATRIX, QUORUM, CRASH = "durability-matrix", "quorum-commit", "promotion-crash"
 WAITS: dict[str, Any] = {"mode": "ANY 1", "level": "on"}
 LOSES: dict[str, Any] = {"verdict": "false", "counts": AuditRowCounts(**COUNTS | {"lost": 7})}

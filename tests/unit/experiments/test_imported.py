@@ -26,6 +26,8 @@ from labkit.analysis.summaries import run_comparison
 from labkit.cli import main
 from labkit.experiments.imported.log_import import import_logs, read_log
 
+pytestmark = pytest.mark.slow
+
 EPOCH = 1_800_000_000
 
 

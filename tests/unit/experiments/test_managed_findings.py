@@ -20,6 +20,8 @@ from labkit.experiments.managed_failover import figures, findings, summary, tabl
 from labkit.results.schema import ManagedFailoverBlock, PhaseReached, ReportedPrimaryPeriod, SkippedCase
 from labkit.results.store import Run
 
+pytestmark = pytest.mark.slow
+
 SLOW, FAST = {"preset": "default"}, {"preset": "fastest"}
 BOTH = [watched(**SLOW), watched(**FAST)]
 

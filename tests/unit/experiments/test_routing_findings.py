@@ -28,6 +28,8 @@ from labkit.experiments.routing.summary import build_summary_chart
 from labkit.results.schema import OUTCOMES, FaultImpact, RouteBlock
 from labkit.results.store import Run, RunStore, read_run
 
+pytestmark = pytest.mark.slow
+
 SECOND = 1_000_000_000
 BALANCED = "haproxy-leastconn"
 RunOf = Callable[..., Run]

@@ -25,6 +25,8 @@ from labkit.experiments.service.summary import build_summary_chart
 from labkit.results.schema import ArmTimeSlices, InterleavedResult
 from labkit.results.store import Run, read_run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="session")
 def service_run(tmp_path_factory: pytest.TempPathFactory) -> Run:

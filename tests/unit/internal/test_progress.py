@@ -13,6 +13,8 @@ import pytest
 from labkit._internal import progress
 from labkit._internal.progress import Progress
 
+pytestmark = pytest.mark.slow
+
 
 class Terminal(io.StringIO):
     """A fake terminal that replaces standard error."""

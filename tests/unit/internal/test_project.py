@@ -88,11 +88,3 @@ def test_no_public_name_is_hidden_by_a_module_of_the_same_name() -> None:
         path.name for path in (ROOT / "labkit").iterdir() if path.is_dir()
     }
     assert [name for name in modules & set(labkit.__all__) if not callable(getattr(labkit, name))] == []
-
-
-def test_every_test_listed_in_quick_txt_exists() -> None:
-    """A renamed test would silently drop out of `make test`."""
-    for file, function in re.findall(
-        r"(?m)^(?:not )?(tests/[^:\n]+)(?:::(\w+))?", (ROOT / "tests/quick.txt").read_text("utf-8")
-    ):
-        assert f"def {function or 'test_'}" in (ROOT / file).read_text(encoding="utf-8"), f"{file}::{function}"

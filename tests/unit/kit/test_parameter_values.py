@@ -25,6 +25,8 @@ from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.kit.parameters.base import Parameters
 from labkit.loadgen.routing.arms import ALL_NODES, PRIMARY_ONLY, REPLICAS, make_first_replicas_arm
 
+pytestmark = pytest.mark.slow
+
 KINDS = {name: experiment.parameters for name, experiment in EXPERIMENTS.items()}
 WORDS = st.text("abcdefghijklmnopqrstuvwxyz0123456789-_./", max_size=20)
 

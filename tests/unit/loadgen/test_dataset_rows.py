@@ -17,6 +17,8 @@ from labkit.loadgen import dataset
 from labkit.loadgen.dataset import rows
 from labkit.loadgen.dataset.rows import BLOCK_ROWS, LOCALES
 
+pytestmark = pytest.mark.slow
+
 SPEC = dataset.DatasetSpec(users=5000, locale="ru_RU", seed=7)
 # With the versions of Faker and numpy in constraints.txt. If it changes for another reason, change _FORMAT too.
 RECORDED = "2495c06806e3c5449f13f1ce5c4f963b3687db967fc1cf12a3430546bad24db6"

@@ -13,6 +13,8 @@ from labkit.metrics.probe import TimestampedReadings
 from labkit.metrics.sampler import SampleSchedule
 from labkit.results.store import RunStore
 
+pytestmark = pytest.mark.slow
+
 
 class Probe:
     """A fake probe whose value is supplied by the test."""

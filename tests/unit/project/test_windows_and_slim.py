@@ -11,9 +11,12 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+import pytest
 from subprocesses import as_on_windows
 
 from labkit._internal import distribution, paths
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import sys

@@ -29,6 +29,8 @@ from labkit.results.checkers import audit, completeness
 from labkit.results.schema.events import ServerStalled
 from labkit.results.store import Run, RunStore, read_run
 
+pytestmark = pytest.mark.slow
+
 TRIES = 60
 Damage = Callable[[bytes, random.Random], bytes]
 

@@ -24,6 +24,8 @@ from labkit.results.checkers import audit
 from labkit.results.schema import BuiltinFailoverBlock, QuorumCommitBlock
 from labkit.results.store import Run, RunStore
 
+pytestmark = pytest.mark.slow
+
 RELEASED = sorted(path.parent for path in (paths.project_folder() / "tests" / "releases").glob("*/runs/*/*/run.json"))
 EVERY = [*RunStore(paths.sample_runs_folder()).paths(), *RELEASED]
 KEPT_ALL, LOST_ROWS = "422c93", "3c6e03"
