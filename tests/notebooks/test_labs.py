@@ -171,6 +171,7 @@ def list_losses(report):
     return [(lost != "0", role) for lost, role in found]
 
 
+@pytest.mark.before_release
 @needs("docker")
 @pytest.mark.usefixtures("lab_data")
 @pytest.mark.xdist_group("lab-4")

@@ -166,6 +166,7 @@ def run_container(tmp_path, docker_engine):
     docker("network", "rm", network)
 
 
+@pytest.mark.before_release
 @needs("busybox")
 def test_cycle_on_containers_of_docker_run_after_the_edits_that_check_names(run_container, tmp_path, capsys):
     master = run_container("master", 70, PRIMARY_SCRIPT.replace("shared_buffers", "max_wal_senders=2 shared_buffers"))

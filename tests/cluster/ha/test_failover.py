@@ -81,6 +81,7 @@ def test_failover_of_an_isolated_container_loses_no_acknowledged_row(
     check_failover_under_load(containers, run, generators, "isolate", think_s=0.02)
 
 
+@pytest.mark.before_release
 @needs("docker")
 @pytest.mark.timeout(400)
 def test_a_failover_reads_the_files_of_frozen_and_killed_containers(containers: Cluster) -> None:
