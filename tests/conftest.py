@@ -28,6 +28,7 @@ pytest_plugins = [
     "fixtures.each_provider",
     "fixtures.http_servers",
     "fixtures.http_service",
+    "fixtures.lab_container",
     "fixtures.managed_failover_runs",
     "fixtures.manager_contract",
     "fixtures.notebook_cells",
