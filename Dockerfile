@@ -9,11 +9,13 @@ RUN docker compose version >/dev/null 2>&1 || { \
       apt-get install -y --no-install-recommends docker-cli docker-compose procps && \
       rm -rf /var/lib/apt/lists/*; }
 COPY pyproject.toml constraints.txt /opt/lab/
+# jsonschema works without rfc3987-syntax, whose import would add seconds to each start of JupyterLab or papermill.
 RUN cd /opt/lab && \
     python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
       >requirements.txt && \
     python -m pip install --no-cache-dir --disable-pip-version-check --root-user-action=ignore --only-binary :all: \
-      --requirement requirements.txt --constraint constraints.txt
+      --requirement requirements.txt --constraint constraints.txt && \
+    python -m pip uninstall --yes --root-user-action=ignore rfc3987-syntax
 # `docker compose exec` skips the entrypoint, so the commands in /opt/lab/bin switch to the clone's owner themselves.
 RUN echo /lab >"$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/labkit.pth" && \
     printf '#!/usr/bin/env python\nfrom labkit.cli import main\nif __name__ == "__main__":\n    main()\n' >/usr/local/bin/labkit && \
