@@ -72,7 +72,7 @@ class DockerProvider:
             except BaseException:
                 if is_new:
                     own_container.release_network(engine, format_network_name(spec.name))
-                    _compose_down(compose, environment)
+                    compose_cli.remove_cluster(compose, environment)
                     file_volumes.remove_copies(engine, f"labkit-{spec.name}")
                     shutil.rmtree(_password_file_path(spec.name).parent)
                 raise
@@ -102,7 +102,9 @@ class DockerProvider:
             if containers and not purge:
                 _stop_servers([ContainerServer(engine, name, node) for node in containers])
             elif purge and (containers or engine.list_volumes(name) or engine.has_network(format_network_name(name))):
-                _compose_down(compose_cli.find_compose_command(), self._build_compose_environment(name, {}))
+                compose_cli.remove_cluster(
+                    compose_cli.find_compose_command(), self._build_compose_environment(name, {})
+                )
                 shutil.rmtree(_password_file_path(name).parent, ignore_errors=True)
             if purge:  # `docker compose down --volumes` on the host leaves these volumes
                 file_volumes.remove_copies(engine, f"labkit-{name}")
@@ -204,10 +206,6 @@ class DockerProvider:
             "LABKIT_PASSWORDS": str(_password_file_path(name)),
             **{f"LABKIT_PORT_{node.removeprefix('pg')}": str(port) for node, port in ports.items()},
         }
-
-
-def _compose_down(compose: Sequence[str], environment: Mapping[str, str]) -> None:
-    compose_cli.remove_cluster(compose, environment)
 
 
 def _create_containers(
