@@ -53,7 +53,8 @@ def check_run_folder(folder: Path) -> None:
                         check_directory_entry(Path(entry.path))
                     with contextlib.suppress(FileNotFoundError):
                         info = entry.stat(follow_symlinks=False)
-                        length, stored = length + info.st_size, stored + info.st_blocks * 512
+                        length += info.st_size
+                        stored += info.st_blocks * 512 if hasattr(info, "st_blocks") else info.st_size  # not on Windows
     except OSError as error:
         raise RunUnreadable(f"{error.filename} cannot be read: {error.strerror}") from error
     if length > max(_SPARSE_MIN_BYTES, _SPARSE_RATIO * stored):

@@ -5,6 +5,7 @@ This is only an imitation: paths and third-party packages behave as on this syst
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import importlib
 import os
@@ -17,7 +18,7 @@ from collections.abc import Callable
 from importlib.machinery import BuiltinImporter, PathFinder
 from typing import Any
 
-MODULES = {"fcntl", "grp", "pwd", "resource", "termios", "uvloop"}
+MODULES = {"_posixshmem", "fcntl", "grp", "pwd", "resource", "termios", "uvloop"}
 NAMES = {
     os: "O_ASYNC O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK O_PATH chown fchmod fchown fork getegid geteuid getgid"
     " getloadavg getpgid getuid killpg pread pwrite sched_getaffinity setsid statvfs sysconf uname",
@@ -42,6 +43,15 @@ def _without_dir_fd(function: Callable[..., Any]) -> Callable[..., Any]:
     return called
 
 
+def _without_own_process(load: Callable[..., None]) -> Callable[..., None]:
+    def called(library: ctypes.CDLL, name: str | None, *arguments: Any, **named: Any) -> None:
+        if name is None and sys._getframe(1).f_globals["__name__"].startswith("labkit"):
+            raise TypeError("argument of type 'NoneType' is not iterable")
+        load(library, name, *arguments, **named)
+
+    return called
+
+
 def imitate() -> None:
     for name in FIRST:
         importlib.import_module(name)
@@ -54,6 +64,8 @@ def imitate() -> None:
     for module, names in NAMES.items():
         for name in names.split():
             vars(module).pop(name, None)
+    del os.stat_result.st_blocks
+    ctypes.CDLL.__init__ = _without_own_process(ctypes.CDLL.__init__)
     # On Windows, files and pipes do not default to UTF-8. Python warns with -X warn_default_encoding.
     warnings.filterwarnings("ignore", category=EncodingWarning)
     warnings.filterwarnings("error", category=EncodingWarning, module="labkit")

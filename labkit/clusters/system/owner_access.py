@@ -16,6 +16,10 @@ from typing import TypeVar
 
 import psutil
 
+from labkit._internal.missing_packages import refuse_import_on_windows
+
+refuse_import_on_windows(__name__)
+
 T = TypeVar("T")
 
 _IS_64_BIT_LINUX = sys.platform == "linux" and sys.maxsize > 2**32

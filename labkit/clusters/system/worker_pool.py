@@ -14,11 +14,17 @@ import pickle
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ProcessPoolExecutor
-from multiprocessing import context, popen_spawn_posix, reduction, resource_tracker, spawn, util
+from multiprocessing import context, reduction, spawn, util
 from multiprocessing.process import BaseProcess
 from typing import Any, ParamSpec, TypeVar
 
-import cloudpickle
+from labkit._internal.missing_packages import refuse_import_on_windows
+
+refuse_import_on_windows(__name__)
+
+from multiprocessing import popen_spawn_posix, resource_tracker  # noqa: E402  (this import fails on Windows)
+
+import cloudpickle  # noqa: E402
 
 P = ParamSpec("P")
 R = TypeVar("R")

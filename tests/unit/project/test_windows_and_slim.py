@@ -15,6 +15,7 @@ import pytest
 from subprocesses import as_on_windows
 
 from labkit._internal import distribution, paths
+from labkit._internal.missing_packages import NEEDS_POSIX
 
 pytestmark = pytest.mark.slow
 
@@ -33,8 +34,20 @@ command("export", "bda1f1", "--format", "hlog", "-o", "latencies.hlog")
 assert labkit.open_run("bda1f1").requests().size and labkit.compare("bda1f1", "777bd0").size
 assert "acknowledged rows" in labkit.open_run("latest").report().read_text(encoding="utf-8")
 assert labkit.from_requests(labkit.open_run("bda1f1").requests()[:300]).report().is_file()
+assert labkit.open_run("bda1f1").plot("cpu").axes
 assert not {"psycopg", "docker", "faker", "IPython", "nbformat", "papermill"} & sys.modules.keys()
 labkit.run("failover")
+"""
+EACH_NAME = """
+import json, labkit
+
+errors = {}
+for name in labkit.__all__:
+    try:
+        getattr(labkit, name)
+    except ImportError as error:
+        errors[name] = str(error)
+print(json.dumps(errors))
 """
 EACH_COMMAND = """
 import json, sys
@@ -65,9 +78,20 @@ def test_commands_that_need_posix_name_wsl2_on_windows(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     results = json.loads(done.stdout)
     assert results.pop("lab copies --copy-only") is None
-    assert [command for command, error in results.items() if "WSL2" in error] == refused
+    assert [command for command, error in results.items() if NEEDS_POSIX in error] == refused
     assert any((tmp_path / "copies").rglob("*.ipynb"))
     assert not (tmp_path / "work").exists()
+
+
+def test_each_public_name_loads_on_windows_or_names_the_container_and_wsl2(tmp_path: Path) -> None:
+    done = run_as_on_windows(EACH_NAME, tmp_path)
+    assert done.returncode == 0, done.stderr
+    errors = json.loads(done.stdout)
+    assert {"up", "seed", "load_test", "cluster"} <= errors.keys()
+    assert not {"open_run", "runs", "plots", "frames", "compare", "from_requests"} & errors.keys()
+    (message,) = set(errors.values())
+    assert "`docker compose up lab`" in message
+    assert "WSL2" in message
 
 
 def test_checkout_with_autocrlf_keeps_the_bytes_of_scripts_settings_and_runs(tmp_path: Path) -> None:
