@@ -34,6 +34,8 @@ class _ResumeOnExit:
 
     def __init__(self, pid: int) -> None:
         self._ends = os.pipe()
+        if sys.platform != "linux":
+            raise NotImplementedError("only Linux has F_SETSIG")
         with contextlib.suppress(ProcessLookupError):
             for end in self._ends:
                 fcntl.fcntl(end, fcntl.F_SETOWN, pid)

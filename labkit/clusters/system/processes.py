@@ -11,6 +11,7 @@ import fcntl
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -298,6 +299,9 @@ def _prepare_signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iter
     pipe becomes readable (O_ASYNC, F_SETOWN and F_SETSIG in fcntl(2)), so one write to the pipe signals them all. The
     kernel signals the processes in reverse order of registration.
     """
+    if sys.platform != "linux":
+        yield lambda: None
+        return
     with contextlib.ExitStack() as opened:
         try:
             reading, writing = os.pipe()
@@ -310,7 +314,7 @@ def _prepare_signal_trigger(pids: Sequence[int], number: signal.Signals) -> Iter
                     fcntl.fcntl(descriptor, fcntl.F_SETOWN, pid)
                     fcntl.fcntl(descriptor, fcntl.F_SETSIG, number)
                     fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)
-        except (AttributeError, OSError):  # not Linux, or too many open files
+        except (AttributeError, OSError):  # a Python without F_SETSIG, or too many open files
             opened.close()
             yield lambda: None
         else:
@@ -348,10 +352,13 @@ def is_wal_sender(process: psutil.Process) -> bool:
 @contextlib.contextmanager
 def _use_realtime_priority() -> Iterator[None]:
     """Run this thread under SCHED_FIFO in the with-block, if permitted, so that no other process preempts it."""
+    if sys.platform != "linux":
+        yield
+        return
     try:
         policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
-    except (AttributeError, OSError):  # not Linux, or not root
+    except OSError:  # not root
         policy = None
     try:
         yield

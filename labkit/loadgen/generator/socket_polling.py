@@ -38,7 +38,7 @@ class Poller(Protocol):
 
 class EpollPoller:
     def __init__(self) -> None:
-        self._epoll = select.epoll()
+        self._epoll = select.epoll()  # type: ignore[attr-defined, unused-ignore]  # macOS has no epoll
         self.register, self.modify, self.unregister = self._epoll.register, self._epoll.modify, self._epoll.unregister
         self.close = self._epoll.close
 
@@ -48,7 +48,8 @@ class EpollPoller:
             if not select.select([self._epoll], (), (), timeout_s)[0]:
                 return []
             timeout_s = 0
-        return self._epoll.poll(timeout_s)
+        events: list[tuple[int, int]] = self._epoll.poll(timeout_s)
+        return events
 
 
 class PollPoller:

@@ -115,7 +115,8 @@ def test_valid_parameter_combinations_are_accepted(values: dict[str, object]) ->
     ("kind", "values", "arms", "rounds"),
     [
         (ReadScaling, {"connections": 290}, "primary-only,replicas-round-robin", 12),
-        (CpuBudget, {"arms": "replicas-round-robin"}, "primary-only,replicas-round-robin", 12),
+        # Without a quota, because on macOS that adds a notice about the provider.
+        (CpuBudget, {"arms": "replicas-round-robin", "budgets": "shared"}, "primary-only,replicas-round-robin", 12),
     ],
 )
 def test_arms_are_adapted_to_the_parameters_with_one_notice(kind, values, arms, rounds) -> None:
