@@ -1,7 +1,8 @@
 """The probes of one server: its SQL statistics and its resource usage.
 
 Connections come from pg_stat_activity, replica lag from pg_stat_replication, and the size of pg_wal from
-pg_ls_waldir(). The server's provider measures CPU, memory, I/O and the size of the data directory.
+pg_ls_waldir(). The server's provider measures CPU, memory, I/O and the size of the data directory. Without /proc, the
+I/O of an embedded server comes from pg_stat_io.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ import psycopg
 from labkit.clusters import sql, subscriptions
 from labkit.clusters.capabilities import SupportsOnDemandUsageMetrics, SupportsUsageMetrics
 from labkit.clusters.node import Node
+from labkit.clusters.providers.embedded.server import EmbeddedServer
 from labkit.clusters.replica_lag import match_replication_rows
+from labkit.clusters.system import procfs
 from labkit.metrics.lag_tracker import LagTracker, PrimarySample, ReplicaFeedback, ReplicationState
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 from labkit.results.checkers.server_settings import DECISIVE_SETTINGS
@@ -54,6 +57,12 @@ _WAL_SIZE_QUERY = "SELECT count(*), coalesce(sum(size), 0)::float8 FROM pg_ls_wa
 # pg_ls_waldir() calls stat() on every file, a few µs each. List a pg_wal of thousands of files less often.
 _WAL_SIZE_PAUSE_PER_FILE_S = 0.001
 _WAL_SIZE_RETRY_S = 10.0
+# Leave out reads of WAL: replication finds new WAL in the page cache. pg_stat_io lacks temporary files.
+_IO_QUERY = """
+SELECT (sum(read_bytes) FILTER (WHERE object <> 'wal'))::float8,
+       (sum(write_bytes) + sum(extend_bytes) + (SELECT sum(temp_bytes) FROM pg_stat_database))::float8
+FROM pg_stat_io"""
+_FIRST_VERSION_WITH_IO_BYTES = 180000
 _STATES = ("active", "idle", "idle_in_transaction")
 
 USAGE_METRICS = {
@@ -161,6 +170,7 @@ class ServerStatisticsProbe(Probe):
         self._connection: psycopg.AsyncConnection[Any] | None = None
         self._wal_bytes: float | None = None
         self._wal_size_due_s = 0.0
+        self._needs_io_statistics = not procfs.HAS_PROCFS and isinstance(node.control, EmbeddedServer)
 
     async def read(self) -> list[Reading]:
         try:
@@ -177,6 +187,8 @@ class ServerStatisticsProbe(Probe):
         readings.append((self.node, "connections_other", float(clients - sum(counts))))
         if self._wal_bytes is not None:
             readings.append((self.node, "pg_wal_bytes", self._wal_bytes))
+        if self._needs_io_statistics:
+            readings += await self._read_io_statistics()
         if self._server.is_standalone:
             await self._record_subscriptions()
             return readings
@@ -189,6 +201,13 @@ class ServerStatisticsProbe(Probe):
             return readings
         sample = PrimarySample(sampled_s, written_lsn, flushed_lsn)
         return readings + self._lags.record_primary(self.node, sample, state, [n.name for n in self._list_members()])
+
+    async def _read_io_statistics(self) -> list[Reading]:
+        """Read the bytes read and written from pg_stat_io, if the server's version counts bytes and WAL there."""
+        if self._connection is None or self._connection.info.server_version < _FIRST_VERSION_WITH_IO_BYTES:
+            return []
+        ((read_bytes, written_bytes),) = await self._fetch_rows(_IO_QUERY)
+        return [(self.node, "read_bytes_total", read_bytes), (self.node, "written_bytes_total", written_bytes)]
 
     async def _record_subscriptions(self) -> None:
         """Record the slots of a standalone node's subscriptions, and whether an initial table copy is unfinished."""

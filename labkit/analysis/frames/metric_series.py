@@ -13,6 +13,11 @@ from labkit.results.store import Run
 
 MIN_ECDF_SHARE = 0.002
 """Plots omit the fastest 0.2 % of requests, which would stretch the log axis and compress the rest of the curve."""
+_SOURCES_WITHOUT_PROCFS = {
+    "memory_bytes": "A rough estimate from psutil's resident set sizes",
+    "read_bytes_per_s": "From pg_stat_io; reads include page cache hits",
+    "written_bytes_per_s": "From pg_stat_io, which can report writes late",
+}
 _POINT_KEYS = ("workload", "arm", "run", "round", "second", "latency_ms")
 
 
@@ -74,8 +79,10 @@ def describe_missing_nodes(nodes_by_reason: Mapping[str, Sequence[str]]) -> str:
     return "; ".join(f"{', '.join(nodes)} not measured ({reason})" for reason, nodes in nodes_by_reason.items())
 
 
-def warn_about_metric(runs: Iterable[Run], metric: MetricDefinition) -> str:
+def warn_about_metric(runs: Collection[Run], metric: MetricDefinition) -> str:
     """Return a warning about the metric's accuracy in these runs; empty if there is none."""
     if disk_write_counter.WRITE_RATE in metric.columns and any(map(disk_write_counter.may_overcount_disk_writes, runs)):
         return disk_write_counter.OVERCOUNT_WARNING
+    if any(run.record.disk_write_source == "pg_stat_io" for run in runs):
+        return next((source for column, source in _SOURCES_WITHOUT_PROCFS.items() if column in metric.columns), "")
     return ""

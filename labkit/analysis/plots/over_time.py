@@ -226,7 +226,7 @@ def _create_axes_grid(rows: int, columns: Sequence[_FigureColumn]) -> Any:
 
 def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> None:
     legend: dict[str, Any] = {}
-    top, line_chars = 0.0, 40 if len(columns) > 1 else 64
+    top, headroom, line_chars = 0.0, 1.1, 40 if len(columns) > 1 else 64
     line_numbers = containers.number_lines_of_runs([column.run for column in columns], len(LINE_STYLES))
     for ax, column in zip(row, columns, strict=True):
         lines = _style_lines(metric, column, line_numbers)
@@ -238,8 +238,9 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
             _show_reason(ax, wrap_text(_explain_missing_metric(metric, column), line_chars))
         elif warning := wrap_text(metric_series.warn_about_metric([column.run], metric), line_chars):
             ax.text(0.02, 0.97, warning, va="top", color=FAULT_COLOUR, size=SMALL_FONT_PT, transform=ax.transAxes)
+            headroom = 1.4  # keep the lines below the warning
     for ax in row:
-        ax.set_ylim(0, 1.1 * top or 1.0)
+        ax.set_ylim(0, headroom * top or 1.0)
     row[0].set_ylabel(f"{metric.label or metric.name}\n{metric.unit}".strip())
     if any(legend):
         node_labels = node_roles.label_nodes(column.resources for column in columns) if metric.is_per_node else {}

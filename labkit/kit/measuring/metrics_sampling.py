@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.embedded.network import read_delays_ms
+from labkit.clusters.system import procfs
 from labkit.errors import ClusterError
 from labkit.metrics.container_probe import ContainerProbe
 from labkit.metrics.lag_tracker import read_initial_lags
@@ -41,9 +42,7 @@ def sample_all_metrics(
 
     Record `pg_stat_replication` before and after, and what the servers log meanwhile.
     """
-    run.update(
-        replication=_read_replication_status(cluster), disk_write_source=_DISK_WRITE_SOURCES.get(cluster.provider)
-    )
+    run.update(replication=_read_replication_status(cluster), disk_write_source=_name_disk_write_source(cluster))
     extra = extra_sources or ExtraMetricSources()
     pids = {GENERATOR: generators, **extra.pids}
     probes, ports = _create_container_probes(cluster)
@@ -63,6 +62,12 @@ def sample_all_metrics(
         not_measured=waits.add_limitations(sampler.not_measured),
         sampler=sampler.summarize_overhead(),
     )
+
+
+def _name_disk_write_source(cluster: Cluster) -> str | None:
+    if cluster.provider == "embedded" and not procfs.HAS_PROCFS:
+        return "pg_stat_io"
+    return _DISK_WRITE_SOURCES.get(cluster.provider)
 
 
 def _create_container_probes(cluster: Cluster) -> tuple[list[Probe], set[int]]:

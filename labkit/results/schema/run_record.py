@@ -272,6 +272,7 @@ class RunRecord(StoredModel, Generic[B]):
     replication_after: list[ReplicationStatRow] = []
     not_measured: dict[str, dict[str, str]] = {}  # node -> metric -> why there are no samples of it
     # The counter behind `written_bytes_total`. None for embedded servers: `write_bytes`, which can be far too high.
+    # `pg_stat_io` marks a system without /proc: reads also come from that view, and memory is estimated from RSS.
     disk_write_source: str | None = None
     sampler: SamplerOverhead | None = None
     found_per_s: float | None = None  # max-throughput only: the highest sustained rate; None if there was none

@@ -6,7 +6,6 @@ import os
 import re
 import shlex
 import subprocess
-import sys
 
 import pytest
 from fixtures.command_line import LABKIT
@@ -19,8 +18,7 @@ from labkit.analysis.report import html_embedding
 from labkit.kit.measuring import cpu_quota
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("lab_data")]
-ON_LINUX = sys.platform == "linux"
-PER_NODE = ["cpu_percent", *["memory_bytes", "read_bytes_per_s", "written_bytes_per_s"] * ON_LINUX]
+PER_NODE = ["cpu_percent", "memory_bytes", "read_bytes_per_s", "written_bytes_per_s"]
 IN_DOCKER = ["cached_bytes", "received_bytes_per_s", "sent_bytes_per_s"]
 
 
@@ -120,7 +118,7 @@ def test_report_page_shows_every_metric_without_a_click(made):
     run, _ = made
     page = run.report_path.read_text(encoding="utf-8")
     visible = page[page.index("<main") : page.index("<details")]
-    titles = ["Throughput", "Latency", "CPU", "Load average", *["Memory", "Disk reads", "Disk writes"] * ON_LINUX]
+    titles = ["Throughput", "Latency", "CPU", "Load average", "Memory", "Disk reads", "Disk writes"]
     titles += ["Page cache", "Network received", "Network sent"] * (run.record.provider == "docker")
     for title in titles:
         if "block I/O" in visible and title.startswith("Disk"):

@@ -88,7 +88,7 @@ def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossibl
     assert run.answer.rows[0].interleaved
     assert (run.parameters["rounds"], run.parameters["comparison"]) == (3, "turns")
     found = labkit.resources(run).groupby(["node", "metric"])[["arm", "round"]]
-    rates = ["cpu_percent", *["read_bytes_per_s", "written_bytes_per_s", "memory_bytes"] * (sys.platform == "linux")]
+    rates = ["cpu_percent", "read_bytes_per_s", "written_bytes_per_s", "memory_bytes"]
     for node in ("pg1", "pg2", "pg3"):
         for metric in rates:
             assert set(found.get_group((node, metric))["arm"]) == {PRIMARY_ONLY, REPLICAS}

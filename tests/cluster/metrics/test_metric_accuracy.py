@@ -21,6 +21,8 @@ import psutil
 import pytest
 from fixtures.clusters import MakeCluster
 
+import labkit
+from labkit.analysis.charts.over_time import build_overview_chart
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
 from labkit.clusters.providers.embedded.resource_usage import UsageMeter
@@ -28,6 +30,7 @@ from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.system import procfs
 from labkit.clusters.waiting import wait_until
 from labkit.metrics.host_probes import HostProbe
+from labkit.metrics.server_probe import ServerStatisticsProbe
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the independent readings come from /proc")
 MB = 1_000_000
@@ -176,6 +179,49 @@ def test_throttled_time_matches_the_time_for_which_a_backend_was_stopped(node: N
     assert after.cpu_limit == 0.05
 
 
+def test_figures_without_proc_agree_with_proc_and_name_their_source(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(replicas=0, settings={"autovacuum": "off"})
+    primary = cluster.primary()
+    if int(query_value(primary, "SHOW server_version_num")) < 180000:
+        pytest.skip("pg_stat_io counts bytes since PostgreSQL 18")
+
+    def read_from_statistics(metric: str) -> float:
+        with monkeypatch.context() as patch:
+            patch.setattr(procfs, "HAS_PROCFS", False)
+            with contextlib.closing(ServerStatisticsProbe(primary, [])) as probe:
+                return read_probe(probe)[metric]
+
+    offset = read_from_statistics("written_bytes_total") - read_written_bytes(primary)
+    with primary.connect() as connection:
+        # CREATE TABLE AS would extend the table with posix_fallocate(), which only pg_stat_io counts.
+        connection.execute("CREATE TABLE filled (text text)")
+        connection.execute("INSERT INTO filled SELECT repeat('x', 1000) FROM generate_series(1, 14000)")
+        connection.execute("CHECKPOINT")
+    wait_until(
+        lambda: abs(read_from_statistics("written_bytes_total") - offset - read_written_bytes(primary)) < 5 * MB,
+        DEADLINE_S,
+        "pg_stat_io to count the table and its WAL",
+    )
+    primary.stop()  # empties shared_buffers
+    primary.start()
+    read_before = read_from_statistics("read_bytes_total")
+    with contextlib.ExitStack() as sessions:
+        for _ in range(10):
+            sessions.enter_context(primary.connect()).execute("SELECT count(text) FROM filled")
+        meter = UsageMeter(psutil.Process(primary.control.pid()))
+        exact_bytes = meter.read().memory_bytes
+        monkeypatch.setattr(procfs, "HAS_PROCFS", False)
+        assert exact_bytes / 3 < meter.read().memory_bytes < 3 * exact_bytes
+    wait_until(lambda: read_from_statistics("read_bytes_total") > read_before + 10 * MB, DEADLINE_S, "the scan's reads")
+
+    run = labkit.load_test(cluster, "SELECT 1", rate=20, connections=1, duration_s=3)
+    assert not {"memory_bytes", "read_bytes_total", "written_bytes_total"} & run.record.not_measured["pg1"].keys()
+    assert run.record.disk_write_source == "pg_stat_io"
+    assert "psutil" in build_overview_chart(run).html()
+
+
 def read_host_files() -> dict[str, float]:
     """Return the host's metrics from /proc, without psutil."""
     ticks = [int(word) / os.sysconf("SC_CLK_TCK") for word in Path("/proc/stat").read_text().split()[1:9]]
@@ -196,7 +242,7 @@ def read_host_files() -> dict[str, float]:
     }
 
 
-def read_probe(probe: HostProbe) -> dict[str, float]:
+def read_probe(probe: HostProbe | ServerStatisticsProbe) -> dict[str, float]:
     return {metric: value for _, metric, value in asyncio.run(probe.read())}
 
 

@@ -6,6 +6,9 @@ when a backend exits, because the kernel adds a reaped child's CPU time and I/O 
 Written bytes are `wchar` of /proc/PID/io: the bytes passed to write(2), as in pg_stat_io. PostgreSQL uses send(2) for
 its sockets, which `wchar` does not count. `write_bytes` would count a whole folio of the page cache, up to megabytes,
 each time a commit changes 8 kB of it.
+
+On macOS, psutil gives an unprivileged user only a process's CPU time and resident set size (RSS): `memory_full_info`
+needs root, and `io_counters` does not exist. So memory is an estimate, and the sampler takes I/O from pg_stat_io.
 """
 
 from __future__ import annotations
@@ -35,11 +38,9 @@ UNMEASURED_METRIC_REASONS = {
     "cpu_limit": "the servers run without a CPU limit",
 }
 if not procfs.HAS_PROCFS:
-    UNMEASURED_METRIC_REASONS |= {
-        "memory_bytes": "this system does not distinguish a process's shared memory from its private memory",
-        "read_bytes": "this system does not count storage I/O of a process",
-        "written_bytes": "this system does not count storage I/O of a process",
-    }
+    UNMEASURED_METRIC_REASONS |= dict.fromkeys(
+        ("read_bytes", "written_bytes"), "without /proc, disk I/O needs pg_stat_io of a running PostgreSQL 18 or later"
+    )
 
 _PAGE_BYTES = resource.getpagesize()
 _MAX_READ_ATTEMPTS = 5
@@ -141,16 +142,31 @@ class UsageMeter:
 
     def _read_from_psutil(self) -> ResourceUsage:
         cpu_s_by_pid: dict[int, float] = {}
+        rss_by_pid: dict[int, int] = {}
         for process in [self.process, *self.process.children(recursive=True)]:
             try:
-                times = process.cpu_times()
+                with process.oneshot():
+                    times, rss_bytes = process.cpu_times(), process.memory_info().rss
             except (psutil.NoSuchProcess, psutil.AccessDenied):
                 continue
             cpu_s_by_pid[process.pid] = times.user + times.system
+            if rss_bytes:  # an exiting process has released its memory
+                rss_by_pid[process.pid] = rss_bytes
+        memory_bytes = self._estimate_memory_bytes(rss_by_pid) if rss_by_pid else None
         # Without /proc, the CPU time of exited children is not reported, so accumulate it from reading to reading.
         self._exited_children_cpu_s += sum(cpu_s for pid, cpu_s in self._last_cpu_s.items() if pid not in cpu_s_by_pid)
         self._last_cpu_s = cpu_s_by_pid
-        return ResourceUsage(cpu_s=self._exited_children_cpu_s + sum(cpu_s_by_pid.values()))
+        return ResourceUsage(cpu_s=self._exited_children_cpu_s + sum(cpu_s_by_pid.values()), memory_bytes=memory_bytes)
+
+    def _estimate_memory_bytes(self, rss_by_pid: dict[int, int]) -> int:
+        """Return the largest RSS, plus the smallest RSS for each other process.
+
+        The sum of all RSS would count the shared buffers once per backend. The largest process has touched the most
+        shared buffers. The smallest has touched almost none, so its size approximates a process's private memory.
+        """
+        # A process that was forked since the previous reading may not have touched its memory yet.
+        established = [rss_bytes for pid, rss_bytes in rss_by_pid.items() if pid in self._last_cpu_s]
+        return max(rss_by_pid.values()) + (len(rss_by_pid) - 1) * min(established or rss_by_pid.values())
 
 
 def explain_unmeasured_metrics(pid: int | None) -> dict[str, str]:
