@@ -10,6 +10,7 @@ import re
 import socket
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
+from typing import Any
 
 import psutil
 
@@ -42,12 +43,22 @@ def check_port_free(node: str, port: int, cluster: str = "", provider: str = DEF
 
 
 def _describe_listener(port: int) -> str:
-    with contextlib.suppress(psutil.Error):  # on macOS only root may list connections
-        for connection in psutil.net_connections("tcp"):
+    with contextlib.suppress(psutil.Error):
+        for pid, connection in _iter_tcp_connections():
             if connection.laddr and connection.laddr.port == port and connection.status == psutil.CONN_LISTEN:
-                process = psutil.Process(connection.pid) if connection.pid else None
+                process = psutil.Process(pid) if pid else None
                 return f" by process {process.pid} ({process.name()})" if process else ""
     return ""
+
+
+def _iter_tcp_connections() -> Iterator[tuple[int | None, Any]]:
+    """Yield each visible TCP connection, after the pid of its process."""
+    try:
+        yield from ((connection.pid, connection) for connection in psutil.net_connections("tcp"))
+    except psutil.AccessDenied:  # on macOS, a user may list only the connections of their own processes
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.Error):
+                yield from ((process.pid, connection) for connection in process.net_connections("tcp"))
 
 
 def read_port_range() -> range:
