@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.metadata
 import os
 import platform
@@ -233,8 +232,7 @@ def _check_open_files() -> DoctorCheckResult:
 
 def _check_cores() -> DoctorCheckResult:
     count = psutil.cpu_count() or 1
-    # macOS has no os.sched_getaffinity.
-    with contextlib.suppress(AttributeError):
+    if hasattr(os, "sched_getaffinity"):  # macOS lacks it
         count = len(os.sched_getaffinity(0))
     if (limit := resource_limits.read_current_limits().cores) and limit < count:
         description = f"{limit:g} of {count} cores are available to you, shared by the load generator and the servers"

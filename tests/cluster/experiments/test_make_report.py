@@ -95,7 +95,7 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
     assert ("server time" in run.answer.heading) == any(row.substantial_direction != "nothing" for row in latencies)
     assert "reads" not in done.stderr
     if cpu_quota.explain_quota_unavailable(run.record.provider, 2, 0.25):
-        assert "left out" in run.answer.heading
+        assert "was skipped" in run.answer.heading
     else:
         assert len(rows) == count_workloads(run) + 1
         assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].low <= 0.15

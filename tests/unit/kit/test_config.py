@@ -124,7 +124,7 @@ def test_arms_are_adapted_to_the_parameters_with_one_notice(kind, values, arms, 
     assert (",".join(p.measured_arms), p.rounds) == (arms, rounds)
     assert p.block_s * rounds == pytest.approx(p.duration_s)
     assert len(p.list_adjustment_notices()) == 1
-    assert kind().list_adjustment_notices() == []
+    assert kind.build({"budgets": "shared"} if kind is CpuBudget else {}).list_adjustment_notices() == []
 
 
 def test_attached_primary_without_replicas_is_refused_with_a_labkit_attach_hint() -> None:
