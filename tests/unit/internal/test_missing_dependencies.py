@@ -11,6 +11,7 @@ import pytest
 HIDDEN = """
 import sys
 (finder,) = [each for each in sys.meta_path if getattr(each, "__name__", "") == "PathFinder"]
+sys.modules.pop({package!r}, None)  # the macOS simulation imports psutil at startup
 found = finder.find_spec
 finder.find_spec = lambda name, *where: None if name == {package!r} else found(name, *where)
 """
