@@ -74,7 +74,7 @@ class HostProbe(Probe):
             "sent_bytes_total": network.bytes_sent,
         }
         if "cached_bytes" not in self.not_measured:
-            values["cached_bytes"] = memory.cached
+            values["cached_bytes"] = memory.cached  # type: ignore[attr-defined, unused-ignore]  # not on macOS
         return [(self.node, metric, float(value)) for metric, value in values.items()]
 
     async def _read_load_and_cpu(self) -> dict[str, float]:

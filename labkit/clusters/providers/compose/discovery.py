@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit._internal.missing_packages import refuse_import_on_windows
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import disconnection, sql
@@ -65,6 +66,7 @@ def compose(
     and names the argument to pass, if the project, cluster, login or database is unclear. Raises ClusterError if no
     server responds, and ProviderUnavailable without Docker.
     """
+    refuse_import_on_windows(__name__)
     optional = {"database": database, "user": user, "password": password, "service": service}
     problems = [f"{name}: must be a string" for name, value in optional.items() if not isinstance(value, str | None)]
     is_list = isinstance(project, list | tuple) and all(isinstance(name, str) for name in project)
