@@ -21,6 +21,8 @@ from .analysis.statistics.bottleneck import interventions as interventions
 from .cli.python_api import command as command
 from .clusters.cluster import Cluster as Cluster
 from .clusters.node import Node as Node
+from .clusters.providers.compose.cluster import ComposeCluster as ComposeCluster
+from .clusters.providers.compose.containers import ServiceContainer as ServiceContainer
 from .clusters.providers.compose.discovery import compose as compose
 from .course.example_stack import example_stack_folder as example_stack_folder
 from .course.exercises.ui.notebook_api import exercises as exercises
@@ -30,8 +32,11 @@ from .course.stack_lab import StackLab as StackLab
 from .errors import BadInput as BadInput
 from .errors import ClusterError as ClusterError
 from .errors import LabkitError as LabkitError
+from .errors import LoadError as LoadError
+from .errors import RunError as RunError
 from .errors import RunNotFound as RunNotFound
 from .errors import RunUnreadable as RunUnreadable
+from .errors import WaitTimeout as WaitTimeout
 from .experiments.catalogue import report as report
 from .experiments.catalogue import verdicts as verdicts
 from .experiments.concurrency_sweep.parameters import ConcurrencySweep as ConcurrencySweep
@@ -79,6 +84,9 @@ from .ha.failover import Policy as Policy
 from .ha.failover import Refused as Refused
 from .ha.temporary.cluster import TemporaryCluster as TemporaryCluster
 from .ha.temporary.factory import cluster as cluster
+from .kit.http_api import ApiRequest as ApiRequest
+from .kit.http_api import ApiResponse as ApiResponse
+from .kit.http_api import HttpApi as HttpApi
 from .kit.http_api import http as http
 from .kit.load_tests import BackgroundLoad as BackgroundLoad
 from .kit.load_tests import background_load as background_load

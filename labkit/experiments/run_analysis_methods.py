@@ -6,7 +6,7 @@ import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pandas as pd
 
@@ -33,6 +33,9 @@ from labkit.results.schema import BuiltinFailoverBlock, LoadBlock, ManagedFailov
 from labkit.results.schema.answer import Answer
 from labkit.results.schema.base import TruthyVerdictString
 from labkit.results.store import SAMPLE_PHRASE, Run
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 _HEADLINE_COLUMNS = ["workload", "arm", "requests_per_s", "p99_ms"]
 
@@ -218,7 +221,7 @@ def tabulate_samples(run: Run, name: str) -> pd.DataFrame:
     return frame
 
 
-def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, Any]) -> Any:
+def plot(run: Run, metrics: str | Sequence[str] | None, options: Mapping[str, Any]) -> Figure:
     """Plot the given metrics over time, with the arms side by side."""
     from labkit.analysis import plots  # loads matplotlib
 

@@ -6,8 +6,8 @@ import inspect
 import itertools
 import traceback
 import warnings
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
 
 import numpy as np
 import pandas as pd
@@ -16,6 +16,7 @@ from labkit.analysis.frames import block_timeline, disturbed_blocks
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
 from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by
+from labkit.analysis.statistics import compare as comparison_statistics
 from labkit.analysis.statistics import intervals
 from labkit.analysis.statistics.compare import METRICS, explain_duplicate_run
 from labkit.errors import BadInput
@@ -45,7 +46,35 @@ _METRICS = (*METRICS, "rto_ms", "lost", "losing", "crashes")
 _METRIC_ALIASES = (("p50_ms", "read_p50_ms"), ("p50_ms", "commit_p50_ms"), ("rto_ms", "rto_p50_ms"))
 """(metric, alias) pairs for experiments that use another column name. If a table has two aliases, the first is used."""
 
+P = ParamSpec("P")
+R = TypeVar("R")
 
+
+class CompareFunction(Generic[P, R]):
+    """The type of `labkit.compare`: a function that also has these members."""
+
+    ARMS = comparison_statistics.ARMS
+    METRICS = comparison_statistics.METRICS
+    arms = staticmethod(comparison_statistics.arms)
+    parameters = staticmethod(comparison_statistics.parameters)
+    runs = staticmethod(comparison_statistics.runs)
+    sides = staticmethod(comparison_statistics.sides)
+    together = staticmethod(comparison_statistics.together)
+
+    if TYPE_CHECKING:
+
+        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+
+def _add_members(function: Callable[P, R]) -> CompareFunction[P, R]:
+    """Give a function the members of `CompareFunction`. It stays a plain function, for `help()` and pickle."""
+    for name in vars(CompareFunction):
+        if not name.startswith("_"):
+            setattr(function, name, getattr(CompareFunction, name))
+    return cast("CompareFunction[P, R]", function)
+
+
+@_add_members
 def compare(
     before: RunReference | Sequence[RunReference], after: RunReference | Sequence[RunReference]
 ) -> MetricIndexedFrame:
@@ -76,6 +105,8 @@ def compare(
 
     Raises BadInput if the runs belong to different experiments, have nothing in common, or are incomplete or invalid. A
     run that lost rows is compared even if it is invalid; the limits are then -1 and inf.
+
+    To compare the arms within one run, call `labkit.compare.arms(run)`.
     """
     groups = [resolve_runs(before), resolve_runs(after)]
     _check_comparable(*groups)

@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
-from typing import Any
+from typing import Unpack
 
 from labkit._internal import interrupts, names
 from labkit._internal.progress import Progress, print_notice
@@ -29,6 +29,7 @@ from labkit.kit.measuring.measured_rounds import plan_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
 from labkit.kit.measuring.prepared_load import PreparedLoad, start_measurement
 from labkit.kit.measuring.run_setup import LogPosition, read_log_position, run_on_existing_cluster, save_logs
+from labkit.kit.option_types import BackgroundLoadKeywords, LoadTestKeywords
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.kit.sample_argument import SampleArgument
 from labkit.kit.seeding import precompute_user_keys
@@ -58,7 +59,7 @@ def load_test(
     connections: int | None = None,
     sample: SampleArgument | None = None,
     live: bool = True,
-    **options: Any,
+    **options: Unpack[LoadTestKeywords],
 ) -> Run:
     """Run one load test on a cluster, sample its nodes and the host meanwhile, and return the recorded run.
 
@@ -195,7 +196,7 @@ def background_load(
     connections: int | None = None,
     sample: SampleArgument | None = None,
     live: bool = True,
-    **options: Any,
+    **options: Unpack[BackgroundLoadKeywords],
 ) -> BackgroundLoad:
     """Run a load test in the background until a with-block ends. Several such loads can run at once.
 

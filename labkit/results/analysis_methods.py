@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack, cast
 
 from labkit.results import stored_audits
 from labkit.results.schema.answer import Answer
@@ -15,9 +15,19 @@ from labkit.results.schema.blocks import FailoverBlockBase
 
 if TYPE_CHECKING:
     import pandas as pd
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 RUN_MIME = "application/vnd.labkit.run+json"
 """The MIME type of the cell output in which a notebook records the id and path of its run."""
+
+
+class PlotSelection(TypedDict, total=False):
+    """The keywords of `Run.plot` that select a part of the run."""
+
+    workload: str
+    arm: str
+    request: str
 
 
 class AnalysisMixin:
@@ -189,8 +199,13 @@ class AnalysisMixin:
         return tabulate_samples(self, name)
 
     def plot(
-        self: Any, metrics: str | Sequence[str] | None = None, *, ax: Any = None, axes: Any = None, **selection: str
-    ) -> Any:
+        self: Any,
+        metrics: str | Sequence[str] | None = None,
+        *,
+        ax: Axes | None = None,
+        axes: Any = None,
+        **selection: Unpack[PlotSelection],
+    ) -> Figure:
         """Plot metrics over time, a row for each, with faults marked; return the matplotlib Figure.
 
             run.plot(["throughput", "errors"])

@@ -82,5 +82,8 @@ def test_introspecting_the_package_does_not_import_pandas(looks: str) -> None:
 
 
 def test_dir_lists_a_small_subset_of_the_public_names() -> None:
-    assert len(dir(labkit)) < 40
+    classes = {name: value for name in labkit.__all__ if isinstance(value := getattr(labkit, name), type)}
+    exceptions = {name for name, value in classes.items() if issubclass(value, Exception)}
+    assert {"ClusterError", "LoadError", "Refused"} < exceptions < set(dir(labkit))
+    assert len(set(dir(labkit)) - exceptions) < 40
     assert set(dir(labkit)) < set(labkit.__all__)

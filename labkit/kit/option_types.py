@@ -1,0 +1,46 @@
+"""The keyword options of load tests, for editors and type checkers. `LoadTestOptions` validates their values."""
+
+import os
+from collections.abc import Sequence
+from concurrent.futures import Executor
+from typing import Literal, TypedDict
+
+from labkit._internal.names import Policy
+from labkit.loadgen.generator.arrivals import ArrivalKind
+from labkit.results.schema.run_record import Scalar
+
+
+class _SharedKeywords(TypedDict, total=False):
+    think_s: float | None
+    stages: str | Sequence[str] | None
+    arrival: ArrivalKind | None
+    max_in_flight: int | None
+    policy: Policy | None
+    timeout_s: float | None
+    warmup_s: float | None
+    rounds: int | None
+    hit_ratio: float | None
+    define: str | None
+    setup: str | os.PathLike[str] | None
+    seed: Scalar  # an int; the wider type admits `seed=run.parameters["seed"]`
+    processes: int | None
+    sample_interval_s: float | None
+    comparison: Literal["auto", "turns", "rounds"] | None
+    turns_s: float | None
+    repeat_disturbed: int | None
+    rows_per_tx: int | None
+    payload_bytes: int | None
+    label: str | None
+    note: str | None
+
+
+class LoadTestKeywords(_SharedKeywords, total=False):
+    """The `options` of `labkit.load_test`. None is the same as omitting an option."""
+
+    executor: Executor | None
+
+
+class BackgroundLoadKeywords(_SharedKeywords, total=False):
+    """The `options` of `labkit.background_load`."""
+
+    duration_s: float
