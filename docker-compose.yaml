@@ -203,7 +203,7 @@ services:
       context: .
       args: {BASE: "${LABKIT_PYTHON_IMAGE:-python:3.13-slim}"}
     environment: [LABKIT_LAB_PORT, LABKIT_PG_IMAGE, LABKIT_PYTHON_IMAGE, LABKIT_DEBIAN_IMAGE, LABKIT_NODE_CPUS, LABKIT_NODE_MEMORY]
-    ports: ["127.0.0.1:${LABKIT_LAB_PORT:-8888}:8888"] # loopback only: the socket gives control of the host
+    ports: ["127.0.0.1:${LABKIT_LAB_PORT:-8888}:61888"] # loopback only: the socket gives control of the host
     volumes:
       - .:/lab
       - lab:/var/lib/labkit # PostgreSQL's data, whose permissions a folder of Windows or macOS would not keep

@@ -32,7 +32,9 @@ from labkit.results import layout
 _VOLUME = Path("/var/lib/labkit")
 _IMAGE_FILES = Path("/opt/lab")
 _ENGINE_SOCKET = Path("/var/run/docker.sock")
-_JUPYTER_PORT = 8888
+_JUPYTER_PORT = 61888
+"""The port inside the container. It is unusual, because in `labkit.http` it hides a backend with the same port."""
+_DEFAULT_HOST_PORT = 8888
 _POLL_INTERVAL_S = 0.2
 _MAX_CONTAINERS = 100
 _LOCK_DEADLINE_S = 3600.0
@@ -161,7 +163,7 @@ def _find_published_port() -> str:
     with contextlib.suppress(LabkitError):
         own = own_container.find_network_container(Engine())
     if own is None:
-        return os.environ.get("LABKIT_LAB_PORT") or str(_JUPYTER_PORT)
+        return os.environ.get("LABKIT_LAB_PORT") or str(_DEFAULT_HOST_PORT)
     if not (bindings := own.ports.get(f"{_JUPYTER_PORT}/tcp")):
         raise BadInput("this container publishes no port; start JupyterLab with `docker compose up lab`")
     return str(bindings[0]["HostPort"])

@@ -58,11 +58,15 @@ def run_cell(lab, code):
 
 def test_the_printed_address_opens_lab_1_on_loopback_and_needs_its_token(lab_container):
     lab = lab_container
-    assert lab.compose("port", "lab", "8888").split() == [f"127.0.0.1:{lab.port}"]
+    assert lab.compose("port", "lab", "61888").split() == [f"127.0.0.1:{lab.port}"]
     with httpx.Client(base_url=f"http://127.0.0.1:{lab.port}", timeout=120, follow_redirects=True) as browser:
         assert browser.get("/api/contents").status_code == 403
         page = browser.get(lab.address)
         assert (page.status_code, page.url.path) == (200, f"/lab/tree/my_notebooks/labs/{outline.LABS[0]}")
+
+
+def test_jupyterlab_does_not_hide_a_backend_on_port_8888(lab_container):
+    lab_container.python("import socket; socket.create_server(('127.0.0.1', 8888)).close()")
 
 
 def test_the_image_holds_no_file_of_the_clone_but_the_lists_of_packages(lab_container):
