@@ -22,6 +22,7 @@ from labkit.clusters.providers.compose import checks, managers
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
+from labkit.clusters.system import containerization
 from labkit.clusters.waiting import becomes_true_within
 from labkit.course.example_stack import compose_example
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError, RunNotFound
@@ -37,6 +38,10 @@ _MAX_WRONG_SHARE = 0.01
 _SERVING_SHARE = 0.8  # below 1, because an idle session reports the last scans of an earlier load up to 10 s late
 _TRIAL_REQUESTS = 5
 _FIX_REQUESTS = make_text_remedy("check that the backend runs, and correct the lab's parameters")
+_MOVE_READS_ON_HOST = make_text_remedy(
+    "the command ran in labkit's container, which may not see your project's folder; "
+    'in JupyterLab, set move_reads = "", and run the command on the host when the lab waits for you'
+)
 
 
 class StackLab:
@@ -71,7 +76,8 @@ class StackLab:
         """Make the backend read from the "primary" or the "replicas". `command` moves the reads to the replicas."""
         if command:
             if target == "replicas" and (status := subprocess.run(command, shell=True, check=False).returncode):
-                raise BadInput(f"move_reads: the command ended with status {status}")
+                remedies = [_MOVE_READS_ON_HOST] if containerization.read_container_id() else []
+                raise BadInput(f"move_reads: the command ended with status {status}", remedy=remedies)
         elif self._is_example:
             self._compose_example("up --no-build --detach --wait --no-deps backend", target)
         else:

@@ -5,6 +5,7 @@ import pytest
 from fixtures.api_server import serve_api
 
 import labkit
+from labkit.clusters.system import containerization
 from labkit.course import outline
 
 pytestmark = pytest.mark.usefixtures("lab_data")
@@ -52,6 +53,14 @@ def test_values_come_from_the_whole_table_and_the_first_user_logs_in(servers):
 def test_a_wrong_mode_and_text_in_place_of_consent_are_refused():
     with pytest.raises(labkit.BadInput, match=r"(?s)mode.*allow_undo"):
         labkit.StackLab("mine", "", "sync", allow_undo="false", example="")
+
+
+@pytest.mark.parametrize("container_id", [None, "c0ffee"])
+def test_a_failed_move_reads_says_if_it_ran_in_a_container(lab, monkeypatch, container_id):
+    monkeypatch.setattr(containerization, "read_container_id", lambda: container_id)
+    with pytest.raises(labkit.BadInput, match="status 3") as raised:
+        lab.direct_reads("replicas", "exit 3")
+    assert ("on the host" in str(raised.value)) == bool(container_id)
 
 
 def test_a_baseline_that_the_replicas_served_gets_a_warning(lab, servers):
