@@ -225,6 +225,7 @@ class Cluster(UserFacing):
     def lag(self) -> list[ReplicaLag]:
         """Return how far each replica and logical subscriber is behind the primary, in order. Raises ClusterError.
 
+        Each entry has `name`, `lag_bytes`, `lag_s`, `state` and `sync_state`.
         The nodes are followed by the primary's logical slots that no node uses, each named `slot NAME`.
         """
         primary, members = self.primary(), self.member_nodes

@@ -377,6 +377,8 @@ class Node(UserFacing):
     def connect(self, user: User = "admin", **kwargs: Any) -> Connection:
         """Open a connection in autocommit mode; `kwargs` are passed to psycopg.connect.
 
+        `user` is admin (the superuser), app or replication.
+
         psycopg's minimum `connect_timeout` is two seconds; a shorter one works here if it is the only keyword. Raises
         ClusterError with the server's message if the server is unreachable or rejects the connection.
 

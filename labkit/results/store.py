@@ -104,14 +104,17 @@ class Run(AnalysisMixin, UserFacing):
 
     @property
     def label(self) -> str:
+        """The label that the run was given, by which `labkit.open_run` finds it."""
         return self.record.label
 
     @property
     def experiment(self) -> str:
+        """The name of the run's experiment, such as `failover`."""
         return self.record.experiment
 
     @property
     def status(self) -> Status:
+        """The stored status: `started`, `measured`, `complete` or `failed`. See also `state`."""
         return self.record.status
 
     @property
