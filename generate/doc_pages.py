@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from generate import experiment_tables
+from generate import api_page, experiment_tables
 from generate.declarations import find_presets, list_lessons, load_experiments
 from generate.markdown import format_table, join_words
 from generate.regions import Renderers, fill_regions
@@ -95,6 +95,7 @@ def _tabulate_metrics() -> str:
 
 RENDERERS: Renderers = {
     **experiment_tables.RENDERERS,
+    "API reference": api_page.render_reference,
     "balancers": _tabulate_balancers,
     "any balancer": lambda: join_words([balancer.title for balancer in BALANCERS.values()], "or"),
     "metrics": _tabulate_metrics,

@@ -57,6 +57,8 @@ def read_examples(page: Path) -> list[str]:
     """Return the page's Python blocks, except those that other test files run."""
     if page.name == "own_stack.md":  # its examples need a Compose project: test_own_stack_programs.py
         return []
+    if page.name == "api.md":  # its examples are fragments: test_api_page.py checks them against the signatures
+        return []
     if page.name == "teaching.md":  # its one example needs nbgrader's folders
         return []
     kit_sections = ("The kit", "Find out why", "Build nodes by hand") if page.name == "python.md" else ()

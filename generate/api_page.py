@@ -1,0 +1,130 @@
+"""The API reference in docs/api.md, rendered from signatures and docstrings."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import operator
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+import labkit
+from generate.docstrings import convert_to_markdown
+from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.providers.compose.containers import ServiceContainer
+from labkit.kit.http_api import ApiRequest, ApiResponse, HttpApi
+
+
+@dataclass(frozen=True)
+class DocumentedClass:
+    """A class of the reference. `variable` names an instance in the headings, and `omitted` members are left out."""
+
+    cls: type
+    variable: str
+    omitted: Collection[str] = ()
+
+
+FUNCTIONS = {
+    "Starting and finding clusters": ("up", "down", "cluster", "compose", "seed"),
+    "Measuring": ("load_test", "background_load", "http", "record", "audit", "run"),
+    "Analysing runs": (
+        *("open_run", "runs", "from_requests", "compare", "expect"),
+        *("plots.side_by_side", "plots.by_users"),
+    ),
+}
+_RUN_WRITING_MEMBERS = ("open_table_writer", "record_blocks", "record_event", "set_status", "update")
+CLASSES = (
+    DocumentedClass(labkit.Cluster, "cluster"),
+    DocumentedClass(labkit.TemporaryCluster, "cluster", dir(labkit.Cluster)),
+    DocumentedClass(ComposeCluster, "stack"),
+    DocumentedClass(ServiceContainer, "container", set(dir(ServiceContainer)) - {"kill", "start", "stop"}),
+    DocumentedClass(labkit.Node, "node"),
+    DocumentedClass(HttpApi, "api"),
+    DocumentedClass(ApiRequest, "request", ("prepare_for_load",)),
+    DocumentedClass(ApiResponse, "response"),
+    DocumentedClass(labkit.BackgroundLoad, "load"),
+    DocumentedClass(labkit.Recording, "recording"),
+    DocumentedClass(labkit.RowAudit, "audit"),
+    DocumentedClass(labkit.Run, "run", _RUN_WRITING_MEMBERS),
+)
+_PROPERTY_TYPES = (property, functools.cached_property)
+
+
+def render_reference() -> str:
+    """Render the table of contents, the functions and the classes."""
+    sections = {
+        title: _render_entries({f"labkit.{name}": operator.attrgetter(name)(labkit) for name in names})
+        for title, names in FUNCTIONS.items()
+    }
+    classes = {documented.cls.__name__: _render_class(documented) for documented in CLASSES}
+    parts = [
+        f"- Functions: {', '.join(_format_link(title, title) for title in sections)}\n"
+        f"- Classes: {', '.join(_format_link(name, name) for name in classes)}"
+    ]
+    for title, paragraphs in (sections | classes).items():
+        parts += [f"## {title}", *paragraphs]
+    return "\n\n".join(parts)
+
+
+def _render_class(documented: DocumentedClass) -> list[str]:
+    """Render a class's docstring and members, except those that the section of its base class describes."""
+    cls = documented.cls
+    base = next((other.cls for other in CLASSES if other.cls in cls.__bases__), None)
+    members = {}
+    for name in dir(cls):
+        member = inspect.getattr_static(cls, name, None)
+        is_public = not name.startswith("_") and name not in documented.omitted
+        if is_public and (inspect.isfunction(member) or isinstance(member, _PROPERTY_TYPES)):
+            inherited = inspect.getattr_static(base, name, None)
+            if inherited is None or inspect.getdoc(inherited) != inspect.getdoc(member):
+                members[f"{documented.variable}.{name}"] = member
+    paragraphs = [_render_docstring(cls.__name__, cls)]
+    if base:
+        paragraphs.append(f"This class extends {_format_link(base.__name__, base.__name__)}.")
+    return [*paragraphs, *_render_entries(members)]
+
+
+def _render_entries(entries: Mapping[str, Any]) -> list[str]:
+    """Render functions, methods or properties, after an index if there are more than three."""
+    paragraphs = []
+    if len(entries) > 3:
+        paragraphs.append(", ".join(_format_link(name.partition(".")[2], name) for name in entries))
+    for name, value in entries.items():
+        paragraphs.append(f"### {name}")
+        if not isinstance(value, _PROPERTY_TYPES):
+            paragraphs.append(f"`{name}({_format_parameters(value)})`")
+        paragraphs.append(_render_docstring(name, value))
+    return paragraphs
+
+
+def _render_docstring(name: str, value: object) -> str:
+    # Python 3.13 dedents docstrings when it compiles them. getdoc returns the same text on every version.
+    if not (docstring := inspect.getdoc(value)):
+        raise click.ClickException(f"{name} is in the API reference, so it needs a docstring")
+    return convert_to_markdown(docstring.strip())
+
+
+def _format_parameters(function: Callable[..., object]) -> str:
+    """Format the names and defaults. Annotations are left out, because many of them are internal aliases."""
+    parts: list[str] = []
+    for name, parameter in inspect.signature(function).parameters.items():
+        if parameter.kind is parameter.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
+            parts.append("*")
+        if parameter.default is not parameter.empty:
+            parts.append(f"{name}={_format_default(parameter.default)}")
+        elif name != "self":
+            parts.append(str(parameter.replace(annotation=parameter.empty)))
+    return ", ".join(parts)
+
+
+def _format_default(value: object) -> str:
+    """Format a literal. Other values become `...`, because their repr can differ between processes."""
+    is_literal = value is None or isinstance(value, str | int | float | tuple)
+    return repr(value).replace("'", '"') if is_literal else "..."
+
+
+def _format_link(text: str, heading: str) -> str:
+    return f"[{text}](#{heading.lower().replace('.', '').replace(' ', '-')})"

@@ -1,0 +1,38 @@
+"""docs/api.md renders docstrings as Markdown, and its examples match the signatures."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import operator
+
+from fixtures import manual_pages
+
+import labkit
+from generate import api_page, docstrings
+
+PAGE = manual_pages.ROOT / "docs" / "api.md"
+
+
+def test_examples_call_existing_functions_with_valid_arguments() -> None:
+    owners = {"labkit": labkit, **{each.variable: each.cls for each in reversed(api_page.CLASSES)}}
+    program = ast.parse("\n".join(code for _, code in manual_pages.read_code_blocks(PAGE)))
+    checked = set()
+    for call in (node for node in ast.walk(program) if isinstance(node, ast.Call)):
+        owner, _, name = ast.unparse(call.func).partition(".")
+        if owner in owners and name.removeprefix("plots.").isidentifier():
+            arguments = call.args if owner == "labkit" else [None, *call.args]
+            keywords = {keyword.arg: None for keyword in call.keywords if keyword.arg}
+            inspect.signature(operator.attrgetter(name)(owners[owner])).bind(*arguments, **keywords)
+            checked.add(owner)
+    assert checked >= {"labkit", "cluster", "stack", "node", "api", "run"}
+
+
+def test_sections_become_lists_and_only_prose_is_escaped() -> None:
+    docstring = (
+        "Read <a>\nor `<b>`::\n\n    f()\n\n    g()\n\nArgs:\n    x, y: one\n        more: two.\n    z: docs/load.md."
+    )
+    assert docstrings.convert_to_markdown(docstring) == (
+        "Read \\<a> or `<b>`:\n\n```python\nf()\n\ng()\n```\n\n"
+        "Arguments:\n\n- `x`, `y`: one more: two.\n- `z`: [load.md](load.md)."
+    )
