@@ -60,8 +60,10 @@ def test_documented_benchmark_commands_match_the_steps_that_produce_the_publishe
     assert {f"run {words}" for words in re.findall("labkit run ([^`\n]+)", results)} <= known
 
 
-def test_every_docs_image_has_a_generator() -> None:
+def test_every_docs_image_has_a_generator_or_instructions() -> None:
     photographed = {Path(step.options.split()[-1]).stem for step in evidence.STEPS if "--screenshot" in step.options}
+    page = (paths.project_folder() / "docs" / "benchmarks.md").read_text(encoding="utf-8")
+    photographed |= set(re.findall(r"To remake `docs/(\w+)\.png`", page))
     assert {figures.DIFFERENCES_IMAGE, *photographed, figures.REPORT_IMAGE, *readme_figure.IMAGE_NAMES} == {
         picture.stem for picture in (paths.project_folder() / "docs").glob("*.png")
     }
