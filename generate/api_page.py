@@ -31,7 +31,7 @@ FUNCTIONS = {
     "Starting and finding clusters": ("up", "down", "cluster", "compose", "seed"),
     "Measuring": ("load_test", "background_load", "http", "record", "audit", "run"),
     "Analysing runs": (
-        *("open_run", "runs", "from_requests", "compare", "expect"),
+        *("open_run", "runs", "from_requests", "compare", "compare.arms", "expect"),
         *("plots.side_by_side", "plots.by_users"),
     ),
 }

@@ -24,6 +24,8 @@ def _convert_paragraph(paragraph: str) -> str:
     if section := _SECTION_TITLE.match(paragraph):
         title = "Arguments" if section[1] == "Args" else section[1]
         return f"{title}:\n\n{_convert_paragraph(textwrap.dedent(paragraph[section.end() :]))}"
+    if paragraph.startswith("- "):
+        return "\n".join(map(_convert_prose, re.split(r"\n(?=- )", paragraph)))
     if _ENTRY.match(paragraph):
         entries = _ENTRY.sub(_format_entry_start, paragraph).split("\n\n")
         return "\n".join(_convert_prose(entry) for entry in entries if entry)

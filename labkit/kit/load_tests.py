@@ -67,7 +67,7 @@ def load_test(
         run.plot(["throughput", "latency", "cpu"])
 
     Args:
-        cluster: from `labkit.up()` or `labkit.cluster()`.
+        cluster: from `labkit.up()`, `labkit.cluster()` or `labkit.compose()`.
         workload: "get-user" or "search-users" (both need `labkit.seed`); "insert", whose acknowledged keys are recorded
             for `labkit.audit`; one of pgbench's built-ins, such as "select-only"; the path of a pgbench script; the
             text of one; or a request of `labkit.http`, or a list of them.

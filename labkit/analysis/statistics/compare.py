@@ -232,7 +232,7 @@ def comparisons(run: Run) -> list[ArmComparison]:
 
 
 def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
-    """Compare each arm with its baseline (see `comparisons`) in paired rounds: one row per workload, arm and metric.
+    """Compare each arm with its baseline in paired rounds: one row per workload, arm and metric.
 
     - workload, arm, against, metric (str): `against` is the baseline arm.
     - baseline, other (float): the metric for `against` and for `arm`, each over all requests of the paired rounds.
