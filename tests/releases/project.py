@@ -62,7 +62,8 @@ def containers() -> Mapping[str, str]:
 
 
 def _of_service(service: Mapping[str, Any]) -> Iterator[str]:
-    yield service["container_name"]
+    if "container_name" in service:
+        yield service["container_name"]
     yield from (f"--profile {name}" for name in service.get("profiles", ()))
     yield from service.get("ports", ())
     yield from service.get("volumes", ())
