@@ -1,4 +1,4 @@
-"""The entries of a PostgreSQL log in stderr format, under any log_line_prefix."""
+"""The entries of a PostgreSQL log in stderr format, under any log_line_prefix and lc_messages."""
 
 from __future__ import annotations
 
@@ -7,14 +7,20 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from labkit._internal.log_translations import ENGLISH_LABELS, RECEIVED_REPLICATION_COMMAND
 from labkit._internal.secret_masking import redact_passwords
 
 _LEVELS = "LOG|ERROR|FATAL|PANIC|WARNING|NOTICE|INFO|DEBUG"
 _FIELDS = ("DETAIL", "HINT", "QUERY", "CONTEXT", "LOCATION", "STATEMENT", "BACKTRACE")
 _LABEL = re.compile(rf"({_LEVELS}|{'|'.join(_FIELDS)}):  ")
+# The translations of the fields differ in the spaces around the colon.
+_TRANSLATED_LABEL = re.compile(rf"(?<![^\W\d])({'|'.join(ENGLISH_LABELS)}) ?: {{0,2}}")
+_UNKNOWN_LABEL = re.compile(r"(?<!\S)([^\s:]+) ?:  ")
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d(?:\.\d+)?)|(?<![\d.])(\d{10}\.\d{3})(?!\d)")  # %m or %t; %n
 # The messages of log_replication_commands. With log_error_verbosity = verbose, the SQLSTATE precedes them.
-_ROUTINE = re.compile(r"(00000: )?(received replication command: |(acquired|released) \w+ replication slot )")
+_ROUTINE = re.compile(
+    rf"(00000: )?({'|'.join(RECEIVED_REPLICATION_COMMAND)}|(acquired|released) \w+ replication slot )"
+)
 _REPLICATION_COMMAND = re.compile(r"IDENTIFY_SYSTEM|\w+_REPLICATION|BASE_BACKUP|TIMELINE_HISTORY|SHOW ")
 
 
@@ -22,7 +28,8 @@ _REPLICATION_COMMAND = re.compile(r"IDENTIFY_SYSTEM|\w+_REPLICATION|BASE_BACKUP|
 class LogEntry:
     """One message of a log, with its DETAIL, STATEMENT and similar fields and its continuation lines.
 
-    `level` is empty for a line without a severity, such as the output of an archive_command.
+    `level` is the severity in English, and `logged_level` in the log's language. Both are empty for a line without a
+    severity, such as the output of an archive_command.
     """
 
     line_number: int
@@ -30,6 +37,7 @@ class LogEntry:
     level: str
     raw_lines: list[str]
     message_lines: list[str]
+    logged_level: str = ""
 
     @property
     def message(self) -> str:
@@ -56,19 +64,31 @@ def parse_entries(lines: Iterable[str]) -> Iterator[LogEntry]:
             yield entry
 
 
+def _find_label(line: str) -> re.Match[str] | None:
+    """Find the severity or field name that follows the line's prefix. The message may quote another one."""
+    english = _LABEL.search(line)
+    if english and line.find(":  ") == english.end(1):
+        return english
+    if label := _TRANSLATED_LABEL.search(line, 0, english.start() if english else len(line)) or english:
+        return label
+    # In an unknown language, or an encoding other than UTF-8, only the punctuation after the time is recognizable.
+    time = _TIME.search(line)
+    return _UNKNOWN_LABEL.search(line, time.end()) if time else None
+
+
 def _group_lines(lines: Iterable[str]) -> Iterator[LogEntry]:
     entry = None
     for number, line in enumerate(lines):
         is_continuation = line.startswith("\t")
-        label = None if is_continuation else _LABEL.search(line)
-        if entry and (is_continuation or (label and label[1] in _FIELDS)):
+        label = None if is_continuation else _find_label(line)
+        if entry and (is_continuation or (label and ENGLISH_LABELS.get(label[1], label[1]) in _FIELDS)):
             entry.raw_lines.append(line)
             entry.message_lines.append(line[label.start() if label else 1 :])
             continue
         if entry:
             yield entry
         prefix, level, message = (line[: label.start()], label[1], line[label.end() :]) if label else ("", "", line)
-        entry = LogEntry(number, prefix, level, [line], [message])
+        entry = LogEntry(number, prefix, ENGLISH_LABELS.get(level, level), [line], [message], level)
     if entry:
         yield entry
 

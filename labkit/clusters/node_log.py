@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from labkit._internal.log_entries import LogEntry, parse_entries
+from labkit._internal.log_translations import LOG_REDIRECTED
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import mask_known_secrets
 from labkit.clusters.waiting import NodeWithLog
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 MAX_ENTRIES = 100_000
 _MAX_CONTAINER_LINES = 500_000
 NO_LOG_ACCESS = "the log of an attached server is on its own machine, and labkit only has an SQL connection to it"
-_REDIRECTED = re.compile(r"redirecting log output to logging collector|ending log output to stderr")
+_REDIRECTED = re.compile("|".join(map(re.escape, LOG_REDIRECTED)))
 
 
 @runtime_checkable
@@ -83,7 +84,8 @@ def tabulate_log(node: NodeWithLog, pattern: str | re.Pattern[str] | None) -> pd
         raise BadInput(f"pattern: {pattern!r:.60} is not a regular expression: {error}") from None
     entries, match_count = deque[LogEntry](maxlen=MAX_ENTRIES), 0
     for entry in parse_entries(_read_lines(node)):
-        if (message := entry.message) and (regex.search(message) or regex.search(f"{entry.level}:  {message}")):
+        labels = {"", f"{entry.level}:  ", f"{entry.logged_level}:  "}
+        if (message := entry.message) and any(regex.search(label + message) for label in labels):
             entries.append(entry)
             match_count += 1
     if match_count > len(entries):
