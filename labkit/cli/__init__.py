@@ -91,4 +91,8 @@ class _RootGroup(click.Group):
 )
 @click.version_option(distribution.__version__)
 def main() -> None:
-    """What do PostgreSQL's streaming replicas buy you, and what do you lose when the primary dies?"""
+    """Labs on PostgreSQL replication: what do replicas buy you, and what do you lose when the primary dies?
+
+    Begin with `labkit lab`, which opens lab 1. Lab 4 tests your own stack: it loads the HTTP API of your Docker Compose
+    project, kills its primary and audits the writes.
+    """

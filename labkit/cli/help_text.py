@@ -10,9 +10,9 @@ import click
 
 COMMAND_GROUPS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Get started": {
+        "lab": ("jupyter_lab", "Open the labs and lessons in JupyterLab."),
         "playground": ("playground_command", "Crash and fail over three real servers in the browser."),
         "doctor": ("clusters", "Check that this machine can run labkit."),
-        "lab": ("jupyter_lab", "Open the lessons in JupyterLab."),
     },
     "Measure, and read the results": {
         "run": ("run_command", "Run an experiment and write its report."),
@@ -63,7 +63,7 @@ def write_command_list(formatter: click.HelpFormatter) -> None:
         with formatter.section(heading):
             formatter.write_dl([(name.ljust(widest), description) for name, (_, description) in group.items()])
     formatter.write_paragraph()
-    formatter.write_text("Try `labkit run failover` first. `labkit COMMAND --help` describes a command.")
+    formatter.write_text("`labkit COMMAND --help` describes a command.")
 
 
 def write_experiment_help(formatter: click.HelpFormatter, arguments: Sequence[str]) -> None:
