@@ -57,6 +57,7 @@ def query_to_frame(
     if isinstance(query, Composable):
         query = query.as_string(connection)
     text = (query.decode() if isinstance(query, bytes) else query).removeprefix("\N{BYTE ORDER MARK}")
+    text = query_text.remove_restrict_commands(text)
     statements = query_text.split_statements(text)
     if problems := query_text.find_unsupported_statements(statements, describe_psql):
         raise ClusterError("nothing was run: " + "\n  ".join(problems), node=node)

@@ -35,6 +35,7 @@ does not undo, such as creating a replication slot.
 _CREATES_LOGICAL_SLOT = re.compile(r"select .*\bpg_create_logical_replication_slot \(", re.DOTALL)
 _DO_BODY = re.compile(r"do\s+(?:language\s+\w+\s+)?(\$\w*\$)(.*)\1", re.DOTALL | re.IGNORECASE)
 _ENDS_TRANSACTION = re.compile(r"(?:^| )(?:commit|rollback)(?: and(?: no)? chain)?$")
+_RESTRICT = re.compile(r"\\(?:un)?restrict\s+\w+\s*")
 _CLIENT_COPY = re.compile(r"copy .*\b(from stdin|to stdout)\b", re.DOTALL)
 
 
@@ -46,11 +47,13 @@ class Statement:
         text: the statement as it was written.
         line: the line of the whole text on which the statement begins.
         tokens: the statement in lower case, without comments, and with one space between its tokens.
+        offset: the position in the whole text at which the statement begins.
     """
 
     text: str
     line: int
     tokens: str
+    offset: int
 
 
 def split_statements(text: str) -> list[Statement]:
@@ -64,8 +67,20 @@ def split_statements(text: str) -> list[Statement]:
         begin, at, tokens = _scan_statement(text, at)
         if tokens:
             line, counted_to = line + text.count("\n", counted_to, begin), begin
-            statements.append(Statement(text[begin:at], line, " ".join(tokens).lower()))
+            statements.append(Statement(text[begin:at], line, " ".join(tokens).lower(), begin))
     return statements
+
+
+def remove_restrict_commands(text: str) -> str:
+    """Remove the psql commands that pg_dump puts around its output, and keep the line numbers.
+
+    They only disable psql's other commands, none of which `Node.sql` runs.
+    """
+    if _RESTRICT.search(text):
+        for statement in reversed(split_statements(text)):
+            if _RESTRICT.fullmatch(statement.text):
+                text = text[: statement.offset] + text[statement.offset + len(statement.text) :]
+    return text
 
 
 def _scan_statement(text: str, at: int) -> tuple[int, int, list[str]]:
