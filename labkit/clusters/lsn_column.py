@@ -112,6 +112,14 @@ class LsnArray(ExtensionArray):
         extreme = (min if name == "min" else max)(known, default=None)
         return LsnArray([extreme]) if keepdims else extreme
 
+    def _accumulate(self, name: str, *, skipna: bool = True, **_: object) -> LsnArray:
+        if name not in ("cummin", "cummax"):
+            raise TypeError(f"LSNs have no {name}; subtract '0/0' to get their positions in bytes")
+        is_known = ~(self.isna() if skipna else np.logical_or.accumulate(self.isna()))
+        extremes = np.full(len(self), None, dtype=object)
+        extremes[is_known] = (np.minimum if name == "cummin" else np.maximum).accumulate(self._lsns[is_known])
+        return LsnArray(extremes)
+
     def _apply(self, function: Callable[[Any, Any], Any], if_null: bool | None, other: Any) -> Any:
         """Apply an operator to each pair of values. `if_null` is the result if either of them is NULL."""
         if isinstance(other, pd.Series | pd.DataFrame | pd.Index):

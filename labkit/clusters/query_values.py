@@ -10,6 +10,7 @@ from decimal import Decimal
 from typing import Any
 
 import psycopg
+import yaml
 from psycopg.abc import AdaptContext, Buffer
 from psycopg.adapt import Loader
 from psycopg.pq import Format
@@ -65,6 +66,15 @@ class InfiniteTime(_OrderedText):
 
     def _compare(self, other: object, compare: Callable[[Any, Any], bool]) -> bool:
         return compare(float(self), float(other) if other in ("infinity", "-infinity", math.inf, -math.inf) else 0)
+
+
+def _represent_as_text(dumper: Any, value: str) -> Any:
+    return dumper.represent_str(str(value))
+
+
+# PyYAML looks up the exact class, so `safe_dump` would refuse these subclasses of str.
+yaml.SafeDumper.add_multi_representer(_OrderedText, _represent_as_text)
+yaml.Dumper.add_multi_representer(_OrderedText, _represent_as_text)
 
 
 class _LsnLoader(Loader):
