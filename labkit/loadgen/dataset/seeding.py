@@ -127,7 +127,8 @@ def _seed_primary(
         stall_diagnosis.check_enough_sync_replicas(cluster.primary())
     with connection.transaction():
         connection.execute(_CREATE_SPEC_TABLE)
-        connection.execute("DELETE FROM labkit_dataset")
+        # DELETE would need a replica identity under a publication FOR ALL TABLES.
+        connection.execute("TRUNCATE labkit_dataset")
         connection.execute("DROP TABLE IF EXISTS users")
         connection.execute(_CREATE_USERS)
         for table in _TABLES:
