@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, cast, get_args
 
 from labkit._internal.number_formatting import format_quantity
+from labkit._internal.numpy_values import unwrap_numpy_fields
 from labkit.errors import BadInput
 
 StandbySelectionMode = Literal["off", "FIRST", "ANY"]
@@ -35,6 +36,9 @@ class SyncReplicationSetting(str):
     def __new__(cls, mode: str = "off", k: int = 1, level: str = "on") -> SyncReplicationSetting:
         del level
         return super().__new__(cls, ASYNC if mode == "off" else f"{mode} {k}")
+
+    def __post_init__(self) -> None:
+        unwrap_numpy_fields(self, "k")
 
     def __getnewargs__(self) -> tuple[str, int, str]:  # type: ignore[override]
         return self.mode, self.k, self.level

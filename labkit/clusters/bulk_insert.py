@@ -132,9 +132,18 @@ def _format_with_arrow(column: pd.Series[Any], sql_type: str) -> pa.Array | None
     return texts
 
 
+def _unwrap_integers(value: Any) -> Any:
+    """Convert NumPy integers and arrays, also in lists and dicts: JSON and arrays of mixed types reject them."""
+    if isinstance(value, dict):
+        return {_unwrap_integers(key): _unwrap_integers(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_unwrap_integers, value))
+    is_integer = isinstance(value, np.integer) and value.dtype.kind in "iu"  # timedelta64 is a subclass
+    return value.tolist() if is_integer or isinstance(value, np.ndarray) else value
+
+
 def _format_value(value: Any, sql_type: str, adapters: abc.Transformer) -> str | bytes:
-    if isinstance(value, np.ndarray):
-        value = value.tolist()
+    value = _unwrap_integers(value)
     if isinstance(value, str | np.datetime64):
         return str(value)
     if isinstance(value, dict) or sql_type in ("json", "jsonb"):

@@ -17,6 +17,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.faults import NODE_FAULTS
 from labkit._internal.listed_members import UserFacing
+from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import (
     connection_reuse,
@@ -31,6 +32,7 @@ from labkit.clusters import (
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeControl, SupportsOfflineFileAccess
 from labkit.clusters.node_log import tabulate_log
 from labkit.clusters.operation_events import announce_operation, mark_effect
+from labkit.clusters.query_parameters import NumpyCursor
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
 from labkit.clusters.topology import find_upstream as find_upstream
@@ -339,7 +341,7 @@ class Node(UserFacing):
         self._check_not_removed()
         operation = f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"
         with announce_operation(self, operation):
-            self.control.set_cpu_limit(cpus)
+            self.control.set_cpu_limit(unwrap_numpy(cpus))
             mark_effect()
 
     def own_conninfo(self, user: User = "admin", **options: str | int) -> str:
@@ -399,8 +401,11 @@ class Node(UserFacing):
         hide_service = sql.SERVICE_VARIABLE in os.environ and not self._honours_pgservice
         if kwargs.keys() <= {"connect_timeout", "dbname"} and timeout_s > 0 and (timeout_s < 2 or hide_service):
             conninfo = make_conninfo(conninfo, dbname=kwargs.get("dbname"))
-            return sql.connect_with_timeout(conninfo, timeout_s, hide_service=hide_service)
-        return psycopg.connect(conninfo, **({"autocommit": True} | kwargs))
+            connection = sql.connect_with_timeout(conninfo, timeout_s, hide_service=hide_service)
+            connection.cursor_factory = NumpyCursor
+            return connection
+        defaults: dict[str, Any] = {"autocommit": True, "cursor_factory": NumpyCursor}
+        return psycopg.connect(conninfo, **(defaults | kwargs))
 
     def own_connection(self, **kwargs: Any) -> Connection:
         """Connect for labkit's own queries: as `connect` does, but with search_path pinned to pg_catalog."""

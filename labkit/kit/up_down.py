@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
 from labkit._internal import names, paths
+from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import app_privileges, private_folders, providers
 from labkit.clusters.cluster import Cluster
@@ -121,11 +122,11 @@ def up(
     if preset is not None:
         spec = replace(spec, preset=preset, timings={})
     if timings is not None:
-        spec = replace(spec, timings=dict(timings))
+        spec = replace(spec, timings={key: unwrap_numpy(value) for key, value in dict(timings).items()})
     if stores is not None:
-        spec = replace(spec, stores=stores)
+        spec = replace(spec, stores=unwrap_numpy(stores))
     if settings is not None:
-        spec = replace(spec, settings=dict(settings))
+        spec = replace(spec, settings={key: unwrap_numpy(value) for key, value in dict(settings).items()})
     for agent in background_agents.find_agents(cluster_state.servers) if cluster_state else []:
         # Resume the HA manager's paused processes. They count as running, so `up` would wait for them in vain.
         agent.resume()
@@ -135,7 +136,7 @@ def up(
     with reservation, local_ports.hold_chosen_ports():
         mark_as_user_owned(EMBEDDED.name, name)
         return managers.get_manager(manager_record.manager if manager_record else str(manager)).up(
-            replace(spec, replicas=replicas)
+            replace(spec, replicas=unwrap_numpy(replicas))
         )
 
 

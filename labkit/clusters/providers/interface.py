@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
+from labkit._internal.numpy_values import unwrap_numpy, unwrap_numpy_fields
+
 if TYPE_CHECKING:
     from labkit.clusters.cluster import Cluster
     from labkit.clusters.providers.provider_metadata import ProviderMetadata
@@ -30,6 +32,11 @@ class ClusterSpec:
     settings: Mapping[str, str] | None = None
     makes_tables: bool = True
     seeds: bool | None = True
+
+    def __post_init__(self) -> None:
+        unwrap_numpy_fields(self, "replicas", "base_port")
+        if isinstance(self.settings, Mapping):
+            object.__setattr__(self, "settings", {name: unwrap_numpy(value) for name, value in self.settings.items()})
 
     @property
     def node_names(self) -> list[str]:

@@ -56,7 +56,7 @@ def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> 
     name, all_settings = reservation.make_temporary_cluster_name(), DEFAULT_SETTINGS | dict(settings or {})
     startup_checks.check_spec(ClusterSpec(name, replicas, settings=all_settings))
     frozen_time.use_real_time()
-    with _reserve_ports(replicas + 2) as ports, reservation.reserve_temporary_cluster(EMBEDDED.name, name):
+    with _reserve_ports(int(replicas) + 2) as ports, reservation.reserve_temporary_cluster(EMBEDDED.name, name):
         log.info("making cluster %s", name)
         created = EmbeddedProvider().up(ClusterSpec(name, replicas, ports[1], all_settings))
         passwords.update(state.read_passwords(paths.clusters_folder(), name).values())

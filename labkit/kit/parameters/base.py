@@ -30,6 +30,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticKnownError
 
 from labkit._internal import input_files
+from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.secret_masking import mask_secrets
 from labkit.errors import BadInput, RunError
 from labkit.kit.parameters import notebook_parameters, sensitive_parameters
@@ -233,6 +234,7 @@ class Parameters(BaseModel, metaclass=ModelType):
         """Convert a scalar from papermill, YAML or the command line into a form that pydantic accepts."""
         assert info.field_name is not None
         kind = cls.model_fields[info.field_name].annotation
+        value = unwrap_numpy(value)
         if kind in _TYPE_NAMES and not _is_coercible(kind, value):
             raise PydanticKnownError("string_type")  # `_translate_validation_error` names the expected type
         if kind is str:

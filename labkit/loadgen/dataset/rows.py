@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 import numpy as np
 import numpy.typing as npt
 
+from labkit._internal.numpy_values import unwrap_numpy_fields
 from labkit.errors import BadInput
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ class DatasetSpec:
     seed: int = 20230604
 
     def __post_init__(self) -> None:
+        unwrap_numpy_fields(self, "users", "seed")
         problems = []
         if self.users < 1:
             problems.append(f"users: {self.users} is out of range, it must be at least 1")

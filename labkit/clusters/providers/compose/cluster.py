@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn
 
+from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
@@ -224,7 +225,7 @@ class ComposeCluster(Cluster):
         """
         from labkit.ha.failover.compose_undo import FailoverUndo
 
-        if not isinstance(deadline_s, int | float) or not deadline_s > 0:
+        if not isinstance(unwrap_numpy(deadline_s), int | float) or not deadline_s > 0:
             raise BadInput(f"deadline_s: {deadline_s!r} is not a number of seconds")
         managers.check_unmanaged(self.nodes, "promotion")
         if (record := self._records.read_failover()) is None:
