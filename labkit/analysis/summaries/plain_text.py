@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Callable, Iterator, Sequence
 
 from labkit._internal.number_formatting import format_number, format_quantity, format_relative_change
@@ -144,8 +145,22 @@ def render_table(
     for cells in () if keep_full_cells else (remark, before, value, label, measure):
         if (excess := _max_line_width(_align_columns(columns)) - width) > 0:
             cell_width = max(_MIN_CELL_WIDTH, _max_line_width(cells) - excess)
-            cells[:] = [truncate(cell, cell_width) for cell in cells]
+            cells[:] = (
+                _truncate_labels(cells, cell_width) if cells is label else [truncate(c, cell_width) for c in cells]
+            )
     return _align_columns(columns)
+
+
+def _truncate_labels(labels: Sequence[str], width: int) -> list[str]:
+    """Truncate labels at their end. If several would then look the same, show the part in which they differ."""
+    truncated = {label: truncate(label, width) for label in labels}
+    shown, head, tail = dict(truncated), width // 3, width - width // 3 - 1
+    for label, short in truncated.items():
+        if short != label and (alike := [other for other in truncated if other != label and truncated[other] == short]):
+            differs_at = max(len(os.path.commonprefix([label, other])) for other in alike)  # noqa: RUF071
+            rest = label[max(head, min(differs_at - tail // 2, len(label) - tail)) :]
+            shown[label] = f"{label[:head]}…{rest if len(rest) <= tail else rest[: tail - 1] + '…'}"
+    return [shown[label] for label in labels]
 
 
 def _max_line_width(lines: Sequence[str]) -> int:

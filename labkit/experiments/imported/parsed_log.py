@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,6 +22,7 @@ DEFAULT_WORKLOAD = "all"
 """The workload name for requests that are not grouped by workload."""
 DEFAULT_VARIANT_NAME = "measured"
 _MAX_NAME_LENGTH = 60
+_MAX_WORKLOAD_LENGTH = 100
 
 
 @dataclass(frozen=True)
@@ -78,6 +80,16 @@ class RequestRecording:
             first, end = int((ends - self.rows["latency_ns"].clip(lower=0)).min()), int(ends.max()) + 1
         return first if self.from_ns is None else self.from_ns, end
 
+    def with_short_workload_names(self) -> RequestRecording:
+        """Return a copy in which very long workload names are shortened, with a remark that gives each original."""
+        workloads = self.rows["workload"]
+        short = {name: shorten_workload_name(name) for name in workloads.unique() if len(name) > _MAX_WORKLOAD_LENGTH}
+        if not short:
+            return self
+        remarks = [f"The label that ends in {new.split()[-1]} is short for: {old:.1000}" for old, new in short.items()]
+        rows = self.rows.assign(workload=workloads.map(shorten_workload_name).astype("category"))
+        return replace(self, rows=rows, remarks=(*self.remarks, *remarks))
+
     def without_warmup(self, warmup_s: float) -> RequestRecording:
         """Return a copy without the requests that ended in the first `warmup_s` seconds."""
         if not warmup_s:
@@ -123,6 +135,13 @@ def build_request_rows(
 def sanitize_name(value: object) -> str:
     """Reduce untrusted text to one line of printable characters, which is safe to store in a run."""
     return escape_control_characters(" ".join(str(value).split()), keep="")
+
+
+def shorten_workload_name(name: str) -> str:
+    """Shorten a name that is too long for tables. A checksum keeps it distinct, and the same in every run."""
+    if len(name) <= _MAX_WORKLOAD_LENGTH:
+        return name
+    return f"{name[:30]}…{name[-19:]} #{hashlib.sha256(name.encode(errors='replace')).hexdigest()[:8]}"
 
 
 def find_overlong_names(names: Sequence[str]) -> list[str]:

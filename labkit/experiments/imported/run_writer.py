@@ -21,6 +21,7 @@ import pandas as pd
 from labkit._internal import files, paths
 from labkit._internal.distribution import __version__
 from labkit._internal.number_formatting import format_quantity
+from labkit._internal.numpy_values import unwrap_numpy
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.errors import BadInput
@@ -144,7 +145,7 @@ def store_run(
     `left_out` counts the log rows that were skipped, by reason. Raises BadInput, in which case no run is left behind.
     """
     original_count = _count_requests(sides)
-    sides = _trim_and_validate(sides, warmup_s)
+    sides = _trim_and_validate(sides, unwrap_numpy(warmup_s))
     left_out = (left_out or Counter[str]()) + Counter({"in the warm-up": original_count - _count_requests(sides)})
     segments = split_recordings_into_segments(sides)
     zero_ns = min(segment.from_ns for segment in segments)
@@ -213,9 +214,12 @@ def _trim_and_validate(sides: Mapping[str, RecordingsByRound], warmup_s: float) 
     workloads = list({str(name): None for recording in recordings for name in recording.rows["workload"].unique()})
     check_request_limit(_count_requests(sides), "all sides together")
     check_import_limits(len(sides), len(workloads), len(recordings))
-    problems, trimmed = find_overlong_names([*sides, *workloads]), {}
+    problems, trimmed = find_overlong_names(list(sides)), {}
     for side, rounds in sides.items():
-        trimmed[side] = {number: recording.without_warmup(warmup_s) for number, recording in rounds.items()}
+        trimmed[side] = {
+            number: recording.with_short_workload_names().without_warmup(warmup_s)
+            for number, recording in rounds.items()
+        }
         for number, recording in trimmed[side].items():
             source = recording.files[0] if recording.files else f"side {side}, round {number + 1}"
             if reason := explain_if_unusable(recording, warmup_s):

@@ -1,0 +1,26 @@
+"""Imports whose labels are long, such as the URLs of JMeter's recorder."""
+
+import numpy as np
+
+from labkit.analysis.summaries.plain_text import render_table
+from labkit.experiments.imported.log_import import import_logs
+from labkit.results.schema.answer import KeyFigure
+
+
+def test_long_labels_stay_distinct(tmp_path, monkeypatch):
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
+    labels = [f"GET {'/user' * parts}/{verb}{'/page' * parts}" for parts in (7, 30) for verb in ("get", "search")]
+    rows = [f"{1_700_000_000_000 + 50 * n},5,{labels[n % 4]},200,true" for n in range(400)]
+    (log := tmp_path / "a.jtl").write_text("\n".join(["timeStamp,elapsed,label,responseCode,success", *rows, ""]))
+    run = import_logs("jmeter", [str(log)], by="label", warmup_s=np.int64(0))
+    counts = run.requests().workload.value_counts()
+    assert counts.tolist() == [100] * 4
+    assert set(labels[:2]) < set(counts.index)
+    assert max(map(len, counts.index)) <= 100
+
+
+def test_truncated_labels_stay_distinct_in_the_terminal():
+    labels = [f"GET {'/user' * 14}/{end}" for end in ("get", "search/page/1", "search/page/2")]
+    lines = render_table([KeyFigure(label=label, measure="p50, ms", value=5) for label in labels], ("", ""), 60)
+    assert len(set(lines)) == len(labels)
+    assert max(map(len, lines)) <= 60
