@@ -7,21 +7,18 @@ It sends a small Python int as a smallint, with which `%s * %s` overflows. Neith
 from __future__ import annotations
 
 import numbers
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Self
 
 import psycopg
 from psycopg.pq import TransactionStatus
-from psycopg.types.numeric import Int4
-
-_INT4 = range(-(2**31), 2**31)
 
 
 class NumpyCursor(psycopg.Cursor[Any]):
     """A cursor that accepts NumPy integers, arrays and Series.
 
     Outside a transaction, `execute` sends psycopg's types, and then Python ints if the parser rejects those. Where an
-    error would abort a transaction, a NumPy integer has the type of an SQL literal: integer if it fits.
+    error would abort a transaction, only psycopg's types are sent, because programs rely on bigint arithmetic.
     """
 
     __slots__ = ()
@@ -32,19 +29,13 @@ class NumpyCursor(psycopg.Cursor[Any]):
             return super().execute(query, params, **options)
         info = self.connection.info
         if not self.connection.autocommit or info.pipeline_status or info.transaction_status != TransactionStatus.IDLE:
-            return super().execute(query, _convert_parameters(params, Int4), **options)
+            return super().execute(query, params, **options)
         try:
             return super().execute(query, params, **options)
         except (psycopg.ProgrammingError, psycopg.DataError) as error:
             if error.sqlstate and not (error.sqlstate.startswith("42") and error.diag.statement_position):
                 raise  # the statement has begun to run, and a rollback does not undo all effects
-        return super().execute(query, _convert_parameters(params, int), **options)
-
-    def executemany(self, query: Any, params_seq: Iterable[Any], **options: Any) -> None:
-        super().executemany(query, (_convert_parameters(params, Int4) for params in params_seq), **options)
-
-    def stream(self, query: Any, params: Any = None, **options: Any) -> Iterator[Any]:
-        return super().stream(query, _convert_parameters(params, Int4), **options)
+        return super().execute(query, _convert_parameters(params), **options)
 
 
 def _is_array(value: Any) -> bool:
@@ -61,27 +52,16 @@ def _contains_numpy(value: Any) -> bool:
     return _is_array(value) or _is_numpy_integer(value)
 
 
-def _convert_parameters(params: Any, int4_type: type[int]) -> Any:
-    """Convert each parameter that holds NumPy integers. They become `int4_type` if all of them fit in 32 bits."""
-    if not _contains_numpy(params):
-        return params
+def _convert_parameters(params: Any) -> Any:
+    """Convert the NumPy integers of each parameter to Python ints, and its arrays to lists."""
     if isinstance(params, Mapping):
-        return dict(zip(params, _convert_parameters(list(params.values()), int4_type), strict=True))
-    return [
-        _convert_value(value, int4_type if _fits_int4(value) else int) if _contains_numpy(value) else value
-        for value in params
-    ]
+        return {name: _convert_value(value) for name, value in params.items()}
+    return [_convert_value(value) for value in params]
 
 
-def _fits_int4(value: Any) -> bool:
+def _convert_value(value: Any) -> Any:
     if isinstance(value, list) or _is_array(value):
-        return all(map(_fits_int4, value))
-    return not (type(value) is int or _is_numpy_integer(value)) or int(value) in _INT4
-
-
-def _convert_value(value: Any, integer_type: type[int]) -> Any:
-    if isinstance(value, list) or _is_array(value):
-        return [_convert_value(item, integer_type) for item in value]
-    if type(value) is int or _is_numpy_integer(value):
-        return integer_type(int(value))
+        return [_convert_value(item) for item in value]
+    if _is_numpy_integer(value):
+        return int(value)
     return None if type(value).__name__ == "NAType" else value

@@ -45,11 +45,10 @@ def test_numpy_integers_are_sql_parameters(own, kind):
         ("SELECT %s", [pd.Series([2, None], dtype="Int64")], [2, None]),
         ("SELECT %s * %s", [np.int64(1000)] * 2, 1_000_000),
     ]
-    with (node := own.primary()).connect() as connection, connection.transaction():
+    with (node := own.primary()).connect() as connection:
         for query, params, expected in cases:
             assert node.sql(query, params).iloc[0, 0] == expected
             assert connection.execute(query, params).fetchone() == (expected,)
-            connection.cursor().executemany(query, [params])
 
 
 def test_pid_from_a_frame_terminates_its_backend(own):
@@ -62,6 +61,8 @@ def test_pid_from_a_frame_terminates_its_backend(own):
 def test_int64_keeps_bigint_arithmetic_and_a_failed_statement_runs_once(own):
     node = own.primary()
     assert node.sql("SELECT %s * 1000000", [np.int64(5000)]).iloc[0, 0] == 5 * 10**9
+    with node.connect() as connection, connection.transaction():
+        assert connection.execute("SELECT %s * 1000000", [np.int64(5000)]).fetchone() == (5 * 10**9,)
     node.sql("CREATE SEQUENCE calls")
     with pytest.raises(ClusterError):
         node.sql("SELECT nextval('calls') / %s", [np.int64(0)])
