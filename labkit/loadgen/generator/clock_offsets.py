@@ -34,7 +34,10 @@ class ClockOffset:
 
 def read_host_id() -> str:
     """Return an ID for this machine's monotonic clock: the kernel's boot ID, which its containers share."""
-    return _BOOT_ID.read_text(encoding="ascii").strip() if _BOOT_ID.exists() else platform.node()
+    try:
+        return _BOOT_ID.read_text(encoding="ascii").strip()
+    except OSError:
+        return platform.node()
 
 
 def find_own_clock_offset(clocks: Mapping[str, ClockOffset]) -> ClockOffset:

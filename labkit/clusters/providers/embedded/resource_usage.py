@@ -60,6 +60,32 @@ class _ProcessCounters(NamedTuple):
     written_bytes: int = 0
 
 
+class _ChildProcesses:
+    """The children of a process, without /proc.
+
+    psutil's `children()` queries every process of the machine, which would delay the samples of a short turn. This
+    class queries only the pids that are new since its last call.
+    """
+
+    _MAX_PAUSE_S = 10.0  # after a longer pause, a known pid may have been reused
+
+    def __init__(self, parent_pid: int) -> None:
+        self._parent_pid, self._listed_at = parent_pid, -math.inf
+        self._by_pid: dict[int, psutil.Process | None] = {}
+
+    def list_current(self) -> list[psutil.Process]:
+        known = self._by_pid if time.monotonic() - self._listed_at < self._MAX_PAUSE_S else {}
+        self._by_pid = {pid: known[pid] if pid in known else self._find_child(pid) for pid in psutil.pids()}
+        self._listed_at = time.monotonic()
+        return [child for child in self._by_pid.values() if child]
+
+    def _find_child(self, pid: int) -> psutil.Process | None:
+        with contextlib.suppress(psutil.Error):
+            if (process := psutil.Process(pid)).ppid() == self._parent_pid:
+                return process
+        return None
+
+
 class UsageMeter:
     """A meter for the resource usage of one postmaster and its children."""
 
@@ -70,6 +96,7 @@ class UsageMeter:
         self._read_bytes = self._written_bytes = 0
         self._shared_bytes, self._next_scan_s = 0, 0.0
         self._segments: list[Path] = []
+        self._children = _ChildProcesses(process.pid)
 
     def read(self) -> ResourceUsage:
         """Return the usage so far. Raises psutil.NoSuchProcess if the postmaster has exited."""
@@ -143,7 +170,7 @@ class UsageMeter:
     def _read_from_psutil(self) -> ResourceUsage:
         cpu_s_by_pid: dict[int, float] = {}
         rss_by_pid: dict[int, int] = {}
-        for process in [self.process, *self.process.children(recursive=True)]:
+        for process in [self.process, *self._children.list_current()]:
             try:
                 with process.oneshot():
                     times, rss_bytes = process.cpu_times(), process.memory_info().rss
