@@ -25,7 +25,7 @@ from labkit.results import layout
 from labkit.results.store import Run, RunStore, open_run
 
 MAX_SAMPLE_BYTES = 2 * MIB
-MAX_TOTAL_BYTES = 10 * MIB
+MAX_TOTAL_BYTES = 15 * MIB
 """The size limit for data/sample and data/reference together, which ship with every clone and installation."""
 PRESETS = paths.configs_folder() / "experiments" / "sample"
 OMITTED_TABLES: Mapping[str, tuple[str, ...]] = {
@@ -54,7 +54,8 @@ def experiment_of(name: str) -> str:
 
 def copy_as_sample(run: Run, samples: Path) -> Path:
     """Copy the files that a run's report needs, and return the new folder. Omit logs, which contain local paths."""
-    left_out = (layout.DERIVED, layout.LOGS, layout.WRITE_LOGS, *OMITTED_TABLES.get(run.experiment, ()))
+    logs = (layout.LOGS, layout.SERVER_LOG, layout.WRITE_LOGS)
+    left_out = (layout.DERIVED, *logs, *OMITTED_TABLES.get(run.experiment, ()))
     folder = samples / run.experiment / run.path.name
     shutil.copytree(run.path, folder, ignore=shutil.ignore_patterns(".*", *left_out))
     if layout.EVENTS in left_out:

@@ -3,8 +3,8 @@ workloads: search-users
 users: 20000
 vus: 20
 connections: 2
-duration_s: 1.5
-rounds: 3
+duration_s: 6
+rounds: 12
 warmup_s: 0.1
 sample_interval_s: 0.2
 repeat_disturbed: 0

@@ -8,7 +8,7 @@ connections: 4
 duration_s: 2.5
 rounds: 5
 warmup_s: 0.1
-checked_share: 0.3
+checked_share: 1
 pool_sizes: 1,2,4,8
 step_s: 0.5
 step_rounds: 5
