@@ -9,12 +9,13 @@ from pathlib import Path
 
 import hypothesis
 import pytest
-from fixtures import optional_programs
+from fixtures import kernel_sockets, optional_programs
 
 from labkit.cli import nbformat_import_speedup
 
 # Call this before any test imports nbformat; it makes that import 10x faster.
 nbformat_import_speedup.import_jsonschema_without_rfc3987()
+kernel_sockets.use_unix_sockets()
 
 pytest_plugins = [
     "fixtures.attached_servers",
@@ -42,7 +43,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # No deadline per example, because timing depends on machine load; the test timeouts still apply. Every run generates
 # the same examples; `--hypothesis-profile=default` generates more, and different ones.
-hypothesis.settings.register_profile("labkit", deadline=None, max_examples=25, derandomize=True)
+hypothesis.settings.register_profile(
+    "labkit", deadline=None, max_examples=25, derandomize=True, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("labkit")
 
 

@@ -21,6 +21,7 @@ import nbformat
 import pytest
 from fixtures.clusters import data_in, folder_for_servers, in_memory
 from fixtures.command_line import invoke
+from fixtures.kernel_sockets import list_papermill_arguments
 from fixtures.notebook_cells import figures, smallest_px
 from fixtures.synthetic_runs import Recipe, build
 
@@ -205,6 +206,8 @@ def test_papermill_runs_the_first_lesson_as_an_ordinary_user(hosted: Path, homes
     asked = json.dumps({"before_s": 0.3, "after_s": 0.2, "writers": 2})
     home = homes[USERS[-1]]
     before = statuses(home)
-    python(hosted, home, "-m", "papermill", f"{FIRST}.ipynb", f"done-{FIRST}.ipynb", "-k", "python3", "-y", asked)
+    python(
+        hosted, home, *list_papermill_arguments(), f"{FIRST}.ipynb", f"done-{FIRST}.ipynb", "-k", "python3", "-y", asked
+    )
     assert count_figures(home, FIRST) == 0
     assert statuses(home) == [*before, "complete"]

@@ -14,6 +14,7 @@ import pytest
 from fixtures.compose_stacks import UNPUBLISHED, running
 from fixtures.hand_ins import check_hand_in
 from fixtures.html_exports import images_in_exports
+from fixtures.kernel_sockets import list_papermill_arguments
 from fixtures.optional_programs import needs
 
 import labkit
@@ -31,7 +32,7 @@ def run_with_papermill(notebook, checks, folder, **parameters):
     notebook.cells.append(nbformat.v4.new_code_cell(checks, metadata={"tags": ["instructions"]}))
     nbformat.write(notebook, given)
     options = [str(word) for pair in parameters.items() for word in ("-p", *pair)]
-    command = [sys.executable, "-m", "papermill", given, executed, "--no-progress-bar", *options]
+    command = [sys.executable, *list_papermill_arguments(), given, executed, "--no-progress-bar", *options]
     done = subprocess.run(command, capture_output=True, text=True, timeout=540, check=False)
     assert done.returncode == 0, done.stderr[-4000:]
     return nbformat.read(executed, as_version=4)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import IPython.display
 import nbformat
 import pytest
+from fixtures.kernel_sockets import list_papermill_arguments
 
 from labkit._internal import progress
 from labkit._internal.progress import Progress
@@ -115,7 +116,7 @@ def test_notice_under_papermill_appears_in_the_job_log_and_the_notebook(tmp_path
         "from labkit._internal.progress import print_notice\nprint_notice('waiting for the cluster')"
     )
     nbformat.write(nbformat.v4.new_notebook(cells=[cell]), job := tmp_path / "job.ipynb")
-    words = [sys.executable, "-m", "papermill", job, job, "-k", "python3", "-l", "python"]
+    words = [sys.executable, *list_papermill_arguments(), job, job, "-k", "python3", "-l", "python"]
     log = subprocess.run(words, capture_output=True, text=True, timeout=120, check=True).stderr
     assert log.count("waiting for the cluster\n") == 1
     assert "waiting for the cluster" in nbformat.read(job, 4).cells[0].outputs[0].text
