@@ -33,6 +33,7 @@ from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable, NodeC
 from labkit.clusters.node_log import tabulate_log
 from labkit.clusters.operation_events import announce_operation, mark_effect
 from labkit.clusters.query_parameters import NumpyCursor
+from labkit.clusters.recovery_conflicts import RetryingCursor
 from labkit.clusters.sql import Connection, Role, WalPosition
 from labkit.clusters.streaming_check import StreamingCheck
 from labkit.clusters.topology import find_upstream as find_upstream
@@ -416,6 +417,7 @@ class Node(UserFacing):
             raise ClusterError(
                 f"no connection to port {self.port}: the first query after the login failed", node=self.name
             )
+        connection.cursor_factory = RetryingCursor
         return connection
 
     def session(self, **kwargs: Any) -> contextlib.AbstractContextManager[Connection]:
@@ -423,14 +425,16 @@ class Node(UserFacing):
 
         An SQL error or a broken connection in the block is raised as a ClusterError that names this node.
         """
-        return self._open_session(partial(self.connect, **kwargs), sql.RESET_SEARCH_PATH)
+        return self._open_session(partial(self.connect, **kwargs), sql.RESET_SEARCH_PATH, NumpyCursor)
 
     def own_session(self, **kwargs: Any) -> contextlib.AbstractContextManager[Connection]:
         """Open a `session` with search_path pinned to pg_catalog, for queries that touch none of the user's tables."""
-        return self._open_session(partial(self.own_connection, **kwargs), sql.PIN_SEARCH_PATH)
+        return self._open_session(partial(self.own_connection, **kwargs), sql.PIN_SEARCH_PATH, RetryingCursor)
 
     @contextlib.contextmanager
-    def _open_session(self, connect: partial[Connection], query_on_reuse: bytes) -> Iterator[Connection]:
+    def _open_session(
+        self, connect: partial[Connection], query_on_reuse: bytes, cursor_on_reuse: type[NumpyCursor]
+    ) -> Iterator[Connection]:
         is_reusable = connect.keywords.keys() <= {"connect_timeout"}
         try:
             with (
@@ -438,6 +442,8 @@ class Node(UserFacing):
                 if is_reusable
                 else connect() as connection
             ):
+                if is_reusable:
+                    connection.cursor_factory = cursor_on_reuse
                 yield connection
         except psycopg.Error as error:
             raise ClusterError(str(error).strip(), node=self.name) from error

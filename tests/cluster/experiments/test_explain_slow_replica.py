@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from fixtures.clusters import MakeCluster
 import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.errors import BadInput
+from labkit.errors import BadInput, ClusterError
 from labkit.experiments import explain_statements
 from labkit.experiments.read_scaling import findings
 from labkit.experiments.read_scaling.summary import summarize_run
@@ -36,17 +37,24 @@ def towns(make_cluster: MakeCluster) -> Cluster:
     return made
 
 
+def is_sleeping(replica) -> bool:
+    with contextlib.suppress(ClusterError):  # replay may cancel this query too
+        return len(replica.sql("SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'")) > 0
+    return False
+
+
 @contextlib.contextmanager
 def vacuuming(cluster: Cluster) -> Iterator[None]:
-    """Repeatedly vacuum away row versions that queries on the replica may still need."""
+    """Repeatedly vacuum away row versions that a sleeping query on the replica still needs."""
     done = threading.Event()
 
     def clean() -> None:
         with cluster.primary().session() as connection:
             connection.execute("SET synchronous_commit = local")
             while not done.wait(0.05):
-                connection.execute("UPDATE towns SET id = id")
-                connection.execute("VACUUM (TRUNCATE off) towns")
+                if is_sleeping(cluster.nodes[1]):
+                    connection.execute("UPDATE towns SET id = id")
+                    connection.execute("VACUUM (TRUNCATE off) towns")
 
     (thread := threading.Thread(target=clean)).start()
     try:
@@ -70,6 +78,17 @@ def test_replay_conflicts_are_diagnosed_even_when_many_requests_fail(
             labkit.explain(towns, "SELECT count(*), pg_sleep(20) FROM towns", seconds=0.001)
     assert summarize_run(run).next[0].answer.startswith("Replay conflicts cancelled")
     assert "replay conflicts" in set(findings.tabulate_slowdown_causes(run)["cause"])
+
+
+def test_own_query_is_repeated_after_a_replay_conflict(towns):
+    primary, replica = towns.nodes
+    sleeps_until_deleted = "SELECT count(*), pg_sleep(10 * count(*)) FROM public.towns"
+    with replica.own_session() as connection, ThreadPoolExecutor() as pool:
+        cursor = pool.submit(connection.execute, sleeps_until_deleted)
+        wait_until(lambda: is_sleeping(replica), 60, "the query")
+        primary.sql("DELETE FROM towns")
+        primary.sql("VACUUM (TRUNCATE off) towns")
+        assert cursor.result().fetchone()[0] == 0
 
 
 def test_validation_continues_after_a_replay_conflict_terminates_its_session(towns, monkeypatch):
