@@ -4,6 +4,7 @@ import kit_programs
 import nbclient
 import nbformat
 import pytest
+from traitlets.config import Config
 
 import labkit
 
@@ -14,8 +15,10 @@ def homework_is_removed():
     labkit.down("homework", purge=True)
 
 
-def test_library_example_programs_run_in_a_notebook_and_show_each_figure_once():
+def test_library_example_programs_run_in_a_notebook_and_show_each_figure_once(tmp_path):
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in kit_programs.cells()])
-    nbclient.execute(notebook, timeout=600)
+    # A parallel test could take a TCP port before the kernel binds it.
+    config = Config(KernelManager={"transport": "ipc", "ip": str(tmp_path / "ipc")})
+    nbclient.execute(notebook, timeout=600, config=config)
     images = [sum("image/png" in output.get("data", {}) for output in cell.outputs) for cell in notebook.cells[::2]]
     assert images == [2, 0, 1, 0, 0, 1, 1, 1, 0, 1]

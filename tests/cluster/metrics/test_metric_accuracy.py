@@ -179,11 +179,18 @@ def test_throttled_time_matches_the_time_for_which_a_backend_was_stopped(node: N
     assert after.cpu_limit == 0.05
 
 
+@pytest.fixture
+def second_cluster(lab_data: Path):
+    """Yield a cluster to restart. The teardown of `make_cluster` would also remove the module's `node`."""
+    assert lab_data
+    yield EmbeddedProvider().up(ClusterSpec(name="second", replicas=0, settings={"autovacuum": "off"}))
+    EmbeddedProvider().down("second", purge=True)
+
+
 def test_figures_without_proc_agree_with_proc_and_name_their_source(
-    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+    second_cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = make_cluster(replicas=0, settings={"autovacuum": "off"})
-    primary = cluster.primary()
+    primary = second_cluster.primary()
     if int(query_value(primary, "SHOW server_version_num")) < 180000:
         pytest.skip("pg_stat_io counts bytes since PostgreSQL 18")
 
@@ -216,7 +223,7 @@ def test_figures_without_proc_agree_with_proc_and_name_their_source(
         assert exact_bytes / 3 < meter.read().memory_bytes < 3 * exact_bytes
     wait_until(lambda: read_from_statistics("read_bytes_total") > read_before + 10 * MB, DEADLINE_S, "the scan's reads")
 
-    run = labkit.load_test(cluster, "SELECT 1", rate=20, connections=1, duration_s=3)
+    run = labkit.load_test(second_cluster, "SELECT 1", rate=20, connections=1, duration_s=3)
     assert not {"memory_bytes", "read_bytes_total", "written_bytes_total"} & run.record.not_measured["pg1"].keys()
     assert run.record.disk_write_source == "pg_stat_io"
     assert "psutil" in build_overview_chart(run).html()
