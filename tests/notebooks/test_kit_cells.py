@@ -75,18 +75,10 @@ def copied_clusters(lab_data):
         yield
 
 
-REPEATED_BY_THE_LABS = {"00", "01", "02", "11", "12", "15"}
-
-
+@pytest.mark.before_release
 @pytest.mark.long
 @pytest.mark.usefixtures("copied_clusters")
-@pytest.mark.parametrize(
-    "number",
-    [
-        pytest.param(number, marks=pytest.mark.before_release if number in REPEATED_BY_THE_LABS else ())
-        for number in sorted(CELLS.keys() | CHECKS.keys())
-    ],
-)
+@pytest.mark.parametrize("number", sorted(CELLS.keys() | CHECKS.keys()))
 def test_library_example_cell_runs_standalone_and_shows_the_effect_that_its_lesson_teaches(number):
     source, variables = CELLS[number].replace("duration_s=", "warmup_s=0.1, duration_s="), {}
     for old, new in LIGHTER.get(number, {}).items():

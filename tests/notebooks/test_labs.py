@@ -110,7 +110,7 @@ assert len(comparisons) == (3 if sys.platform == "linux" or provider == "docker"
     [
         pytest.param("ANY 1", False, "embedded", marks=pytest.mark.quick),
         ("async", True, "embedded"),
-        pytest.param("ANY 1", False, "docker", marks=needs("docker")),
+        pytest.param("ANY 1", False, "docker", marks=[needs("docker"), pytest.mark.before_release]),
     ],
 )
 def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, mode, loses, provider):

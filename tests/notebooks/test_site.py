@@ -191,6 +191,7 @@ def joined(pages: Iterable[Path], folder: Path) -> Iterator[Path]:
         yield page
 
 
+@pytest.mark.before_release
 @needs("chromium")
 def test_pages_fit_the_viewport_are_accessible_and_log_no_console_errors(
     site: Path, browser: Browser, tmp_path: Path

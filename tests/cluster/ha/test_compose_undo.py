@@ -101,6 +101,7 @@ def run_cycle(stack, after_failover=lambda: None):
     assert run.answer.says.startswith(f"{asynchronous.lost:,} of")
 
 
+@pytest.mark.before_release
 def test_cycle_with_replicas_that_clone_at_every_start_and_refuse_each_other(tmp_path, caplog):
     (tmp_path / "replica.sh").write_text(f'rm -rf "$PGDATA"/*\n{CLONE}\n')
 

@@ -76,6 +76,7 @@ def awkward(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
         yield project
 
 
+@pytest.mark.before_release
 def test_reads_move_to_the_replicas(awkward: Project) -> None:
     variables: dict[str, Any] = {"move_reads": lambda: move_reads(awkward)}
     smaller = {"vus=1000, duration_s=60": "vus=20, duration_s=7", MOVE_READS: "move_reads()"}
@@ -109,6 +110,7 @@ def test_requests_of_k6_are_recorded_with_the_samples(
     assert {"backend", AWKWARD.primary} <= set(run.resources().dropna(subset="memory_bytes")["node"])
 
 
+@pytest.mark.before_release
 def test_index_homework_inserts_people_and_plots_both_series(
     awkward: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
