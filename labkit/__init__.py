@@ -34,8 +34,8 @@ _SHOWN = (
     *("playground", "TemporaryCluster", "command"),
     *("lesson", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),
     *("replay", "over_time", "changes_chart", "throughput_chart", "frames", "tables"),
-    *("LabkitError", "BadInput", "ClusterError", "WaitTimeout", "Refused", "LoadError"),
-    *("RunError", "RunNotFound", "RunUnreadable"),
+    *("LabkitError", "BadInput", "ClusterError", "WaitTimeout", "Refused", "Declined", "ProviderUnavailable"),
+    *("LoadError", "RunError", "RunNotFound", "RunUnreadable", "RunDamaged"),
 )
 
 

@@ -31,8 +31,11 @@ from .course.runtime.entry_point import lesson as lesson
 from .course.stack_lab import StackLab as StackLab
 from .errors import BadInput as BadInput
 from .errors import ClusterError as ClusterError
+from .errors import Declined as Declined
 from .errors import LabkitError as LabkitError
 from .errors import LoadError as LoadError
+from .errors import ProviderUnavailable as ProviderUnavailable
+from .errors import RunDamaged as RunDamaged
 from .errors import RunError as RunError
 from .errors import RunNotFound as RunNotFound
 from .errors import RunUnreadable as RunUnreadable

@@ -3,7 +3,7 @@
     LabkitError
     ├── BadInput          invalid parameters or arguments; lists every problem before anything starts
     ├── ClusterError      a server or its provider failed
-    │   ├── Declined      labkit refused to write, or to replace tables; the servers are unaffected
+    │   ├── Declined      labkit refused an operation other than a failover; nothing was changed
     │   ├── Refused       a failover that would lose data, or cannot be done; nothing was promoted
     │   ├── WaitTimeout   a condition that did not come true before its deadline
     │   └── ProviderUnavailable   no PostgreSQL binaries or Docker engine; says what to install
@@ -138,7 +138,7 @@ class ClusterError(LabkitError):
 
 
 class Declined(ClusterError):
-    """labkit refused to write, for example because a table is in use or commits would hang. Nothing was changed."""
+    """labkit refused an operation, for example because a table is in use or commits would hang. Nothing changed."""
 
 
 class WaitTimeout(ClusterError):

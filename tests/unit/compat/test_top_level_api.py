@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import labkit
+from labkit import errors
 from labkit._internal import paths
 from labkit.errors import BadInput, RunError
 from labkit.experiments.catalogue import EXPERIMENTS
@@ -84,6 +85,9 @@ def test_introspecting_the_package_does_not_import_pandas(looks: str) -> None:
 def test_dir_lists_a_small_subset_of_the_public_names() -> None:
     classes = {name: value for name in labkit.__all__ if isinstance(value := getattr(labkit, name), type)}
     exceptions = {name for name, value in classes.items() if issubclass(value, Exception)}
-    assert {"ClusterError", "LoadError", "Refused"} < exceptions < set(dir(labkit))
+    declared = {
+        name for name, value in vars(errors).items() if isinstance(value, type) and issubclass(value, Exception)
+    }
+    assert {*declared, "Refused"} == exceptions < set(dir(labkit))
     assert len(set(dir(labkit)) - exceptions) < 40
     assert set(dir(labkit)) < set(labkit.__all__)
