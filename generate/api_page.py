@@ -29,13 +29,17 @@ class DocumentedClass:
 
 FUNCTIONS = {
     "Starting and finding clusters": ("up", "down", "cluster", "compose", "seed"),
-    "Measuring": ("load_test", "background_load", "http", "record", "audit", "run"),
+    "Measuring": ("load_test", "background_load", "http", "record", "audit", "run", "explain"),
     "Analysing runs": (
-        *("open_run", "runs", "from_requests", "compare", "compare.arms", "expect"),
+        *("open_run", "runs", "from_requests", "compare", "compare.arms", "expect", "verdicts", "reference"),
+        *("frames.faults", "frames.errors", "frames.not_measured", "frames.per_second"),
         *("plots.side_by_side", "plots.by_users"),
     ),
 }
-_RUN_WRITING_MEMBERS = ("open_table_writer", "record_blocks", "record_event", "set_status", "update")
+_RUN_STORAGE_MEMBERS = (
+    *("open_table_writer", "record_blocks", "record_event", "set_status", "update"),
+    *("epoch_ns", "find_damaged_files", "has_table", "iter_table_batches", "notebook_path"),
+)
 CLASSES = (
     DocumentedClass(labkit.Cluster, "cluster"),
     DocumentedClass(labkit.TemporaryCluster, "cluster", dir(labkit.Cluster)),
@@ -48,7 +52,8 @@ CLASSES = (
     DocumentedClass(labkit.BackgroundLoad, "load"),
     DocumentedClass(labkit.Recording, "recording"),
     DocumentedClass(labkit.RowAudit, "audit"),
-    DocumentedClass(labkit.Run, "run", _RUN_WRITING_MEMBERS),
+    DocumentedClass(labkit.Run, "run", _RUN_STORAGE_MEMBERS),
+    DocumentedClass(labkit.Answer, "answer", set(dir(labkit.Answer)) - {"heading"}),
 )
 _PROPERTY_TYPES = (property, functools.cached_property)
 

@@ -65,7 +65,6 @@ class Node(UserFacing):
     Attributes:
         name: pg1, pg2 and so on; it does not change with the role.
         host, port: the address that clients connect to. `url` has the same address plus the credentials.
-        control: the provider's handle on the process or container, which `kill`, `stop` and the like use.
     """
 
     _UNLISTED = (

@@ -34,7 +34,7 @@ class BackgroundRun:
         raise NotImplementedError
 
     def start(self) -> Self:
-        """Start the run, and return when it is being measured. Raises LoadError if a load cannot connect."""
+        """Start the run, and return when it is being measured."""
         if self._run is not None:
             raise self._error_class(f"this {self._noun} has already run: call {self._created_by} again")
         self._run = self._exit_stack.enter_context(self._open_run())
@@ -44,7 +44,7 @@ class BackgroundRun:
         return self
 
     def stop(self) -> Run:
-        """Stop the run, and return it. Raises LoadError if a load generator has died."""
+        """Stop the run, and return it."""
         self._exit_stack.close()
         return self.run
 

@@ -294,7 +294,14 @@ def list_json_fields(document: Any, prefix: str = "") -> list[str]:
 
 @dataclass(frozen=True, repr=False)
 class ApiResponse:
-    """The response to `ApiRequest.send`. `ok` says whether it meets the request's `expect` and `expect_body`."""
+    """The response to `ApiRequest.send`.
+
+    Attributes:
+        status: the HTTP status code.
+        ok: whether the response meets the request's `expect` and `expect_body`.
+        headers: the headers by name, in any case.
+        body: the bytes of the body, still compressed if the server compressed them.
+    """
 
     status: int
     ok: bool

@@ -222,7 +222,8 @@ def background_load(
 class BackgroundLoad(BackgroundRun):
     """A load that runs while its caller does something else; from `labkit.background_load`.
 
-    Use it in a with-block, or call `start()` in one notebook cell and `stop()` in a later one.
+    Use it in a with-block, or call `start()` in one notebook cell and `stop()` in a later one. Starting raises
+    LoadError if the load cannot connect, and stopping raises it if a load generator has died.
     """
 
     _noun, _created_by, _error_class = "background load", "labkit.background_load", LoadError

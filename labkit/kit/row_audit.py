@@ -33,7 +33,7 @@ _UNDO_WARNING = (
 
 @dataclass(frozen=True, eq=False)
 class RowAudit:
-    """The result of looking up a load's rows on one node. Counts are in rows; `…_keys` are sorted arrays.
+    """The result of looking up a load's rows on one node. It is true if the audit passed.
 
     Attributes:
         node: the node's name.
@@ -42,6 +42,7 @@ class RowAudit:
         unknown: rows whose outcome the writer never learned, usually because the connection broke. With a request's
             `key` these rows have no known key, so they are in neither `unknown_keys` nor `recovered`.
         recovered: rows with an unknown outcome that are on the node.
+        acknowledged_keys, lost_keys, unknown_keys, recovered_keys: the keys of those rows, as sorted arrays.
         passed: whether some rows were acknowledged, no row is lost, duplicated or unexpected, and there is no warning.
         reason: why the audit passed or failed.
         warnings: why `lost` cannot be trusted, for example because a new primary may have issued a lost id again.

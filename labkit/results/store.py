@@ -61,8 +61,9 @@ E = TypeVar("E", bound=Event)
 class Run(AnalysisMixin, UserFacing):
     """One run of any experiment. Start with `answer`, `passed`, `table()`, `requests()`, `per_second()`, `report()`.
 
-    `record` is the content of run.json. `update`, `record_blocks` and `set_status` change it and save the file.
-    `tables` reads the raw tables.
+    Attributes:
+        path: the run's directory.
+        record: the content of its run.json.
     """
 
     _UNLISTED = (
@@ -282,7 +283,8 @@ class Run(AnalysisMixin, UserFacing):
         `passed` says whether that row passed. If the run has no results, a warning is issued.
 
         With the name of a `table`, return that raw table instead (see docs/run_format.md), including the warm-up.
-        `block` selects the rows of one block. Text columns are categories. Raises RunUnreadable.
+        `block` selects the rows of one block, and `view` those read from one node in the table `survivors`. Text
+        columns are categories. `columns` selects the columns of either kind of table. Raises RunUnreadable.
         """
         if table is None:
             return self._figures()[list(columns)] if columns else self._figures()

@@ -31,7 +31,7 @@ _MISSING_COLUMNS = ("service_p50_ms", "service_p99_ms", "dropped", "offered_per_
 def reference(run: Run | None = None) -> pd.DataFrame:
     """Return the read-test results of the reference report, the homework report that labkit reproduces.
 
-    There is one row per workload and arm, with the columns of `headline`.
+    There is one row per workload and arm, with its throughput, latencies and errors.
 
     The frame is empty for a run on attached servers, because in the reference report all servers shared one machine.
     The report's searches matched no rows, so they are omitted for a run whose searches have hits.

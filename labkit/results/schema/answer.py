@@ -86,6 +86,7 @@ class Answer(StoredModel):
         doubts: warnings, the most serious first.
         problems: why the run is not valid. A valid run has none.
         next: follow-up questions with their answers.
+        notes: further details that the tables do not show, as sentences.
         settings: the server settings that decide the result, such as fsync, with their values during the run.
     """
 

@@ -46,6 +46,9 @@ _REMEDIES = {
 class ComposeCluster(Cluster):
     """The PostgreSQL cluster of a Compose project, from `labkit.compose()`. Its nodes have their service names.
 
+    The inherited `switchover`, `partition`, `delay`, `heal`, `wait_for_archive`, `directory`, `add_node` and
+    `remove_node` raise ClusterError.
+
     Attributes:
         name: the name of the project.
         database: the database that `sql`, SQL workloads and audits use.
@@ -168,7 +171,7 @@ class ComposeCluster(Cluster):
             stack.synchronous("ANY", 1)
 
         Sets synchronous_standby_names on every running node, to the replicas' quoted application names, or to `*` if
-        a replica has no name of its own. Raises Declined if an HA manager runs the cluster.
+        a replica has no name of its own. Raises Declined if an HA manager other than repmgrd runs the cluster.
         """
         wanted = SyncReplicationSetting.from_arguments(mode, k, level)
         managers.check_unmanaged(self.nodes, "synchronous")

@@ -199,12 +199,15 @@ class ServiceContainer(ServiceControl):
         return self
 
     def kill(self, scope: KillScope = "tree") -> SignalTiming:
-        """Kill the container. It stays down until `start()`, whatever its restart policy. Raises ClusterError."""
+        """Kill the container. It stays down until `start()`, whatever its restart policy.
+
+        Raises ClusterError, also for a `scope` other than "tree".
+        """
         with announce_operation(self._cluster_node, f"kill {self.name}"):
             return super().kill(scope)
 
     def stop(self, mode: StopMode = "fast") -> None:
-        """Stop the container, as `docker stop` does. Raises ClusterError."""
+        """Stop the container with its own stop signal, as `docker stop` does, whatever `mode`. Raises ClusterError."""
         with announce_operation(self._cluster_node, f"stop {self.name}"):
             super().stop(mode)
 

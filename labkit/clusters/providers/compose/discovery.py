@@ -55,7 +55,8 @@ def compose(
             their names; labkit touches no others.
         database: by default, the one that has tables.
         user, password: by default, the superuser that the servers' variables, secrets or Patroni configuration name.
-        service: any server of the wanted cluster. By default, the only cluster, or the only one that has replicas.
+        service: if the project has several clusters, the service of any server in the one that you want. By default,
+            labkit takes the only cluster that has replicas.
 
     Prints a line for each problem that would make a failover fail; `stack.check()` lists all problems.
 
