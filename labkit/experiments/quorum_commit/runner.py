@@ -10,7 +10,7 @@ from psycopg import pq
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import Progress, show_step_in_notebook
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import sql
+from labkit.clusters import connection_reuse, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
@@ -102,6 +102,7 @@ def _measure_block(
     )
 
 
+@connection_reuse.reuse_connections()
 def _commit_with_stopped_replicas(p: QuorumCommit, cluster: Cluster) -> list[StoppedReplicaCommit]:
     """Try a commit in each synchronous mode with zero, one and all replicas stopped, and return what happened.
 
