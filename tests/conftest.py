@@ -4,12 +4,12 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from pathlib import Path
 
 import hypothesis
 import pytest
-from fixtures import kernel_sockets, optional_programs
+from fixtures import cheap_logins, kernel_sockets, optional_programs
 
 from labkit.cli import nbformat_import_speedup
 
@@ -47,6 +47,14 @@ hypothesis.settings.register_profile(
     "labkit", deadline=None, max_examples=25, derandomize=True, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("labkit")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def use_cheap_logins() -> Iterator[None]:
+    """Give cheap logins to every cluster that this process creates, except in `from_scratch`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("labkit.clusters.sql.ensure_login_role", cheap_logins.ensure_cheap_login_role)
+        yield
 
 
 @pytest.hookimpl(wrapper=True)

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import nbformat
 import pytest
+from fixtures import cheap_logins
 from fixtures.clusters import data_in, folder_for_servers, in_memory
 from fixtures.command_line import invoke
 from fixtures.kernel_sockets import list_papermill_arguments
@@ -196,7 +197,7 @@ def test_every_lesson_renders_its_figures_with_only_the_wheel_installed(
     (home / SLEEPS).write_text("SELECT pg_sleep(0.01);\n", encoding="utf-8")
     asked["16_compare_runs"] = {"runs_a": str(two[0].path), "runs_b": str(two[1].path)}
     before = statuses(home)
-    python(hosted, home, "-c", EXECUTE, json.dumps(asked))
+    python(hosted, home, "-c", cheap_logins.build_prelude() + EXECUTE, json.dumps(asked))
     assert {f"{name}.ipynb" for name in (FIRST, *asked)} == set(outline.LESSONS)
     assert {name: count_figures(home, name) for name in FIGURES} == FIGURES
     assert statuses(home) == before + ["complete"] * len(LIVE_LESSONS)

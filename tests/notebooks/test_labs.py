@@ -11,6 +11,7 @@ import sys
 
 import nbformat
 import pytest
+from fixtures import cheap_logins
 from fixtures.compose_stacks import UNPUBLISHED, running
 from fixtures.hand_ins import check_hand_in
 from fixtures.html_exports import images_in_exports
@@ -27,9 +28,13 @@ pytestmark = pytest.mark.timeout(600)
 
 
 def run_with_papermill(notebook, checks, folder, **parameters):
-    """Run a notebook with an extra cell of assertions, and return the executed notebook."""
+    """Run a notebook with cheap logins and an extra cell of assertions, and return the executed notebook."""
     given, executed = folder / "in.ipynb", folder / "out.ipynb"
-    notebook.cells.append(nbformat.v4.new_code_cell(checks, metadata={"tags": ["instructions"]}))
+    first, last = (
+        nbformat.v4.new_code_cell(code, metadata={"tags": ["instructions"]})
+        for code in (cheap_logins.build_prelude(), checks)
+    )
+    notebook.cells = [first, *notebook.cells, last]
     nbformat.write(notebook, given)
     options = [str(word) for pair in parameters.items() for word in ("-p", *pair)]
     command = [sys.executable, *list_papermill_arguments(), given, executed, "--no-progress-bar", *options]

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fixtures import manual_pages
+from fixtures import cheap_logins, manual_pages
 from fixtures.clusters import data_in, folder_for_servers, in_memory
 from installed import kit_programs
 
@@ -26,8 +26,11 @@ from labkit.clusters.system import processes
 TIMEOUT_S = 600
 pytestmark = pytest.mark.timeout(TIMEOUT_S + 120)
 
-REPLACEMENTS = {"python.md": {'mode="ANY 1"': 'mode="ANY 1", think_s=0.02'}}
-"""Page -> edits that make its examples cheaper. The writers of a failover need not saturate the CPU."""
+REPLACEMENTS = {
+    "README.md": {"users=100_000": "users=10_000", "duration_s=8": "duration_s=2, think_s=0.1"},
+    "python.md": {'mode="ANY 1"': 'mode="ANY 1", think_s=0.02'},
+}
+"""Page -> edits that make its examples cheaper. Their loads need not be long, or saturate the CPU."""
 
 ASSERTIONS = {
     "python.md": """
@@ -107,6 +110,8 @@ def test_python_examples_of_each_docs_page_run(page: Path, tmp_path: Path) -> No
     for old, new in REPLACEMENTS.get(page.name, {}).items():
         assert old in program
         program = program.replace(old, new)
+    if re.search(r"labkit\.(cluster|run)\(|postgres_cluster", program):
+        program = cheap_logins.build_prelude() + program
     (tmp_path / "page_examples.py").write_text(program + ASSERTIONS.get(page.name, ""), encoding="utf-8")
 
     has_tests = re.search(r"(?m)^\s*(async )?def test_", program)
