@@ -29,7 +29,7 @@ from labkit._internal.names import (
     multiprocess_arm_name,
     service_bypass_arm_name,
 )
-from labkit._internal.number_formatting import format_small_percent
+from labkit._internal.number_formatting import format_change_interval, format_relative_change, format_small_percent
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.statistics import intervals
 from labkit.experiments.read_consistency import wait_for_lsn_results
@@ -56,11 +56,7 @@ def read_reference_csv(name: str, **where: str) -> pd.DataFrame:
 
 
 def _format_ratio_as_change(ratio: float, low: float, high: float) -> str:
-    def format_signed_percent(value: float) -> str:
-        percent = 100 * (value - 1)
-        return f"{percent:+.{1 if abs(percent) < 0.95 else 0}f}".replace("-", "\N{MINUS SIGN}")
-
-    return f"{format_signed_percent(ratio)} % ({format_signed_percent(low)} … {format_signed_percent(high)})"
+    return f"{format_relative_change(ratio - 1)} ({format_change_interval(low - 1, high - 1)})"
 
 
 def _compute_pooled_rate(blocks: pd.DataFrame, arm: str) -> float:
