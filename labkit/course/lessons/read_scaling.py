@@ -143,5 +143,5 @@ LESSON = Lesson(
         "interventions_s": 0,
     },
     build_chart=_build_throughput_and_latency_chart,
-    sample="bda1f1",
+    sample="ac1ba4",
 )
