@@ -125,6 +125,23 @@ def test_unclear_arguments_are_named_with_what_was_found(project: Project) -> No
     assert "s3cret" not in str(refused.value)
 
 
+def test_inherited_operations_that_a_project_cannot_do_are_refused(stack: ComposeCluster) -> None:
+    calls = {
+        stack.switchover: ["db-slave1"],
+        stack.partition: ["db-slave1"],
+        stack.delay: ["db-slave1", 5],
+        stack.heal: [],
+        stack.wait_for_archive: [],
+        stack.directory: ["archive"],
+        stack.add_node: ["pg4"],
+        stack.remove_node: ["db-slave1"],
+    }
+    for method, arguments in calls.items():
+        with pytest.raises(ClusterError):
+            method(*arguments)
+    assert stack.roles() == {"db-master": "primary", "db-slave1": "replica", "dbSlave2": "replica"}
+
+
 def test_operations_that_would_delete_data_are_refused(stack: ComposeCluster, project: Project) -> None:
     with pytest.raises(Declined, match="DROP TABLE"):
         labkit.seed(stack, users=100)
