@@ -12,6 +12,7 @@ import click
 
 from labkit._internal import files, paths
 from labkit._internal.missing_packages import NEEDS_POSIX
+from labkit._internal.number_formatting import format_names_or_count
 from labkit.course import outline
 from labkit.course.example_stack import copy_example_stack
 from labkit.errors import BadInput, LabkitError
@@ -48,6 +49,10 @@ def lab_command(arguments: tuple[str, ...], copy_only: bool) -> None:
     notebooks_folder = work_folder / paths.USER_NOTEBOOKS
     click.echo(f"Your notebooks: {notebooks_folder} ({copied} copied now; your changes are kept)")
     click.echo(f"Begin with {_FIRST_LAB}. The lessons begin with {outline.LESSONS[0]}.")
+    if outdated := _list_outdated_pages(work_folder / "docs"):
+        pages = format_names_or_count(outdated, "page")
+        click.echo(f"In {work_folder / 'docs'}, the manual is edited or from another version ({pages}).")
+        click.echo("To get the current one, rename that folder and run this command again.")
     if data_before != paths.data_folder() and any((data_before / "runs").glob("*/*/run.json")):
         click.echo(
             f"New runs go to {paths.data_folder()}. For your earlier runs, set "
@@ -103,8 +108,21 @@ def _copy_missing_files(originals: Iterable[Path], target: Path) -> int:
     target.mkdir(mode=0o700, exist_ok=True)
     missing = [path for path in originals if path.is_file() and not (target / path.name).exists()]
     for original in missing:
-        content = original.read_bytes()
-        if original.suffix == ".md":  # point the docs' links at the user's copies of the notebooks
-            content = content.replace(b"](../notebooks/", f"](../{paths.USER_NOTEBOOKS}/".encode())
-        files.write_atomically(target / original.name, content, mode=0o600, durable=False)
+        files.write_atomically(target / original.name, _read_for_copy(original), mode=0o600, durable=False)
     return len(missing)
+
+
+def _read_for_copy(original: Path) -> bytes:
+    content = original.read_bytes()
+    if original.suffix == ".md":  # point the docs' links at the user's copies of the notebooks
+        return content.replace(b"](../notebooks/", f"](../{paths.USER_NOTEBOOKS}/".encode())
+    return content
+
+
+def _list_outdated_pages(copies: Path) -> list[str]:
+    """Return the names of the manual's pages whose copy differs from the installed page."""
+    return [
+        page.name
+        for page in sorted(paths.docs_folder().glob("*.md"))
+        if (copy := copies / page.name).is_file() and copy.read_bytes() not in (page.read_bytes(), _read_for_copy(page))
+    ]

@@ -61,6 +61,18 @@ def test_notebooks_are_copied_once_and_never_overwritten(work_folder: Path) -> N
     ).read_bytes()
 
 
+def test_outdated_manual_is_reported_until_its_folder_is_renamed(work_folder):
+    def copy():
+        return invoke("lab", str(work_folder), "--copy-only").output
+
+    assert ".md" not in copy()
+    (work_folder / "docs" / "load.md").write_text("an earlier version")
+    assert "load.md" in copy()
+    (work_folder / "docs").rename(work_folder / "old_docs")
+    assert "load.md" not in copy()
+    assert (work_folder / "docs" / "load.md").read_text(encoding="utf-8").startswith("# ")
+
+
 def test_example_stack_is_copied_readable_by_containers_and_never_overwritten(work_folder: Path) -> None:
     umask = os.umask(0o077)
     try:
