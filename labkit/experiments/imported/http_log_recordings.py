@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from labkit._internal.number_formatting import format_quantity
+from labkit._internal.number_formatting import format_names_or_count, format_quantity
 from labkit._internal.secret_masking import mask_secrets
 from labkit.experiments.imported import log_parsing, parsed_log
 from labkit.experiments.imported.log_parsing import LogColumns
@@ -58,15 +58,25 @@ def build_parsed_log(
     state, error = _build_error_columns(columns.rows[list(cause_columns)], succeeded)
     workload = columns.parse_workload_names(by) if by else DEFAULT_WORKLOAD
     rows = parsed_log.build_request_rows(end_ns, latency_ns, workload=workload, state=state, error=error)
+    remarks = (*columns.remarks, *(_describe_merged_labels(columns.rows[by], rows["workload"]) if by else ()))
     unsplit = RequestRecording(rows, (columns.name,), tick_ns=tick_ns, errors_recorded=errors_recorded)
     if not split:
-        return ParsedLog([unsplit], columns.left_out, columns.remarks)
+        return ParsedLog([unsplit], columns.left_out, remarks)
     parts = [unsplit]
     if columns.test_start_lines:
         parts = _split_into_tests(unsplit, np.searchsorted(columns.test_start_lines, columns.rows.index, "right"))
     tests = [test for part in parts for test in _split_at_pauses(part, appends)]
     remark = f"{columns.name} contains {format_quantity(len(tests), 'test')}; the time between them is not counted."
-    return ParsedLog(tests, columns.left_out, columns.remarks + ((remark,) if len(tests) > 1 else ()))
+    return ParsedLog(tests, columns.left_out, remarks + ((remark,) if len(tests) > 1 else ()))
+
+
+def _describe_merged_labels(labels: pd.Series[str], workloads: pd.Series[str]) -> list[str]:
+    """Return a remark if labels became one workload when their query strings and secrets were removed."""
+    counts = labels.groupby(workloads.set_axis(labels.index), observed=True).nunique()
+    if not (merged := [f"{name!s:.60}" for name in counts.index[counts > 1]]):
+        return []
+    names = format_names_or_count(merged, "workload")
+    return [f"Labels that differ only in a query string or a secret are counted together, in {names}."]
 
 
 def _build_error_columns(columns: pd.DataFrame, succeeded: npt.NDArray[np.bool_]) -> tuple[pd.Categorical[str], ...]:

@@ -19,6 +19,17 @@ def test_long_labels_stay_distinct(tmp_path, monkeypatch):
     assert max(map(len, counts.index)) <= 100
 
 
+def test_summary_names_the_labels_that_were_merged_without_their_query_strings(tmp_path, monkeypatch):
+    monkeypatch.setenv("LABKIT_DATA", str(tmp_path / "data"))
+    labels = ["GET /api?key=s3cret", "GET /api?key=other", "GET /user?id=1", "login"]
+    rows = [f"{1_700_000_000_000 + 50 * n},5,{labels[n % 4]},200,true" for n in range(400)]
+    (log := tmp_path / "a.jtl").write_text("\n".join(["timeStamp,elapsed,label,responseCode,success", *rows, ""]))
+    run = import_logs("jmeter", [str(log)], by="label")
+    assert run.requests().workload.value_counts().to_dict() == {"GET /api": 200, "GET /user": 100, "login": 100}
+    (note,) = (note for note in run.answer.notes if "GET /" in note)
+    assert ("GET /api" in note, "GET /user" in note, "s3cret" in note) == (True, False, False)
+
+
 def test_truncated_labels_stay_distinct_in_the_terminal():
     labels = [f"GET {'/user' * 14}/{end}" for end in ("get", "search/page/1", "search/page/2")]
     lines = render_table([KeyFigure(label=label, measure="p50, ms", value=5) for label in labels], ("", ""), 60)
