@@ -29,7 +29,7 @@ from labkit.kit.measuring.measured_rounds import plan_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
 from labkit.kit.measuring.prepared_load import PreparedLoad, start_measurement
 from labkit.kit.measuring.run_setup import LogPosition, read_log_position, run_on_existing_cluster, save_logs
-from labkit.kit.option_types import BackgroundLoadKeywords, LoadTestKeywords
+from labkit.kit.option_types import BackgroundLoadKeywords, Integer, LoadTestKeywords
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.kit.sample_argument import SampleArgument
 from labkit.kit.seeding import precompute_user_keys
@@ -53,10 +53,10 @@ def load_test(
     workload: WorkloadArgument,
     on: Targets = "primary",
     *,
-    vus: int | None = None,
+    vus: Integer | None = None,
     rate: float | None = None,
     duration_s: float = 10.0,
-    connections: int | None = None,
+    connections: Integer | None = None,
     sample: SampleArgument | None = None,
     live: bool = True,
     **options: Unpack[LoadTestKeywords],
@@ -191,9 +191,9 @@ def background_load(
     workload: WorkloadArgument,
     on: Targets = "primary",
     *,
-    vus: int | None = None,
+    vus: Integer | None = None,
     rate: float | None = None,
-    connections: int | None = None,
+    connections: Integer | None = None,
     sample: SampleArgument | None = None,
     live: bool = True,
     **options: Unpack[BackgroundLoadKeywords],

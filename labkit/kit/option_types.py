@@ -3,33 +3,37 @@
 import os
 from collections.abc import Sequence
 from concurrent.futures import Executor
-from typing import Literal, TypedDict
+from typing import Any, Literal, TypeAlias, TypedDict
+
+import numpy as np
 
 from labkit._internal.names import Policy
 from labkit.loadgen.generator.arrivals import ArrivalKind
 from labkit.results.schema.run_record import Scalar
+
+Integer: TypeAlias = int | np.integer[Any]
 
 
 class _SharedKeywords(TypedDict, total=False):
     think_s: float | None
     stages: str | Sequence[str] | None
     arrival: ArrivalKind | None
-    max_in_flight: int | None
+    max_in_flight: Integer | None
     policy: Policy | None
     timeout_s: float | None
     warmup_s: float | None
-    rounds: int | None
+    rounds: Integer | None
     hit_ratio: float | None
     define: str | None
     setup: str | os.PathLike[str] | None
-    seed: Scalar  # an int; the wider type admits `seed=run.parameters["seed"]`
-    processes: int | None
+    seed: Scalar | Integer  # an int; the wider type admits `seed=run.parameters["seed"]`
+    processes: Integer | None
     sample_interval_s: float | None
     comparison: Literal["auto", "turns", "rounds"] | None
     turns_s: float | None
-    repeat_disturbed: int | None
-    rows_per_tx: int | None
-    payload_bytes: int | None
+    repeat_disturbed: Integer | None
+    rows_per_tx: Integer | None
+    payload_bytes: Integer | None
     label: str | None
     note: str | None
 

@@ -40,7 +40,7 @@ def up(
     *,
     provider: str = EMBEDDED.name,
     base_port: int = 0,
-    settings: Mapping[str, str] | None = None,
+    settings: Mapping[str, str | float] | None = None,
     manager: names.Manager | None = None,
     preset: str | None = None,
     timings: Mapping[str, int] | None = None,

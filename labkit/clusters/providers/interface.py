@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from labkit._internal.numpy_values import unwrap_numpy, unwrap_numpy_fields
 
@@ -29,7 +29,7 @@ class ClusterSpec:
     name: str = "lab"
     replicas: int = 2
     base_port: int = 0
-    settings: Mapping[str, str] | None = None
+    settings: Mapping[str, Any] | None = None
     makes_tables: bool = True
     seeds: bool | None = True
 

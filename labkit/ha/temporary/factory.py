@@ -37,7 +37,7 @@ passwords: set[str] = set()
 
 
 @contextlib.contextmanager
-def cluster(replicas: int = 2, *, settings: Mapping[str, str] | None = None) -> Iterator[TemporaryCluster]:
+def cluster(replicas: int = 2, *, settings: Mapping[str, str | float] | None = None) -> Iterator[TemporaryCluster]:
     """Create a cluster on this machine for a with-block: a primary `pg1` and its replicas `pg2` ….
 
         with labkit.cluster(replicas=2) as c:

@@ -2,6 +2,7 @@
 
 from typing import assert_type
 
+import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
@@ -25,6 +26,8 @@ def audited(run: labkit.Run) -> None:
 def load(cluster: labkit.Cluster) -> None:
     run = labkit.load_test(cluster, "get-user", warmup_s=1, policy="random", label=None)
     labkit.background_load(cluster, "insert", duration_s=5, seed=run.parameters["seed"])
+    labkit.load_test(cluster, "get-user", vus=np.int64(3), rounds=np.int32(3))
+    labkit.up(settings={"max_connections": 50, "fsync": False, "work_mem": "8MB"}).node("pg3").repoint("pg2")
     labkit.load_test(cluster, "get-user", warm_up=1)  # type: ignore[call-arg]
     labkit.load_test(cluster, "get-user", arrival="poison")  # type: ignore[arg-type]
     labkit.background_load(cluster, "insert", rows_per_txn=1)  # type: ignore[call-arg]
