@@ -176,7 +176,7 @@ class Node(UserFacing):
         return Url.from_libpq_keywords({name: value for name, value in keywords.items() if name not in omitted})
 
     def sql(self, query: str, params: Sequence[Any] | Mapping[str, Any] | None = None) -> pd.DataFrame | Any:
-        """Run SQL as the administrator, in autocommit mode; return its rows as a DataFrame, or None if it has none.
+        """Run SQL as the administrator, in autocommit mode; return the last result set as a DataFrame, or else None.
 
             node.sql("SELECT city, count(*) FROM users WHERE first_name = %s GROUP BY city", ["Anna"])
 
@@ -185,8 +185,9 @@ class Node(UserFacing):
         one, up to the first error. Every call is a new session, so a transaction that it leaves open is rolled back;
         for a lasting session, use `connect()`.
 
-        Notices and warnings are printed to stderr. A `numeric` becomes an int or a float, and LSNs sort as LSNs. Raises
-        ClusterError with the server's message.
+        `params` may hold NumPy integers, and `query` may be the output of `pg_dump -s`. Notices and warnings are
+        printed to stderr. A `numeric` becomes an int or a float, integers with a NULL have the dtype `Int64`, and LSNs
+        sort as LSNs. Raises ClusterError with the server's message.
         """
         from labkit.clusters.query_results import query_to_frame  # imported late, because it loads pandas
 
@@ -384,7 +385,8 @@ class Node(UserFacing):
         psycopg's minimum `connect_timeout` is two seconds; a shorter one works here if it is the only keyword. Raises
         ClusterError with the server's message if the server is unreachable or rejects the connection.
 
-        The text of an SQL_ASCII database is read as UTF-8; with `client_encoding="SQL_ASCII"`, as bytes.
+        In a transaction and in `executemany`, a NumPy int64 is sent as a bigint, so pass `int(pid)` for an integer. The
+        text of an SQL_ASCII database is read as UTF-8; with `client_encoding="SQL_ASCII"`, as bytes.
         """
         try:
             connection = self._open_connection(self.own_conninfo(user), **kwargs)
@@ -461,9 +463,9 @@ class Node(UserFacing):
             return sql.read_wal_position(connection)
 
     def settings(self, names: Iterable[str]) -> dict[str, str]:
-        """Return the current values of settings, as SHOW formats them. Raises ClusterError for an unknown name."""
+        """Return one or several settings by name, as SHOW formats them. Raises ClusterError for an unknown name."""
         with self.own_session() as connection:
-            return sql.read_settings(connection, names)
+            return sql.read_settings(connection, [names] if isinstance(names, str) else names)
 
     def configure(self, settings: Mapping[str, reconfiguration.SettingValue], *, restart: bool = False) -> None:
         """Change `settings` with ALTER SYSTEM, and reload. A value of None resets that setting.
@@ -553,16 +555,17 @@ class Node(UserFacing):
         _check_deadline(deadline_s)
         disconnection.reconnect(self, deadline_s)
 
-    def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
+    def repoint(self, to: Node | str, deadline_s: float = 30.0) -> None:
         """Make this replica stream from `to`, through its own replication slot there, and wait until it does.
 
-        `to` may be another replica, which makes a cascade. The slot that labkit made on the former upstream is dropped;
-        if that node is down, when it returns. No restart is needed, because primary_conninfo takes effect on reload.
-        A disconnected replica is reconnected.
+        `to` is a node or its name. It may be another replica, which makes a cascade. The slot that labkit made on the
+        former upstream is dropped; if that node is down, when it returns. No restart is needed, because
+        primary_conninfo takes effect on reload. A disconnected replica is reconnected.
 
         Raises ClusterError if this node is not a replica or would be part of a cycle, and WaitTimeout if it does not
         stream in time.
         """
+        to = self._resolve_upstream(to)
         with (
             announce_operation(self, f"repoint {self.name}"),
             to.own_session() as source,
@@ -582,6 +585,13 @@ class Node(UserFacing):
             disconnection.release_held_slots(self.cluster_nodes, [self])
             if sql.read_role(source) == "replica":
                 topology.warn_if_commits_hang(self)
+
+    def _resolve_upstream(self, to: Node | str) -> Node:
+        """Return the node that `to` is or names. Raises BadInput."""
+        found = to if isinstance(to, Node) else next((node for node in self.cluster_nodes if node.name == to), None)
+        if found is None:
+            raise BadInput(f"to: {to!r:.60} is not among {', '.join(node.name for node in self.cluster_nodes)}")
+        return found
 
     def repoint_without_waiting(self, to: Node, connection: Connection, source: Connection | None = None) -> None:
         """Configure this replica to stream from `to`, over the superuser connection `connection`, without waiting.

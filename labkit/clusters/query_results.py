@@ -19,7 +19,7 @@ from labkit.clusters import query_text, query_values
 from labkit.clusters.lsn_column import LsnArray
 from labkit.clusters.query_text import Statement
 from labkit.clusters.sql import Connection
-from labkit.errors import ClusterError
+from labkit.errors import BadInput, ClusterError
 
 Params = Sequence[Any] | Mapping[str, Any] | None
 
@@ -52,10 +52,12 @@ def query_to_frame(
 
     The server's notices are printed to stderr as they arrive. `connection` must be new, and is of no use afterwards.
     `local_replicas` names the replicas that share the node's file system, and `describe_psql` returns the command
-    that opens psql on the node. Raises ClusterError.
+    that opens psql on the node. Raises BadInput, ClusterError.
     """
     if isinstance(query, Composable):
         query = query.as_string(connection)
+    if not isinstance(query, str | bytes):
+        raise BadInput(f"query: expected the text of SQL, not {query!r:.60}; for a file, pass `path.read_text()`")
     text = (query.decode() if isinstance(query, bytes) else query).removeprefix("\N{BYTE ORDER MARK}")
     text = query_text.remove_restrict_commands(text)
     statements = query_text.split_statements(text)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, ParamSpec, TypeVar
 
@@ -29,9 +30,9 @@ from labkit.analysis.frames.request_stats import compute_latency_distribution, c
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics import intervals
 from labkit.errors import BadInput, RunUnreadable
+from labkit.results import run_selection
 from labkit.results.checkers.arm_comparisons import list_comparisons as of_blocks
 from labkit.results.run_labels import PREVIOUS
-from labkit.results.run_selection import open_labelled_runs
 from labkit.results.schema import ArmComparison, LoadBlock, ServerConfiguration
 from labkit.results.schema.run_record import BLOCK_CLASSES
 from labkit.results.store import Run, open_run
@@ -231,8 +232,10 @@ def comparisons(run: Run) -> list[ArmComparison]:
     return list(run.record.comparisons) or of_blocks(run.experiment, run.blocks)
 
 
-def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
+def arms(run: Run | str, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     """Compare each arm with its baseline in paired rounds: one row per workload, arm and metric.
+
+    `run` is a run or its name. `metrics` selects among the default ones; an unknown name causes a warning.
 
     - workload, arm, against, metric (str): `against` is the baseline arm.
     - baseline, other (float): the metric for `against` and for `arm`, each over all requests of the paired rounds.
@@ -244,6 +247,9 @@ def arms(run: Run, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
     If throughput was compared in separate turns, the whole row of requests_per_s comes from those turns. A workload
     that was measured only in separate turns has no other metric.
     """
+    run, metrics = run_selection.open_run(run), [metrics] if isinstance(metrics, str) else metrics
+    if unknown := [metric for metric in metrics if metric not in METRICS]:
+        warnings.warn(f"metrics: left out {unknown}; the known ones are {', '.join(METRICS)}", stacklevel=2)
     workloads = [workload for workload, _, _ in group_blocks_by_workload_and_arm(run)]
     workloads += [result.workload for result in run.record.interleaved]
     rows = [
@@ -276,8 +282,8 @@ def open_baseline_and_candidate(
 
 def _open_by_names(names: str, opened: Callable[[str], Run]) -> list[Run]:
     split_names = [name.strip() for name in names.split(",") if name.strip()]
-    return open_labelled_runs(names.strip()) or [
-        run for name in split_names for run in open_labelled_runs(name) or [opened(name)]
+    return run_selection.open_labelled_runs(names.strip()) or [
+        run for name in split_names for run in run_selection.open_labelled_runs(name) or [opened(name)]
     ]
 
 

@@ -13,7 +13,7 @@ from labkit._internal.lsn import format_lsn
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.waiting import wait_until
-from labkit.errors import ClusterError, WaitTimeout
+from labkit.errors import BadInput, ClusterError, WaitTimeout
 from labkit.ha.failover import rejoining
 from labkit.ha.failover.failure_detector import FailureDetector
 from labkit.loadgen.service.asyncpg_connect import connect, conninfo_to_dsn
@@ -110,6 +110,7 @@ def test_node_settings_are_changed_and_reset_by_name(make_cluster: MakeCluster) 
     wait_until(lambda: node.settings(wanted) == wanted, 20, "the new settings", node)
     node.configure({"work_mem": None, "synchronous_standby_names": None})
     wait_until(lambda: node.settings(wanted) == configured, 20, "the old settings", node)
+    assert node.settings("work_mem") == {"work_mem": configured["work_mem"]}
     with pytest.raises(ClusterError, match=r"pg1: .*: nonsense"):
         node.settings(["work_mem", "nonsense"])
     with pytest.raises(ClusterError, match=r"pg1: work_mem .*'much'"):
@@ -127,7 +128,9 @@ def test_manual_promote_and_repoint_keep_rows_and_detect_two_primaries(own_clust
 
     own_cluster.node("pg2").promote(30)
     assert own_cluster.primary().name == "pg2"
-    own_cluster.node("pg3").repoint(own_cluster.node("pg2"), 30)
+    with pytest.raises(BadInput, match="pg1, pg2, pg3"):
+        own_cluster.node("pg3").repoint("pg9")
+    own_cluster.node("pg3").repoint("pg2", 30)
     assert [node.name for node in own_cluster.replicas()] == ["pg3"]
 
     with own_cluster.primary().connect() as connection:
@@ -145,6 +148,13 @@ def test_manual_promote_and_repoint_keep_rows_and_detect_two_primaries(own_clust
     own_cluster.node("pg1").wait_ready(30)
     with pytest.raises(ClusterError, match="more than one"):
         own_cluster.primary()
+
+
+def test_sql_refuses_a_path_and_accepts_its_text(cluster, tmp_path):
+    (file := tmp_path / "query.sql").write_text("SELECT 1 AS one")
+    with pytest.raises(BadInput, match="read_text"):
+        cluster.primary().sql(file)
+    assert cluster.primary().sql(file.read_text()).one.tolist() == [1]
 
 
 def test_error_for_a_stopped_server_names_the_node(make_cluster: MakeCluster) -> None:

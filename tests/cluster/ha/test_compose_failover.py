@@ -148,7 +148,7 @@ def test_stale_replica_is_not_promoted_and_two_primaries_are_reported(tmp_path: 
         assert "host=pgslave" in project.psql(stale.name, "SHOW primary_conninfo")
         with pytest.raises(BadInput):
             stale.repoint(stale)
-        stale.repoint(new)
+        stale.repoint(new.name)
 
         new.kill()
         logged.clear()

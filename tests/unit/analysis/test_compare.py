@@ -309,3 +309,9 @@ def test_parameter_warning_precedes_cpu_warning_and_lists_load_parameters_first(
     assert found.doubts[1].tag == "shared CPU"
     b = Run(other.path, other.record.model_copy(update={"parameters": dict(other.parameters) | {"vus": 7}}))
     assert run_comparison.summarize_comparison(a, b).next[0].answer.startswith("vus (")
+
+
+def test_arms_accepts_a_run_name_and_warns_about_an_unknown_metric():
+    with pytest.warns(UserWarning, match=r"\['p99'\].*p99_ms"):
+        changes = compare.arms("777bd0", ["p99", "p50_ms"])
+    assert set(changes.metric) == {"p50_ms"}

@@ -100,9 +100,9 @@ class AttachedNode(Node):
         """Raise ClusterError: labkit does not promote an attached server."""
         refuse_operation(self.name, "promoted")
 
-    def repoint(self, to: Node, deadline_s: float = 30.0) -> None:  # noqa: ARG002
+    def repoint(self, to: Node | str, deadline_s: float = 30.0) -> None:  # noqa: ARG002
         """Raise ClusterError: labkit does not repoint an attached server."""
-        refuse_operation(self.name, f"repointed to {to.name}")
+        refuse_operation(self.name, f"repointed to {self._resolve_upstream(to).name}")
 
 
 class _AttachedControl:

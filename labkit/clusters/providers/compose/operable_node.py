@@ -141,14 +141,14 @@ class OperableNode(ComposeNode):
             if query_role_or_none(node) is None and not replication.get_control(node).has_standby_signal():
                 primaries.warn_about_return(node, is_fenced=False)
 
-    def repoint(self, to: Node, deadline_s: float = 30.0) -> None:
+    def repoint(self, to: Node | str, deadline_s: float = 30.0) -> None:
         """Make this replica stream from `to`, and wait until it does. Only the address in primary_conninfo changes.
 
         If the replica uses a replication slot, the slot is created on `to`. Raises Declined under an HA manager,
         ClusterError if this node is a primary or has WAL that `to` lacks, and WaitTimeout.
         """
-        others = {node.identity for node in self.cluster_nodes} - {self.identity}
-        if not isinstance(to, Node) or to.identity not in others:
+        to = self._resolve_upstream(to)
+        if to.identity not in {node.identity for node in self.cluster_nodes} - {self.identity}:
             raise BadInput(f"to: {to!r} is not another node of this cluster, such as `stack.primary()`")
         managers.check_unmanaged(self.cluster_nodes, "upstream")
         if self.role() == "primary":
