@@ -60,15 +60,19 @@ ELSEWHERE = ("labkit run", "labkit switchover")
 """Commands with --json that are not listed: one has the output of `report`; the manager tests cover the other."""
 
 
-def _has_no_script(run: Path) -> bool:
-    """Return whether a run used a built-in workload; runs of custom scripts cannot be compared with such runs."""
-    return not json.loads((run / "run.json").read_bytes()).get("scripts")
+def _find_newest_comparable(folder: Path) -> Path:
+    """Return an experiment's newest sample that has a workload in common with its oldest, so that the two compare."""
+    workloads = {
+        run: {block["workload"] for block in json.loads((run / "run.json").read_bytes())["blocks"]}
+        for run in folder.iterdir()
+    }
+    return max(run for run in workloads if workloads[run] & workloads[min(workloads)])
 
 
 def look(line: str) -> str:
     """Run a command line and return its exit code and output keys: `exit 0, [].id, …`."""
     oldest = {folder.name: min(folder.iterdir()) for folder in SAMPLES.iterdir()}
-    newest = {f"{folder.name}-newest": max(filter(_has_no_script, folder.iterdir())) for folder in SAMPLES.iterdir()}
+    newest = {"read-scaling-newest": _find_newest_comparable(SAMPLES / "read-scaling")}
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "written"
         k6, log = map(Path(__file__).with_name, ("k6_summary.json", "server_log.txt"))

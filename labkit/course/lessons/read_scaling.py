@@ -143,5 +143,5 @@ LESSON = Lesson(
         "interventions_s": 0,
     },
     build_chart=_build_throughput_and_latency_chart,
-    sample="ac1ba4",
+    sample="c3a299",
 )

@@ -1,11 +1,11 @@
-# A sample of read-scaling for data/sample: few connections, so that it is small.
-workloads: search-users
+# A sample of read-scaling for data/sample: the short run of lesson 01, which shows it if the reader's is inconclusive.
+workloads: get-user
 users: 20000
-vus: 20
-connections: 2
-duration_s: 6
-rounds: 12
-warmup_s: 0.1
-sample_interval_s: 0.2
+arms: primary-only,replicas-round-robin
+vus: 200
+connections: 16
+duration_s: 4
+comparison: turns
+warmup_s: 0.2
 repeat_disturbed: 0
-interventions_s: 4
+interventions_s: 0

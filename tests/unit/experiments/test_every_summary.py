@@ -59,7 +59,8 @@ def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path)
     run = shared_run(path)
     kind, answer = catalogue.get_experiment(run.experiment), checked(run)
     assert answer.problems == ()
-    assert len(answer.heading) <= 140
+    # A run in turns, like that of `make report`, adds further results after the first sentence.
+    assert len(answer.says if run.record.interleaved else answer.heading) <= 140
     assert answer.rows
     assert len(kind.findings.tabulate_main_metrics(run))
     assert 2 <= len(answer.next) <= 3
