@@ -101,6 +101,10 @@ def shared_cores_table() -> str:
             "throughput of the primary with 64 connections",
             *(_format_change(blocks, larger_pool, PRIMARY_ONLY) for blocks in loads),
         ),
+        (
+            "throughput of two replicas with 32 connections each",
+            *(_format_change(blocks, f"{REPLICAS}-more-connections", PRIMARY_ONLY) for blocks in loads),
+        ),
     )
     return format_table(("", *_WORKLOADS), rows)
 
@@ -122,6 +126,10 @@ def service_table() -> str:
         "with a second service process": (two_processes, PRIMARY_ONLY),
         "with two replicas": (REPLICAS, PRIMARY_ONLY),
         "with two replicas, when both arms have two processes": (multiprocess_arm_name(REPLICAS), two_processes),
+        "with two replicas, when neither arm uses the service": (
+            service_bypass_arm_name(REPLICAS),
+            service_bypass_arm_name(PRIMARY_ONLY),
+        ),
     }
     rows = (
         ("one process and the primary, requests/s", *(_format_throughput(blocks, PRIMARY_ONLY) for blocks in loads)),
