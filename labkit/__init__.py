@@ -29,7 +29,7 @@ __getattr__ = _import_hook.install(_get_public_name)
 
 _SHOWN = (
     *("up", "seed", "load_test", "background_load", "audit", "plots", "down", "cluster", "Cluster", "Node", "Run"),
-    *("compose", "http", "record"),
+    *("compose", "http", "record", "explain", "reference"),
     *("run", "open_run", "runs", "from_requests", "compare", "expect", "Answer"),
     *("playground", "TemporaryCluster", "command"),
     *("lesson", "sides_of", "exercises", "FailoverDrill", "verdicts", "collect"),
