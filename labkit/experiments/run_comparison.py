@@ -182,7 +182,7 @@ def _list_reasons_to_distrust_limits(runs: Sequence[Run], by_run: bool) -> list[
 def _list_interval_warnings(distrust_reasons: Sequence[str], by_run: bool) -> list[str]:
     if distrust_reasons:
         hint = "" if by_run else "; a 95 % CI needs three valid runs each of baseline and candidate"
-        return [f"No change is ruled out, because {' and '.join(distrust_reasons)}{hint}."]
+        return [f"The comparison is inconclusive, because {' and '.join(distrust_reasons)}{hint}."]
     too_few_runs = (
         "With fewer than three runs of baseline or candidate, limits omit run-to-run noise and are not a 95 % CI."
     )

@@ -133,7 +133,7 @@ def collect_load_warnings(run: Run) -> list[Caveat]:
     law_violations = [
         Caveat(
             phrase=f"Little's law is off by {format_relative_change(row.deviation_percent / 100)} "
-            f"for {row.workload} on {format_arm_with_article(row.arm)}: rounds may be too short",
+            f"for {row.workload} on {format_arm_with_article(row.arm)}: the load may be too short",
             tag="short rounds",
         )
         for row in iter_rows(frames.littles_law(run))

@@ -133,16 +133,15 @@ def _describe_disruption(run: Run, rows: Sequence[KeyFigure]) -> str:
 
 
 def _describe_failure_count(run: Run) -> str:
-    """Return a phrase such as `In one failure` or `Across 3 failures`, to precede "reads failed or hung for 2 s".
+    """Return a phrase such as `In one failure`, to precede "reads failed or hung for 2 s".
 
-    To get that duration, the trials of each kind of failure are averaged, and the averages are added up. So the phrase
-    includes "on average" if any kind had several trials.
+    To get that duration, the trials of each kind of failure are averaged, and the averages are added up.
     """
     summary = summarize_failure_trials(run)
     reads = summary[~summary["trouble"].map(is_write_trial)]
     kinds, min_trials, max_trials = reads["trouble"].nunique(), reads["trials"].min(), reads["trials"].max()
     if kinds > 1:
-        return f"Across {kinds} failures" + (", on average" if max_trials > 1 else "")
+        return f"In total over {kinds} failures"
     if max_trials == 1:
         return "In one failure"
     return f"On average over {min_trials}{' or more' if max_trials > min_trials else ''} failures"

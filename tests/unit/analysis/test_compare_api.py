@@ -17,7 +17,7 @@ from labkit.results.store import Run
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:With fewer than three runs", "ignore:No change is ruled out"),
+    pytest.mark.filterwarnings("ignore:With fewer than three runs", "ignore:The comparison is inconclusive"),
 ]
 ONE = {"workloads": ("get-user",), "block_s": 1.0, "warmup_s": 0.2}
 
