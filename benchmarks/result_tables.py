@@ -24,7 +24,9 @@ from labkit._internal import paths
 from labkit._internal.names import (
     GET_USER,
     PRIMARY_ONLY,
+    PRIMARY_ONLY_MORE_CONNECTIONS,
     REPLICAS,
+    REPLICAS_MORE_CONNECTIONS,
     SEARCH_USERS,
     multiprocess_arm_name,
     service_bypass_arm_name,
@@ -93,17 +95,16 @@ def _format_min_max(values: pd.Series[float]) -> str:
 
 def shared_cores_table() -> str:
     loads = [read_reference_csv("read-scaling-blocks", workload=workload) for workload in _WORKLOADS]
-    larger_pool = f"{PRIMARY_ONLY}-more-connections"
     rows = (
         ("primary alone, requests/s", *(_format_throughput(blocks, PRIMARY_ONLY) for blocks in loads)),
         ("throughput with two replicas", *(_format_change(blocks, REPLICAS, PRIMARY_ONLY) for blocks in loads)),
         (
             "throughput of the primary with 64 connections",
-            *(_format_change(blocks, larger_pool, PRIMARY_ONLY) for blocks in loads),
+            *(_format_change(blocks, PRIMARY_ONLY_MORE_CONNECTIONS, PRIMARY_ONLY) for blocks in loads),
         ),
         (
             "throughput of two replicas with 32 connections each",
-            *(_format_change(blocks, f"{REPLICAS}-more-connections", PRIMARY_ONLY) for blocks in loads),
+            *(_format_change(blocks, REPLICAS_MORE_CONNECTIONS, PRIMARY_ONLY) for blocks in loads),
         ),
     )
     return format_table(("", *_WORKLOADS), rows)
