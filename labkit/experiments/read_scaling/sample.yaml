@@ -1,4 +1,4 @@
-# A sample of read-scaling for data/sample: the short run of lesson 01, which shows it if the reader's is inconclusive.
+# A sample of read-scaling for data/sample: a short comparison, which lesson 01 shows if the reader's is inconclusive.
 workloads: get-user
 users: 20000
 arms: primary-only,replicas-round-robin
