@@ -61,6 +61,7 @@ def test_every_sample_has_a_valid_summary_with_working_section_links(path: Path)
     assert answer.problems == ()
     # A run in turns, like that of `make report`, adds further results after the first sentence.
     assert len(answer.says if run.record.interleaved else answer.heading) <= 140
+    assert len(answer.heading) <= 3 * 140
     assert answer.rows
     assert len(kind.findings.tabulate_main_metrics(run))
     assert 2 <= len(answer.next) <= 3
