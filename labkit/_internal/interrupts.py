@@ -74,6 +74,29 @@ def defer_sigterm() -> Iterator[None]:
             _raise_or_exit()
 
 
+@contextlib.contextmanager
+def defer_interrupts() -> Iterator[None]:
+    """Delay Ctrl-C and SIGTERM until the with-block ends. Use this to start a process and arrange for its cleanup.
+
+    An interrupt inside `subprocess.Popen()` would lose the new process, which could then be neither stopped nor reaped.
+    The handlers are replaced because blocking the signals would also block them in the new process.
+    """
+    received: dict[int, FrameType | None] = {}
+
+    def restore(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
+        signal.signal(number, handler)
+        if number in received:
+            handler(number, received[number])
+
+    with contextlib.ExitStack() as replaced:
+        if threading.current_thread() is threading.main_thread():  # no other thread is ever interrupted
+            for number in (signal.SIGINT, signal.SIGTERM):
+                if callable(handler := signal.getsignal(number)):
+                    replaced.callback(restore, number, handler)
+                    signal.signal(number, received.__setitem__)
+        yield
+
+
 def register_cleanup(cleanup: Callable[[str], object]) -> None:
     """Register a callback that releases a long-lived resource, such as a demo's servers, on SIGTERM.
 

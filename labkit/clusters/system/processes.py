@@ -21,6 +21,7 @@ from pathlib import Path
 
 import psutil
 
+from labkit._internal import interrupts
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
 from labkit.clusters.system.external_commands import FIXED_LOCALE
@@ -56,7 +57,7 @@ def launch_detached(
 
     The program's environment is `build_server_environment()` plus the variables in `extra`.
     """
-    with log.open("ab") as output:
+    with log.open("ab") as output, interrupts.defer_interrupts():
         process = subprocess.Popen(
             **account.subprocess_arguments(argv),
             cwd=folder,
@@ -66,7 +67,7 @@ def launch_detached(
             stderr=output,
             start_new_session=True,
         )
-    _LAUNCHED[process.pid] = process
+        _LAUNCHED[process.pid] = process
     return process.pid
 
 

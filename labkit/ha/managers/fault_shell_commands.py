@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import IO
 
+from labkit._internal import interrupts
 from labkit._internal.progress import print_notice, print_to_stderr
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import mask_secrets
@@ -62,25 +63,28 @@ class UserShellCommand:
         # Capture the output in a file, because a background process would keep a pipe open. Start a new session, so
         # that only labkit receives the terminal's Ctrl-C.
         with tempfile.TemporaryFile() as output:
-            process = subprocess.Popen(
-                [_SHELL, "-c", self.text],
-                env={**os.environ, **variables},
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
+            process = None
             try:
+                with interrupts.defer_interrupts():
+                    process = subprocess.Popen(
+                        [_SHELL, "-c", self.text],
+                        env={**os.environ, **variables},
+                        stdin=subprocess.DEVNULL,
+                        stdout=output,
+                        stderr=output,
+                        start_new_session=True,
+                    )
                 self._wait_for_exit(process, output)
             except KeyboardInterrupt:
-                if finish:
+                if finish and process is not None:
                     print_notice(f"waiting for {self.name} to finish; press Ctrl-C again to kill it")
                     self._wait_for_exit(process, output)
                 raise
             finally:
-                if finish and process.poll() is None:
-                    print_notice(f"{self.name} was killed before it finished: check your servers")
-                _terminate_process_group(process)
+                if process is not None and process.poll() is None:
+                    if finish:
+                        print_notice(f"{self.name} was killed before it finished: check your servers")
+                    _terminate_process_group(process)
 
     def _wait_for_exit(self, process: subprocess.Popen[bytes], output: IO[bytes]) -> None:
         try:
@@ -102,8 +106,6 @@ class UserShellCommand:
 
 def _terminate_process_group(process: subprocess.Popen[bytes]) -> None:
     """Terminate a command that is still running, together with its process group."""
-    if process.poll() is not None:
-        return
     for signum in (signal.SIGTERM, signal.SIGKILL):
         # PermissionError means that only processes started through sudo remain in the group.
         with contextlib.suppress(ProcessLookupError, PermissionError):

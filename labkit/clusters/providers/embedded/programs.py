@@ -16,6 +16,7 @@ from pathlib import Path
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit._internal import interrupts
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters.node import DATABASE, ROLE_NAMES, Node
@@ -141,25 +142,27 @@ def _run(server: EmbeddedServer, command: Sequence[str], node: Node, deadline_s:
         "PGDATABASE": DATABASE,
         "PGPASSFILE": str(_write_passfile(server, logins)),
     }
-    with subprocess.Popen(
-        **server.account.subprocess_arguments(command),
-        cwd=server.state.folder,
-        env=processes.build_server_environment(defaults),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        encoding="utf-8",
-        errors="replace",
-        start_new_session=True,
-    ) as process:
+    with contextlib.ExitStack() as pipes, contextlib.ExitStack() as on_failure:
+        with interrupts.defer_interrupts():
+            process = subprocess.Popen(
+                **server.account.subprocess_arguments(command),
+                cwd=server.state.folder,
+                env=processes.build_server_environment(defaults),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                encoding="utf-8",
+                errors="replace",
+                start_new_session=True,
+            )
+            pipes.enter_context(process)
+            on_failure.callback(_end_process_group, process)
         try:
             output, messages = process.communicate(timeout=deadline_s)
-        except BaseException as error:
-            _end_process_group(process)
-            if not isinstance(error, subprocess.TimeoutExpired):
-                raise
+        except subprocess.TimeoutExpired:
             reason = f"timed out after {deadline_s:g} s waiting for {Path(command[0]).name}, which was stopped"
             raise WaitTimeout(reason, node=node.name, remedy=make_text_remedy("pass a larger `deadline_s`")) from None
+        on_failure.pop_all()
     return process.returncode, output, messages
 
 

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from labkit._internal import interrupts
 from labkit.clusters import providers, reservation
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
@@ -52,18 +53,22 @@ def run_psql(node: Node, psql_input: str, patience_s: float = PSQL_TIMEOUT_S) ->
     environment |= {"PGPASSWORD": str(keywords.pop("password")), "PGCLIENTENCODING": "UTF8"}
     # Without FETCH_COUNT, psql would buffer all rows of a huge result.
     options = ["-Xw", "--set=ON_ERROR_STOP=1", "--set=FETCH_COUNT=1000", "--dbname", make_conninfo("", **keywords)]
-    with tempfile.TemporaryFile() as lines:
+    with tempfile.TemporaryFile() as lines, contextlib.ExitStack() as cleanup:
         lines.write(psql_input.encode(errors="replace"))
         lines.seek(0)
-        with subprocess.Popen(
-            [binaries.find_psql_at_least(16), *options],
-            env=environment,
-            stdin=lines,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-        ) as process:
-            return _read_output(process, patience_s)
+        command = [binaries.find_psql_at_least(16), *options]
+        with interrupts.defer_interrupts():
+            process = subprocess.Popen(
+                command,
+                env=environment,
+                stdin=lines,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+            cleanup.enter_context(process)
+            cleanup.callback(process.kill)
+        return _read_output(process, patience_s)
 
 
 def _read_output(process: subprocess.Popen[bytes], timeout_s: float) -> str:
