@@ -10,7 +10,8 @@ from typing import Any
 
 import psutil
 import pytest
-from fixtures.playground_server import is_gone, story
+from fixtures.playground_server import story
+from fixtures.process_state import is_gone
 from jupyter_client.manager import run_kernel
 
 from labkit._internal import paths

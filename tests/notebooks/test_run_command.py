@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 from fixtures.command_line import invoke, shell
+from fixtures.process_state import filter_by_command
 from fixtures.run_command import command, interrupted, nodes_running, with_parameters
 
 from labkit.analysis import frames
@@ -63,9 +64,11 @@ def test_run_command_writes_a_report_and_stops_its_servers(data: Path) -> None:
 def terminate_tree_repeatedly(pid: int) -> None:
     """Send SIGTERM as batch systems and `timeout` do: to the command and its children, and more than once."""
     below = psutil.Process(pid).children(recursive=True)
-    assert len([each for each in below if "spawn_main" in " ".join(each.cmdline())]) == 1, "the load generator"
-    for each in [psutil.Process(pid), *(each for each in below if each.name() != "postgres")]:
-        each.terminate()
+    assert len(filter_by_command(below, "spawn_main")) == 1, "the load generator"
+    for each in [psutil.Process(pid), *below]:
+        with contextlib.suppress(psutil.NoSuchProcess):  # a backend or a helper has exited since it was listed
+            if each.name() != "postgres":
+                each.terminate()
     os.killpg(pid, signal.SIGTERM)
 
 

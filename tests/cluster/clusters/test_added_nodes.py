@@ -9,6 +9,7 @@ from typing import Any
 import psutil
 import pytest
 from fixtures.clusters import MakeCluster
+from fixtures.process_state import interrupt_process_start
 from psycopg.conninfo import conninfo_to_dict
 
 import labkit
@@ -209,6 +210,12 @@ def test_run_ends_its_program_at_the_deadline(cluster: Cluster) -> None:
         node.run("psql", "-c", r"\! sleep 60", deadline_s=0.5)
     folder = str(node.data_directory.parent)
     wait_until(lambda: folder not in [p.info["cwd"] for p in psutil.process_iter(["cwd"])], 10, "sleep to exit")
+
+
+def test_program_is_stopped_if_labkit_is_interrupted_while_starting_it(cluster):
+    node = cluster.primary()
+    with interrupt_process_start():
+        node.run("psql", "-c", r"\! sleep 60")
 
 
 def test_bad_arguments_are_refused(cluster: Cluster) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from fixtures.process_state import is_gone
 
 from labkit.clusters.system import background_agents, server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
@@ -23,18 +24,13 @@ def start_agent(folder: Path) -> tuple[BackgroundAgent, psutil.Process, psutil.P
     return agent, process, child[0]
 
 
-def alive(process: psutil.Process) -> bool:
-    """Return whether a process is running. An unreaped zombie counts as dead."""
-    return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-
-
 def test_kill_all_kills_the_orphaned_child_of_a_killed_agent(tmp_path: Path) -> None:
     agent, process, child = start_agent(tmp_path)
     process.kill()
     wait_until(lambda: not agent.running(), 30, "its end")
-    assert alive(child)
+    assert not is_gone(child)
     background_agents.kill_all_agents(tmp_path)
-    assert not alive(child)
+    assert is_gone(child)
 
 
 def test_kill_all_finds_an_agent_whose_pid_was_not_recorded(tmp_path: Path) -> None:
@@ -45,8 +41,8 @@ def test_kill_all_finds_an_agent_whose_pid_was_not_recorded(tmp_path: Path) -> N
     )
     assert not agent.running()
     background_agents.kill_all_agents(tmp_path)
-    assert not alive(process)
-    assert not alive(child)
+    assert is_gone(process)
+    assert is_gone(child)
 
 
 def test_agent_is_still_recognized_after_a_clock_adjustment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,4 +51,4 @@ def test_agent_is_still_recognized_after_a_clock_adjustment(tmp_path: Path, monk
     monkeypatch.setattr("psutil._psplatform.boot_time", lambda: boot_time + 1)
     assert agent.running()
     background_agents.kill_all_agents(tmp_path)
-    assert not alive(child)
+    assert is_gone(child)

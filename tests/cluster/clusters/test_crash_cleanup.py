@@ -17,6 +17,7 @@ import pytest
 from fixtures.clusters import MakeCluster
 from fixtures.clusters import server as control
 from fixtures.command_line import LABKIT
+from fixtures.process_state import is_gone
 
 from labkit._internal import paths
 from labkit.clusters.providers.embedded.provider import EmbeddedProvider
@@ -175,7 +176,7 @@ def test_kill_ends_the_process_tree_and_the_server_recovers_on_restart(make_clus
     members = processes.list_process_tree(postmaster)
     assert len(members) > 8
     server.kill()
-    assert [member.pid for member in members if psutil.pid_exists(member.pid) and not zombie(member)] == []
+    assert [member.pid for member in members if not is_gone(member)] == []
     assert server.running() is False
     assert made.roles()["pg1"] is None
     for connection in idle:
@@ -188,13 +189,6 @@ def test_kill_ends_the_process_tree_and_the_server_recovers_on_restart(make_clus
     with node.connect() as connection:
         assert connection.execute("SELECT id FROM kept").fetchall() == [(1,)]
     made.wait_for_catchup(30)
-
-
-def zombie(process: psutil.Process) -> bool:
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
 
 
 def test_zombie_postmaster_counts_as_not_running(make_cluster: MakeCluster) -> None:
@@ -276,4 +270,4 @@ def test_kill_signals_the_process_tree_simultaneously_on_linux(
     members = processes.list_process_tree(psutil.Process(server.pid()))
     monkeypatch.setattr(processes, "_signal_sequentially", lambda *_: None)
     server.kill()
-    assert all(zombie(member) for member in members)
+    assert all(map(is_gone, members))

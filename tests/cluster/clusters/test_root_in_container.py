@@ -14,6 +14,7 @@ from typing import Any
 import psutil
 import pytest
 from fixtures.clusters import MakeCluster, server
+from fixtures.process_state import is_gone
 
 import labkit
 from labkit.clusters.cluster import Cluster
@@ -63,12 +64,6 @@ def orphan_a_backend(cluster: Cluster) -> Iterator[psutil.Process]:
         yield backend
 
 
-def is_alive(process: psutil.Process) -> bool:
-    with contextlib.suppress(psutil.NoSuchProcess):
-        return process.status() != psutil.STATUS_ZOMBIE
-    return False
-
-
 def test_usage_in_a_container_equals_the_usage_that_real_root_reads(
     in_container: Call, make_cluster: MakeCluster
 ) -> None:
@@ -99,7 +94,7 @@ def test_fencing_in_a_container_kills_orphaned_backends_and_frees_shared_memory(
     segment = (server(cluster).data_directory / "postmaster.pid").read_text().splitlines()[6].split()[1]
     with orphan_a_backend(cluster) as backend:
         assert in_container(fencing.kill_server, node)
-        assert not is_alive(backend)
+        assert is_gone(backend)
     assert segment not in [row.split()[1] for row in Path("/proc/sysvipc/shm").read_text().splitlines()]
 
 
@@ -125,7 +120,7 @@ def test_orphans_of_an_agent_are_killed_in_a_container(in_container: Call, lab_d
     orphan = psutil.Process(int(wait_until(agent.log_tail, 30, "the orphan's pid")))
     processes.wait_for_exit(agent.process_tree()[:1], 30, "the agent")
     in_container(background_agents.kill_all_agents, folder)
-    assert not is_alive(orphan)
+    assert is_gone(orphan)
 
 
 def remove_io_files(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -173,4 +168,4 @@ def test_fencing_fails_if_an_orphaned_backend_cannot_be_inspected(
         patch.setattr("labkit.clusters.providers.embedded.server._ORPHAN_EXIT_DEADLINE_S", 0.1)
         with pytest.raises(labkit.ClusterError, match="orphaned backends"):
             fencing.kill_server(node)
-        assert is_alive(backend)
+        assert not is_gone(backend)

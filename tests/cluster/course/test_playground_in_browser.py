@@ -9,7 +9,8 @@ from collections.abc import Iterator
 import pytest
 from fixtures.browser import Browser
 from fixtures.optional_programs import needs
-from fixtures.playground_server import is_gone, served
+from fixtures.playground_server import served
+from fixtures.process_state import is_gone
 
 from benchmarks.diagram_driver import DiagramDriver, control_selector
 from labkit.clusters.waiting import wait_until

@@ -11,7 +11,8 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from fixtures.playground_server import Served, is_gone, served, story
+from fixtures.playground_server import Served, served, story
+from fixtures.process_state import filter_by_command, is_gone
 
 from labkit.clusters.waiting import wait_until
 
@@ -81,7 +82,7 @@ def test_token_is_on_no_command_line_and_the_browser_url_works_once(playground, 
     wait_until(opened.exists, 30, "the browser to be opened")
     ticket, token = opened.read_text().strip(), playground.url.params["token"]
     assert token not in ticket
-    assert not [each for each in playground.family() if not is_gone(each) and token in " ".join(each.cmdline())]
+    assert not filter_by_command(playground.family(), token)
     assert httpx.get(ticket, trust_env=False, follow_redirects=True).url == playground.url
     assert status(ticket) == 403
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from fixtures.process_state import interrupt_process_start
 
 from labkit._internal import paths
 from labkit.clusters.cluster import Cluster
@@ -45,6 +46,12 @@ def test_manual_promotion_exercise_can_be_solved_in_the_notebook_widget(card: Ex
     assert card.build_view().reward is not None, card.build_view()
     card.handle_click(ButtonClick("end"))
     assert set(paths.clusters_folder().glob("*tmp-of-*")) == before
+
+
+def test_psql_console_leaves_no_process_if_it_is_interrupted_while_starting(cluster):
+    primary = cluster.primary()
+    with interrupt_process_start():
+        psql_console.run_psql(primary, "SELECT 1")
 
 
 def test_psql_console_limits_run_time_and_output(cluster: Cluster) -> None:

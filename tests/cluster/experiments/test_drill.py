@@ -13,6 +13,7 @@ import psutil
 import pytest
 from fixtures.clusters import write_wal
 from fixtures.command_line import invoke
+from fixtures.process_state import filter_by_command
 
 import labkit
 from labkit.clusters import fault_injection, providers, sync_replication
@@ -220,7 +221,7 @@ def test_sigkill_during_a_drill_ends_the_writers_and_leaves_the_run_interrupted(
         assert process.stdout is not None
         assert process.stdout.readline() == "taken\n"
         started = psutil.Process(process.pid).children(recursive=True)
-        workers = [child for child in started if "spawn_main" in " ".join(child.cmdline())]
+        workers = filter_by_command(started, "spawn_main")
         run = RunStore(lab_data / "runs").latest("failover")
         assert run.state == "running"
         process.kill()

@@ -32,6 +32,7 @@ from fixtures.manager_contract import (
     write,
 )
 from fixtures.optional_programs import needs
+from fixtures.process_state import filter_by_command
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import paths
@@ -219,11 +220,7 @@ def test_synchronous_method_sets_the_patroni_mode_and_rejects_an_impossible_quor
 def test_after_a_killed_postgres_the_replica_with_the_most_wal_is_promoted(managed: PatroniCluster) -> None:
     """Check the rule in candidates.py where it matters: the lagging replica sorts first by name."""
     old, (behind, ahead) = managed.primary(), managed.replicas()
-    receiver = next(
-        process
-        for process in processes.list_process_tree(psutil.Process(get_embedded_server(behind).pid()))
-        if "walreceiver" in " ".join(process.cmdline())
-    )
+    (receiver,) = filter_by_command(psutil.Process(get_embedded_server(behind).pid()).children(), "walreceiver")
     receiver.send_signal(signal.SIGSTOP)
     try:
         write_wal(old, 20)

@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 from fixtures.clusters import data_in, folder_for_servers, in_memory
+from fixtures.process_state import filter_by_command
 
 import labkit
 from labkit._internal import paths
@@ -166,7 +167,7 @@ def test_cluster_and_shared_memory_of_a_killed_process_are_removed(empty_data: P
         ):  # a concurrent lease must not remove the cluster
             assert all(process.is_running() for process in started)
         if kill_guard:
-            (guard,) = (process for process in started if "labkit-guard" in process.cmdline())
+            (guard,) = filter_by_command(started, "labkit-guard")
             os.kill(guard.pid, signal.SIGKILL)
         user.kill()
         user.wait()

@@ -27,6 +27,7 @@ from fixtures.command_line import invoke
 from fixtures.manager_contract import asking_for_passwords
 from fixtures.optional_programs import needs
 from fixtures.os_users import User
+from fixtures.process_state import filter_by_command, is_gone
 from fixtures.run_command import command
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
@@ -131,7 +132,7 @@ def listening(process: psutil.Process) -> set[int]:
 
 
 def health_port() -> int:
-    sidecars = [each for each in psutil.Process().children() if "labkit.loadgen.routing.balancers" in each.cmdline()]
+    sidecars = filter_by_command(psutil.Process().children(), "labkit.loadgen.routing.balancers")
     return min(port for each in sidecars for port in listening(each))
 
 
@@ -371,7 +372,7 @@ def test_balancers_of_a_killed_labkit_process_are_cleaned_up(fronted: Cluster, t
     """The sidecar stops its balancer. If the sidecar was killed too, the next start or `down` does."""
 
     def gone(left: list[psutil.Process]) -> bool:
-        return not any(each.is_running() and each.status() != psutil.STATUS_ZOMBIE for each in left)
+        return all(map(is_gone, left))
 
     left = start_and_kill_labkit(tmp_path, "pgpool")
     wait_until(lambda: gone(left), 20, "its balancer to end")

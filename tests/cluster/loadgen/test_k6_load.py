@@ -12,6 +12,7 @@ import psutil
 import pytest
 from fixtures.loads import DATA, a_spec
 from fixtures.optional_programs import needs
+from fixtures.process_state import is_gone
 
 from labkit._internal.progress import Progress
 from labkit.analysis import frames
@@ -102,4 +103,4 @@ def test_k6_exits_with_its_parent_process(spec: LoadSpec, generators: GeneratorP
     generators.kill()
     with pytest.raises(BrokenExecutor):
         load.result(20)
-    wait_until(lambda: not test.is_running() or test.status() == psutil.STATUS_ZOMBIE, 20, "k6 to end")
+    wait_until(lambda: is_gone(test), 20, "k6 to end")

@@ -18,6 +18,7 @@ import pytest
 from fixtures.clusters import paused, write_wal
 from fixtures.http_service import metric, spec_for
 from fixtures.loads import DATA
+from fixtures.process_state import is_gone
 
 from labkit.clusters.capabilities import Killable
 from labkit.clusters.cluster import Cluster
@@ -236,5 +237,4 @@ def test_service_exits_when_its_parent_is_killed(served: Cluster) -> None:
     service = psutil.Process(int(parent.stdout.readline()))
     parent.kill()
     parent.communicate()
-    gone = lambda: not service.is_running() or service.status() == psutil.STATUS_ZOMBIE  # noqa: E731
-    wait_until(gone, DEADLINE_S, "the service to end")
+    wait_until(lambda: is_gone(service), DEADLINE_S, "the service to end")

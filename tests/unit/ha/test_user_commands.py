@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+import signal
 from pathlib import Path
 
 import psutil
 import pytest
 from fixtures.command_line import invoke
+from fixtures.process_state import interrupt_process_start
 
 from labkit._internal.secret_masking import mask_secrets
 from labkit.clusters.waiting import wait_until
@@ -102,3 +104,16 @@ def test_hanging_command_is_killed_with_its_children(tmp_path: Path) -> None:
             return True
 
     wait_until(gone, 10, "the command's child to end")
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_command_is_killed_if_labkit_is_interrupted_while_starting_it(number):
+    with interrupt_process_start(number):
+        UserShellCommand("fault_command", "exec sleep 60", 60).run({})
+
+
+def test_repair_finishes_if_labkit_is_interrupted_while_starting_it(tmp_path):
+    repaired = tmp_path / "repaired"
+    with interrupt_process_start():
+        UserShellCommand("repair_command", 'sleep 0.1; touch "$FILE"', 60).run({"FILE": str(repaired)}, finish=True)
+    assert repaired.exists()

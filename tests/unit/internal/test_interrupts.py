@@ -135,3 +135,19 @@ print("half a line", flush=True)
 def test_sigterm_during_a_write_to_stdout_still_ends_the_script() -> None:
     done = subprocess.run([sys.executable, "-c", WRITING], capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode == -signal.SIGTERM, done.stderr
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_deferred_interrupt_is_raised_after_the_block_and_is_not_blocked_in_a_new_process(number):
+    handler, exit_codes = signal.getsignal(signal.SIGINT), []
+
+    def run_until_interrupted():
+        with interrupts.raise_on_sigterm(then_end=False), interrupts.defer_interrupts():
+            signal.raise_signal(number)
+            exit_codes.append(subprocess.run(["/bin/sh", "-c", f"kill -{number:d} $$"], check=False).returncode)
+
+    with pytest.raises(KeyboardInterrupt) as caught:
+        run_until_interrupted()
+    assert exit_codes == [-number]
+    assert interrupts.find_interrupt_signal(caught.value) == number
+    assert signal.getsignal(signal.SIGINT) is handler
