@@ -76,10 +76,11 @@ def defer_sigterm() -> Iterator[None]:
 
 @contextlib.contextmanager
 def defer_interrupts() -> Iterator[None]:
-    """Delay Ctrl-C and SIGTERM until the with-block ends. Use this to start a process and arrange for its cleanup.
+    """Delay Ctrl-C and SIGTERM until the with-block ends. Start a process and register its cleanup inside the block.
 
     An interrupt inside `subprocess.Popen()` would lose the new process, which could then be neither stopped nor reaped.
-    The handlers are replaced because blocking the signals would also block them in the new process.
+    The handlers are replaced because blocking the signals would also block them in the new process. A signal
+    without a Python handler is not delayed.
     """
     received: dict[int, FrameType | None] = {}
 

@@ -26,7 +26,7 @@ from typing import Any
 
 import psutil
 
-from labkit._internal import files
+from labkit._internal import files, interrupts
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.system import processes, procfs, shared_memory
 from labkit.clusters.system.owner_access import retry_as_owner
@@ -70,13 +70,14 @@ class BackgroundAgent:
         }
         files.write_atomically(self.launch_record_file, json.dumps(record), mode=0o600)
         variables = {**(environment or {}), _OWNER_VARIABLE: str(self.launch_record_file)}
-        try:
-            pid = processes.launch_detached(command, account, self.log_file, self.folder, variables)
-        except (OSError, subprocess.SubprocessError) as error:
-            raise ClusterError(f"{command[0]} cannot be run: {error}", node=self.name) from error
-        with contextlib.suppress(psutil.NoSuchProcess):  # the program has already exited; its log says why
-            record |= {"pid": pid, "created": _read_start_time(psutil.Process(pid))}
-            files.write_atomically(self.launch_record_file, json.dumps(record), mode=0o600)
+        with interrupts.defer_interrupts():  # without its recorded pid, the agent would count as stopped
+            try:
+                pid = processes.launch_detached(command, account, self.log_file, self.folder, variables)
+            except (OSError, subprocess.SubprocessError) as error:
+                raise ClusterError(f"{command[0]} cannot be run: {error}", node=self.name) from error
+            with contextlib.suppress(psutil.NoSuchProcess):  # the program has already exited; its log says why
+                record |= {"pid": pid, "created": _read_start_time(psutil.Process(pid))}
+                files.write_atomically(self.launch_record_file, json.dumps(record), mode=0o600)
 
     def relaunch(self) -> None:
         """Start the program with its last command line, unless it is running. Raises ClusterError if it never ran."""

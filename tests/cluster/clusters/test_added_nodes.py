@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import signal
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -9,7 +12,7 @@ from typing import Any
 import psutil
 import pytest
 from fixtures.clusters import MakeCluster
-from fixtures.process_state import interrupt_process_start
+from fixtures.process_state import filter_by_command, interrupt_process_start, is_gone
 from psycopg.conninfo import conninfo_to_dict
 
 import labkit
@@ -214,8 +217,20 @@ def test_run_ends_its_program_at_the_deadline(cluster: Cluster) -> None:
 
 def test_program_is_stopped_if_labkit_is_interrupted_while_starting_it(cluster):
     node = cluster.primary()
-    with interrupt_process_start():
+    with interrupt_process_start("sleep"):
         node.run("psql", "-c", r"\! sleep 60")
+
+
+def test_sigterm_to_a_script_stops_the_program_that_it_runs(cluster):
+    primary = f"from labkit.kit.up_down import find_cluster; find_cluster({cluster.name!r}).primary()"
+    with subprocess.Popen([sys.executable, "-c", rf"{primary}.run('psql', '-c', r'\! sleep 60')"]) as script:
+        try:
+            parent = psutil.Process(script.pid)
+            started = wait_until(lambda: filter_by_command(parent.children(), "psql -c"), 60, "psql to start")
+        finally:
+            script.terminate()
+    assert script.returncode == -signal.SIGTERM
+    assert all(map(is_gone, started))
 
 
 def test_bad_arguments_are_refused(cluster: Cluster) -> None:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import signal
 from pathlib import Path
 
 import psutil
 import pytest
 from fixtures.process_state import is_gone
 
-from labkit.clusters.system import background_agents, server_account
+from labkit.clusters.system import background_agents, processes, server_account
 from labkit.clusters.system.background_agents import BackgroundAgent
 from labkit.clusters.waiting import wait_until
 
@@ -31,6 +32,23 @@ def test_kill_all_kills_the_orphaned_child_of_a_killed_agent(tmp_path: Path) -> 
     assert not is_gone(child)
     background_agents.kill_all_agents(tmp_path)
     assert is_gone(child)
+
+
+def test_pid_is_recorded_if_labkit_is_interrupted_while_starting_an_agent(tmp_path, monkeypatch):
+    launch, agent = processes.launch_detached, BackgroundAgent("agent", tmp_path)
+
+    def launch_and_interrupt(*arguments):
+        pid = launch(*arguments)
+        signal.raise_signal(signal.SIGINT)
+        return pid
+
+    monkeypatch.setattr(processes, "launch_detached", launch_and_interrupt)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            agent.start(["sleep", "600"], server_account.get_current_account())
+        assert agent.running()
+    finally:
+        background_agents.kill_all_agents(tmp_path)
 
 
 def test_kill_all_finds_an_agent_whose_pid_was_not_recorded(tmp_path: Path) -> None:

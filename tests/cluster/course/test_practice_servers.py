@@ -50,8 +50,8 @@ def test_manual_promotion_exercise_can_be_solved_in_the_notebook_widget(card: Ex
 
 def test_psql_console_leaves_no_process_if_it_is_interrupted_while_starting(cluster):
     primary = cluster.primary()
-    with interrupt_process_start():
-        psql_console.run_psql(primary, "SELECT 1")
+    with interrupt_process_start("--dbname"):
+        psql_console.run_psql(primary, r"SELECT 1 \watch 1")
 
 
 def test_psql_console_limits_run_time_and_output(cluster: Cluster) -> None:

@@ -22,7 +22,7 @@ from labkit.loadgen.explain import ReplayConflict, time_concurrent_cpu_query
 from labkit.loadgen.workloads.script import validation
 from labkit.loadgen.workloads.script.parser import parse_script
 
-# On the replica, half of the queries sleep until a conflict cancels them, however long the vacuum takes.
+# On the replica, half of the queries sleep long enough for a conflict to cancel them, even on a busy machine.
 SLOW = "SELECT count(*), pg_sleep(CASE WHEN pg_is_in_recovery() AND random() < 0.5 THEN 20 ELSE 0.05 END) FROM towns"
 
 

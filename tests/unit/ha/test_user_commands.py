@@ -108,12 +108,12 @@ def test_hanging_command_is_killed_with_its_children(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_command_is_killed_if_labkit_is_interrupted_while_starting_it(number):
-    with interrupt_process_start(number):
+    with interrupt_process_start("sleep", number):
         UserShellCommand("fault_command", "exec sleep 60", 60).run({})
 
 
 def test_repair_finishes_if_labkit_is_interrupted_while_starting_it(tmp_path):
     repaired = tmp_path / "repaired"
-    with interrupt_process_start():
+    with interrupt_process_start("sleep"):
         UserShellCommand("repair_command", 'sleep 0.1; touch "$FILE"', 60).run({"FILE": str(repaired)}, finish=True)
     assert repaired.exists()

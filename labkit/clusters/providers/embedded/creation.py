@@ -16,6 +16,7 @@ from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
+from labkit._internal import interrupts
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import Remedy, make_env_variable_remedy, make_text_remedy
 from labkit.clusters import app_privileges, connection_reuse, sql
@@ -77,7 +78,7 @@ def run_initdb(
         with account.nss_wrapper_environment() as variables:
 
             def run_with(*options: str) -> None:
-                wait_for_programs([(node.name, start_program([*command, *options], account, node.folder, variables))])
+                run_programs([(node.name, [*command, *options], node.folder)], account, variables)
 
             for locale in CTYPE_LOCALES:
                 try:
@@ -109,7 +110,7 @@ def run_pg_basebackup(
     sync: bool = True,
 ) -> None:
     """Run pg_basebackup for all `nodes` in parallel, each through its own replication slot. Raises ClusterError."""
-    running, staged = [], []
+    backups, staged = [], []
     for node in nodes:
         target = node.data_directory
         if any(target.glob("*")):  # pg_basebackup refuses a folder that contains a mount point, such as pg_wal
@@ -139,10 +140,29 @@ def run_pg_basebackup(
             "--no-password",
             *([] if sync else ["--no-sync"]),
         ]
-        running.append((node.name, start_program(command, account, node.folder)))
-    wait_for_programs(running)
+        backups.append((node.name, command, node.folder))
+    run_programs(backups, account)
     for source_folder, target in staged:
         move_data_directory(source_folder, target, account)
+
+
+def run_programs(
+    programs: Sequence[tuple[str, Sequence[str], Path]],
+    account: ServerAccount,
+    variables: Mapping[str, str] | None = None,
+) -> None:
+    """Run programs in parallel, and kill the rest on a failure or interrupt. Raises ClusterError with the output.
+
+    Each program is given by its node's name, its command and its working directory.
+    """
+    running: list[tuple[str, subprocess.Popen[str]]] = []
+    try:
+        for node, command, folder in programs:
+            with interrupts.defer_interrupts():
+                running.append((node, start_program(command, account, folder, variables)))
+        wait_for_programs(running)
+    finally:
+        _kill_programs(running)
 
 
 def start_program(
@@ -174,10 +194,13 @@ def wait_for_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> N
             if process.returncode:
                 raise ClusterError(f"{program} failed (exit {process.returncode})", node=node, log_tail=output)
     finally:
-        for _, process in running:
-            if process.poll() is None:
-                process.kill()
-            process.wait()
+        _kill_programs(running)
+
+
+def _kill_programs(running: Sequence[tuple[str, subprocess.Popen[str]]]) -> None:
+    for _, process in running:
+        process.kill()  # does nothing if the program has exited
+        process.wait()
 
 
 def check_matches_spec(recorded: ClusterState, spec: ClusterSpec, binaries: PostgresBinaries) -> None:
@@ -230,10 +253,8 @@ def copy_data_directory(stopped: NodeState, nodes: Sequence[NodeState], account:
     """Copy the data directory of a stopped server into all `nodes` in parallel. Raises ClusterError."""
     for node in nodes:
         create_private_node_folder(node.folder, account)
-    commands = [
-        (node, [*processes.COPY_COMMAND, f"{stopped.data_directory}/.", str(node.data_directory)]) for node in nodes
-    ]
-    wait_for_programs([(node.name, start_program(command, account, node.folder)) for node, command in commands])
+    copy = [*processes.COPY_COMMAND, f"{stopped.data_directory}/."]
+    run_programs([(node.name, [*copy, str(node.data_directory)], node.folder) for node in nodes], account)
 
 
 def configure_replicas(cluster: Cluster) -> None:

@@ -10,6 +10,7 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -142,7 +143,9 @@ def _run(server: EmbeddedServer, command: Sequence[str], node: Node, deadline_s:
         "PGDATABASE": DATABASE,
         "PGPASSFILE": str(_write_passfile(server, logins)),
     }
-    with contextlib.ExitStack() as pipes, contextlib.ExitStack() as on_failure:
+    with contextlib.ExitStack() as cleanup, contextlib.ExitStack() as on_failure:
+        if threading.current_thread() is threading.main_thread():  # SIGTERM cannot interrupt any other thread
+            cleanup.enter_context(interrupts.raise_on_sigterm())
         with interrupts.defer_interrupts():
             process = subprocess.Popen(
                 **server.account.subprocess_arguments(command),
@@ -155,7 +158,7 @@ def _run(server: EmbeddedServer, command: Sequence[str], node: Node, deadline_s:
                 errors="replace",
                 start_new_session=True,
             )
-            pipes.enter_context(process)
+            cleanup.enter_context(process)
             on_failure.callback(_end_process_group, process)
         try:
             output, messages = process.communicate(timeout=deadline_s)

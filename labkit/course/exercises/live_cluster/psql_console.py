@@ -67,6 +67,7 @@ def run_psql(node: Node, psql_input: str, patience_s: float = PSQL_TIMEOUT_S) ->
                 start_new_session=True,
             )
             cleanup.enter_context(process)
+            cleanup.callback(process.wait)  # after Ctrl-C, Popen itself waits only briefly
             cleanup.callback(process.kill)
         return _read_output(process, patience_s)
 

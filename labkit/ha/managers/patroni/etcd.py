@@ -147,9 +147,7 @@ class Etcd:
         server_account_files.write_secret(folder / "request.conf", request, user)
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-pkeyopt", "ec_param_enc:named_curve"]
         command = ["openssl", "req", "-x509", "-config", "request.conf", "-days", "7300", "-out", _CERTIFICATE]
-        creation.wait_for_programs(
-            [(folder.name, creation.start_program([*command, *key, "-nodes", "-keyout", _KEY], user, folder))]
-        )
+        creation.run_programs([(folder.name, [*command, *key, "-nodes", "-keyout", _KEY], folder)], user)
 
     def _create_ssl_context(self) -> ssl.SSLContext | None:
         if self.tls_files is None:
