@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import signal
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 from fixtures.command_line import invoke
-from fixtures.process_state import interrupt_process_start
+from fixtures.process_state import interrupt_process_start, is_gone
 
 from labkit._internal.secret_masking import mask_secrets
 from labkit.clusters.waiting import wait_until
@@ -95,15 +96,9 @@ def test_commands_without_secrets_are_not_masked(text: str) -> None:
 def test_hanging_command_is_killed_with_its_children(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match="within 1 s"):
         UserShellCommand("fault_command", 'sleep 60 & echo $! >"$FILE"; wait', 1).run({"FILE": str(tmp_path / "pid")})
-    pid = int((tmp_path / "pid").read_text())
-
-    def gone() -> bool:
-        try:
-            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-        except psutil.NoSuchProcess:
-            return True
-
-    wait_until(gone, 10, "the command's child to end")
+    with contextlib.suppress(psutil.NoSuchProcess):  # the child has already been reaped
+        child = psutil.Process(int((tmp_path / "pid").read_text()))
+        wait_until(lambda: is_gone(child), 10, "the command's child to end")
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
