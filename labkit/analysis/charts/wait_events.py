@@ -24,20 +24,27 @@ def assign_event_tones(profiles: list[WaitProfile]) -> dict[str, Tone]:
 
 
 def render_wait_events(run: Run) -> Markup:
-    """Render a sentence for each workload and arm, and a chart unless its samples are too sparse; "" if none exist."""
+    """Render a sentence and a chart for each workload and arm whose samples show its waits.
+
+    The others share one sentence. If no arm has anything to show, return "".
+    """
     profiles, parts = build_wait_profiles(run), []
     tones = assign_event_tones([profile for profile in profiles.values() if not profile.is_too_sparse])
+    omitted = [key for key, profile in profiles.items() if profile.is_too_sparse and not profile.note]
     for workload in dict.fromkeys(workload for workload, _ in profiles):
         arms = {arm_label(arm): profile for (name, arm), profile in profiles.items() if name == workload}
         for arm, profile in arms.items():
             name = tag("b", f"{workload}, {arm}: ") if len(profiles) > 1 else ""
-            parts.append(
-                tag("p", name, profile.describe_main_wait(), tag("small", f" {profile.note}") if profile.note else "")
-            )
+            if profile.note or not profile.is_too_sparse:
+                note = tag("small", f" {profile.note}") if profile.note else ""
+                parts.append(tag("p", name, profile.describe_main_wait(), note))
         end_s = max(profile.widths_s.sum() for profile in arms.values())
         plots = [_build_plot(arm, profile, tones, end_s) for arm, profile in arms.items() if not profile.is_too_sparse]
         if plots:
             parts.append(PlotRows("Active sessions by wait event", {workload: plots}, _HINT).html())
+    if parts and omitted:
+        names = "; ".join(f"{workload}, {arm_label(arm)}" for workload, arm in omitted)
+        parts.append(tag("p", tag("b", f"{names}: "), "Sampling caught too little of the work to name a main wait."))
     return Markup().join(parts)
 
 

@@ -32,6 +32,7 @@ NotebookCell = dict[str, Any]
 COMPARISON_TEMPLATE = Path(__file__).with_name("comparison.md")
 """The template that compares the runs `a` with the runs `b`."""
 _CODE_BLOCK = re.compile(r"(?ms)^```python\n(.*?)\n```$")
+_NOTEBOOK_PARAMETERS = ("run_id", "fail_if")  # these control a notebook, and mean nothing to the reader of a page
 _KERNEL = {"name": "python3", "display_name": "Python 3", "language": "python"}
 _REPRESENTATIONS = {"text/html": "_repr_html_", "text/markdown": "_repr_markdown_", "image/svg+xml": "_repr_svg_"}
 
@@ -49,7 +50,8 @@ def read_template_cells(template: Path) -> list[NotebookCell]:
 
 def build_run_notebook(template: Path, question: str, parameters: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
     """Build the notebook that reports the run `run_id`. `parameters` are the rows of `Parameters.table()`."""
-    lines = [f"{row['name']} = {row['default']!r}  # {row['meaning']}" for row in parameters]
+    shown = [row for row in parameters if row["name"] not in _NOTEBOOK_PARAMETERS]
+    lines = [f"{row['name']} = {row['default']!r}  # {row['meaning']}" for row in shown]
     defaults = "\n".join(["The parameters with their defaults:", "", "```python", *lines, "```"])
     listing = [_build_cell("defaults", "markdown", defaults, "parameters")] if lines else []
     return _build_notebook(question, "run = labkit.open_run(run_id)\nrun", [*listing, *read_template_cells(template)])

@@ -74,14 +74,14 @@ def test_no_wait_is_named_if_the_servers_used_far_more_cpu_than_the_samples_show
     assert cores == pytest.approx(run.resources().query("node == 'pg1'").cpu_percent.mean() / 100, rel=0.05)
     assert sessions == 0.05
     assert "ClientRead" not in sentence
-    assert "CPU use" in render_wait_events(run)
-    assert "<figure" not in render_wait_events(run)
+    assert render_wait_events(run) == ""
 
 
 def test_only_arms_with_enough_samples_are_charted(make_run):
     run = make_run(rounds=1, workloads=("get-user",), block_s=1.0)
     store(run, [(run.blocks[0], 0.5, "pg1", LOCK, 3), (run.blocks[1], 0.5, "pg2", SYNC, 30)])
     assert re.findall(r'class="plot" data-name="([^"]+)"', render_wait_events(run)) == ["replicas"]
+    assert render_wait_events(run).count("get-user, primary alone") == 1
 
 
 def test_rare_events_are_stacked_as_one_layer_that_keeps_the_total(make_run):
