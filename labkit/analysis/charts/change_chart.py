@@ -23,6 +23,7 @@ _TITLES = {
 _CHANGE_HEADER = Markup("change,<br>95 % CI")
 _DIRECTION_HINTS = {"more": "more is better →", "less": "← less is better", None: ""}
 _TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
+_SLIGHT_TONES: dict[str, Tone] = {"better": "sky", "worse": "yellow", "nothing": "grey"}
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,10 @@ class ChangeChart(Chart):
             parts.append(tag("div.measure", get_metric_title(measure), " ", tag("small", _DIRECTION_HINTS[better])))
             parts += [_render_row(row, scale) for row in rows]
         has_intervals = any(row.low is not None for row in self.rows)
-        legend_entries = [("95 % confidence interval: grey if it includes “same”", "range")] if has_intervals else []
+        meaning = "95 % confidence interval: grey if it includes “same”"
+        if any(row.is_slight for row in self.rows):
+            meaning += "; yellow or light blue if the change is slight"
+        legend_entries = [(meaning, "range")] if has_intervals else []
         units = dict.fromkeys("batch of turns" if row.interleaved else self.unit for row in self.rows if row.rounds)
         legend_entries += [(f"one {' or '.join(units)}", "round")] if units else []
         notes = [tag("small", note) for note in explain_separate_turns(self.rows)]
@@ -69,7 +73,8 @@ def get_metric_title(measure: str) -> str:
 
 
 def choose_row_colour(row: KeyFigure) -> Tone:
-    return _TONES[row.significant_direction]
+    """Return the colour of a row's verdict: grey unless the change is significant, and lighter if it is slight."""
+    return (_SLIGHT_TONES if row.is_slight else _TONES)[row.significant_direction]
 
 
 def format_change_tick(share: float) -> str:

@@ -16,6 +16,7 @@ from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import paired_changes
 from labkit.results.checkers.arm_comparisons import ROUND_ROBIN
+from labkit.results.schema.answer import MIN_SUBSTANTIAL_CHANGE
 from labkit.results.store import Run
 
 _POLICIES_THAT_IGNORE_QUEUES = (ROUND_ROBIN, "round-robin-locked", "random")
@@ -70,17 +71,26 @@ def _describe_change(run: Run, change: _LatencyChange) -> list[str]:
     if any(block.facts.reported or not block.facts.has_queue_wait_data for block in (*change.before, *change.after)):
         return [f"{start}."]
     wait_ms, server_ms = _split_change(change)
-    server_time = f"{_format_signed_ms(server_ms)} server time" if server_ms else "server time unchanged"
-    split = (
-        f"{start} ({_format_signed_ms(wait_ms + server_ms)}): {_format_signed_ms(wait_ms)} waiting for one of "
-        f"labkit's connections, {server_time}."
-    )
+    before_ms, after_ms = _compute_mean_server_ms(change.before), _compute_mean_server_ms(change.after)
+    mean_change = after_ms / before_ms - 1 if before_ms > 0 else 0.0
+    for_connection = "for one of labkit's connections"
+    parts = f"{_format_signed_ms(wait_ms)} waiting {for_connection}, {_format_signed_ms(server_ms)} server time"
+    # The server's part is rounded like the whole latency, and comes from a few requests. If that part is zero, or is
+    # opposite to a clear change of the mean server time, it says nothing about the servers' speed.
+    opposes_mean = float(server_ms) * mean_change < 0 and abs(mean_change) >= _SERVER_EXPLAINS * MIN_SUBSTANTIAL_CHANGE
+    if abs(wait_ms) > abs(server_ms) and (not server_ms or opposes_mean):
+        parts = f"requests waited {'longer' if change.relative > 0 else 'less'} {for_connection}"
+    split = f"{start} ({_format_signed_ms(wait_ms + server_ms)}): {parts}."
     if abs(wait_ms) <= abs(server_ms):
         return [split]
     # Uneven queues raise their arm's p99, but can move its median either way.
     arms = [change.after, change.before] if change.relative > 0 else [change.before, change.after]
     queues = (_describe_uneven_queues(run, blocks) for blocks in (arms if change.percent == 50 else arms[:1]))
-    return list(filter(None, [split, _describe_server_time(change), next(filter(None, queues), "")]))
+    server_time = ""
+    if mean_change / change.relative >= _SERVER_EXPLAINS:  # Behind a queue, a slow server shows as waiting.
+        span = f"from {format_number(before_ms)} to {format_number(after_ms)} ms"
+        server_time = f"The wait follows the mean server time, which {verb} {span}."
+    return list(filter(None, [split, server_time, next(filter(None, queues), "")]))
 
 
 def _split_change(change: _LatencyChange) -> tuple[Decimal, Decimal]:
@@ -104,15 +114,6 @@ def _format_signed_ms(ms: Decimal) -> str:
 def _compute_mean_server_ms(blocks: Sequence[MeasuredBlock]) -> float:
     total_ms = sum(block.right_latency_ms - block.right_wait_ms for block in blocks)
     return total_ms / sum(block.timed_requests for block in blocks)
-
-
-def _describe_server_time(change: _LatencyChange) -> str:
-    """Name the mean server time if it changed along with latency: behind a queue, a slow server shows as waiting."""
-    before_ms, after_ms = _compute_mean_server_ms(change.before), _compute_mean_server_ms(change.after)
-    if before_ms <= 0 or (after_ms / before_ms - 1) / change.relative < _SERVER_EXPLAINS:
-        return ""
-    span = f"from {format_number(before_ms)} to {format_number(after_ms)} ms"
-    return f"The wait follows the overall mean server time: {span}."
 
 
 def _describe_uneven_queues(run: Run, blocks: Sequence[MeasuredBlock]) -> str:

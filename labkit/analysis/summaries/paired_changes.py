@@ -22,7 +22,7 @@ from labkit._internal.number_formatting import (
     format_relative_change,
 )
 from labkit.analysis import frames
-from labkit.analysis.formatting import format_row_interval
+from labkit.analysis.formatting import capitalize_first, format_row_interval
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.statistics import compare, intervals
@@ -119,22 +119,20 @@ def build_throughput_and_latency_rows(run: Run, arm: str, against: str) -> dict[
 
 
 def choose_verb_for_change(row: KeyFigure) -> str:
-    """Return what a row's metric did: it rose, fell, was about the same, or gave an inconclusive result."""
-    if row.substantial_direction != "nothing":
-        return "rose" if (row.change or 0.0) > 0 else "fell"
-    return "was about the same" if row.is_about_the_same else "gave an inconclusive result"
+    """Return a row's verdict as a predicate, such as "rose" or "was slightly lower"."""
+    verbs = {"higher": "rose", "lower": "fell", "inconclusive": "gave an inconclusive result"}
+    return verbs.get(row.verdict, f"was {row.verdict}")
 
 
-def classify_change(change: float, low: float, high: float) -> Literal["up", "down", "about the same", "inconclusive"]:
-    """Classify a relative change and its confidence limits (NaN if unknown) by the rule of `choose_verb_for_change`."""
+def classify_change(change: float, low: float, high: float) -> str:
+    """Return the `KeyFigure.verdict` of a relative change and its confidence limits (NaN if unknown).
+
+    The verdicts "higher" and "lower" are returned as "up" and "down".
+    """
     if math.isnan(change) or math.isnan(low) or math.isnan(high):
         return "inconclusive"
-    row = KeyFigure(
-        label="", measure="", before=1.0, value=1 + change, change=change, low=low, high=high, better="more"
-    )
-    if row.substantial_direction != "nothing":
-        return "up" if change > 0 else "down"
-    return "about the same" if row.is_about_the_same else "inconclusive"
+    row = KeyFigure(label="", measure="", before=1.0, value=1 + change, change=change, low=low, high=high)
+    return {"higher": "up", "lower": "down"}.get(row.verdict, row.verdict)
 
 
 def format_rate(row: KeyFigure) -> str:
@@ -146,7 +144,7 @@ def format_rate(row: KeyFigure) -> str:
 class GainVerdict:
     """The conclusion on whether a metric improved: a headline, a second sentence (`detail`) and a short form."""
 
-    outcome: Literal["gain", "some gain", "no gain", "some loss", "loss", "nothing"]
+    outcome: Literal["gain", "some gain", "slight gain", "no gain", "some loss", "loss", "nothing"]
     headline: str
     detail: str
     short: str
@@ -178,29 +176,41 @@ def assess_gain(rows: Sequence[KeyFigure], measure_name: str = "reads", where: s
         other = (
             f"{_format_workload_names(worse)}: {_describe_change(worse, measure_name)}"
             if worse
-            else f"{_format_workload_names(unchanged)}: {assess_gain(unchanged).short}"
+            else f"{_format_workload_names(unchanged)}: {assess_gain(unchanged, measure_name).short}"
         )
         return GainVerdict("some gain", f"In part: {summary}.", f"For {other}.", summary)
     if worse:
         summary = f"{_describe_change(worse, measure_name)} for {_format_workload_names(worse)}"
-        rest = assess_gain(unchanged).short
+        rest = assess_gain(unchanged, measure_name).short
         return GainVerdict("some loss", f"{summary}.", f"For {_format_workload_names(unchanged)}: {rest}.", summary)
-    is_same = all(row.is_about_the_same for row in rows)
-    return GainVerdict("no gain" if is_same else "nothing", *describe_small_change(rows, f" {where}"))
+    texts = describe_small_change(rows, f" {where}", "throughput" if rows[0].better == "more" else measure_name)
+    if any(row.significant_direction == "better" for row in rows):
+        return GainVerdict("slight gain", *texts)
+    return GainVerdict("nothing" if any(row.verdict == "inconclusive" for row in rows) else "no gain", *texts)
 
 
-def describe_small_change(rows: Sequence[KeyFigure], of: str = "") -> tuple[str, str, str]:
+def describe_small_change(rows: Sequence[KeyFigure], of: str = "", noun: str = "") -> tuple[str, str, str]:
     """Return the headline, second sentence and short form of a summary in which no change is substantial.
 
     All rows must have a confidence interval. For example, of=" on this machine" gives:
     - "About the same."
     - "The change on this machine is +2 % (95 % CI −1 … +4)."
     - "about the same (−1 … +4 %)"
+
+    A slight change is followed by `noun`, as in "Slightly lower throughput." If only some rows have it, the headline
+    names those rows, and the second sentence covers the others.
     """
+    slight = next((row.verdict for row in rows if row.is_slight), None)
     verdict = "about the same" if all(row.is_about_the_same for row in rows) else "inconclusive"
+    if slight:
+        verdict = f"{slight} {noun}".strip()
+        if others := [row for row in rows if row.verdict != slight]:
+            verdict += f" for {_format_workload_names([row for row in rows if row.verdict == slight])}"
+            *_, rest = describe_small_change(others)
+            return f"{capitalize_first(verdict)}.", f"For {_format_workload_names(others)}: {rest}.", verdict
     limits = format_change_interval(min(row.low or 0 for row in rows), max(row.high or 0 for row in rows))
     sizes = format_min_to_max((row.change or 0.0 for row in rows), format_relative_change)
-    return f"{verdict.capitalize()}.", f"The change{of} is {sizes} (95 % CI {limits}).", f"{verdict} ({limits} %)"
+    return f"{capitalize_first(verdict)}.", f"The change{of} is {sizes} (95 % CI {limits}).", f"{verdict} ({limits} %)"
 
 
 def is_too_uncertain(row: KeyFigure) -> bool:

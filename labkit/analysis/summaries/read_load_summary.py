@@ -122,22 +122,32 @@ def build_bottleneck_question(run: Run, arm: str, question: str, section: str = 
     The answer names a bottleneck as a fact only if changing a setting and measuring again confirmed it.
     Otherwise a saturated CPU is mentioned as a possible cause.
     """
-    table = bottleneck(run)
-    limits = dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
+    limits = find_bottlenecks(run, arm)
     kinds = set(limits.values())
     if len(kinds) > 1:
         text = "; ".join(f"for {workload}: {BOTTLENECK_DESCRIPTIONS[kind]}" for workload, kind in limits.items())
         text = capitalize_first(f"{text}.")
     elif kinds - {UNKNOWN}:
         text = f"The bottleneck was {BOTTLENECK_DESCRIPTIONS[kind := kinds.pop()]}. {_BOTTLENECK_EVIDENCE[kind]}"
+    elif cores := count_saturated_cores(run, arm):
+        text = f"Probably CPU: the machine's {format_quantity(cores, 'core was', 'cores were')} busy."
     else:
-        blocks = [block for block in list_result_blocks(run) if block.arm == arm]
-        usage = pooled_cpu_usage(run, blocks)
-        is_healthy = not (node_outages.find_outages(run) or offered_load.has_too_many_errors(blocks))
         text = "This run does not identify the bottleneck."
-        if is_healthy and usage is not None and usage.servers and usage.is_saturated:
-            text = f"Probably CPU: the machine's {format_quantity(usage.cores, 'core was', 'cores were')} busy."
     return FollowUp(question=question, answer=text, section=section)
+
+
+def find_bottlenecks(run: Run, arm: str) -> dict[str, str]:
+    """Return an arm's bottleneck for each workload, as a key of `BOTTLENECK_DESCRIPTIONS`."""
+    table = bottleneck(run)
+    return dict(table.loc[table["arm"] == arm, ["workload", "limit"]].itertuples(index=False, name=None))
+
+
+def count_saturated_cores(run: Run, arm: str) -> int:
+    """Return the number of cores of the servers' machine if a healthy arm kept all of them busy, and otherwise 0."""
+    blocks = [block for block in list_result_blocks(run) if block.arm == arm]
+    usage = pooled_cpu_usage(run, blocks)
+    is_healthy = not (node_outages.find_outages(run) or offered_load.has_too_many_errors(blocks))
+    return usage.cores if is_healthy and usage is not None and usage.servers and usage.is_saturated else 0
 
 
 def describe_reference_report_gain(run: Run) -> str:

@@ -239,7 +239,10 @@ def _describe_difference(measure: _MetricWording, rows: Sequence[KeyFigure]) -> 
         return f"{measure.up} {measure.noun} in {increases} of {loads}, {measure.down} in {len(changes) - increases}"
     sizes = format_min_to_max(map(abs, changes), format_abs_percent)
     where = "" if len(changes) == len(rows) else f" in {len(changes)} of {loads}"
-    return f"{sizes} % {measure.up if increases else measure.down} {measure.noun}{where}"
+    change = f"{measure.up if increases else measure.down} {measure.noun}"
+    if all(row.substantial_direction == "nothing" for row in rows):
+        return f"slightly {change} (by {sizes} %){where}"
+    return f"{sizes} % {change}{where}"
 
 
 def _warn_about_failed_requests(a: RunGroup, b: RunGroup) -> list[Caveat]:

@@ -28,7 +28,7 @@ def _answer_sync_latency_ratio(run: Run) -> MeasuredAnswer:
     local_latency, sync_latency = (
         format_duration(findings.latency_by_setting(run)[name]) for name in (BASELINE_SETTING, step.after)
     )
-    remark = f", {verdict}" if verdict == "about the same" else ""
+    remark = "" if verdict in ("up", "down") else f", {verdict}"
     return MeasuredAnswer(
         step.ratio,
         f"Commit latency went from {local_latency} to {sync_latency} with `{step.after}`{remark} "

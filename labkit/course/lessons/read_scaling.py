@@ -47,7 +47,9 @@ def _answer_replica_speedup(run: Run) -> MeasuredAnswer:
             None, f"The measurements vary too much: the replicas served anywhere {between} times as much."
         )
     rates = f"The primary alone served {format_number(row.before)} reads a second"
-    rates += f", the replicas {format_number(row.value)}{': about the same' if row.is_about_the_same else ''}"
+    rates += f", the replicas {format_number(row.value)}"
+    if row.is_slight or row.is_about_the_same:
+        rates += f": {row.verdict}"
     return MeasuredAnswer(1 + row.change, f"{rates}. The true factor is probably {between}.")
 
 

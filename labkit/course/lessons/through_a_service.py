@@ -41,7 +41,7 @@ def _answer_replica_throughput_gain(run: Run) -> MeasuredAnswer:
     before, after = format_number(row.before), format_number(row.value)
     text = f"The primary alone served {before} requests a second, the replicas {after}"
     if row.substantial_direction == "nothing":
-        text += ": about the same" if row.is_about_the_same else ": inconclusive"
+        text += f": {row.verdict}"
     is_better = row.substantial_direction == "better"
     caveat = "" if is_better else " Every request still passes through the same single service process."
     return MeasuredAnswer(100 * row.change, f"{text} (95 % CI: {format_row_interval(row)} %).{caveat}")

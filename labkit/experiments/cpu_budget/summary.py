@@ -13,7 +13,8 @@ from labkit._internal.number_formatting import (
     format_quantity,
     format_relative_change,
 )
-from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts, Tone
+from labkit.analysis.charts import Bar, BarChart, Chart, SideBySideCharts, StackedCharts
+from labkit.analysis.charts.change_chart import choose_row_colour
 from labkit.analysis.formatting import arm_label, capitalize_first, format_row_interval
 from labkit.analysis.frames import search_hit_ratio
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
@@ -26,7 +27,6 @@ from labkit.results.schema.answer import Answer, FollowUp, KeyFigure
 from labkit.results.store import Run
 
 _QUESTION = "When do more nodes serve more reads than the primary alone?"
-_TONES: dict[str, Tone] = {"better": "blue", "worse": "red", "nothing": "grey"}
 
 
 @dataclass(frozen=True)
@@ -143,6 +143,9 @@ def _describe_result(case: _BudgetComparison, subject: str, reads: str) -> str:
         predicate = f"served {_format_ratio(case.row)} times as many {reads}"
     elif case.row.substantial_direction == "worse":
         predicate = f"served {format_abs_percent(change)} % fewer {reads}"
+    elif case.row.is_slight:
+        amount = f"slightly {'more' if change > 0 else 'fewer'} {reads}".strip()
+        predicate = f"served {amount} ({format_relative_change(change)})"
     elif case.row.is_about_the_same:
         predicate = f"served about {f'the same number of {reads}' if reads else 'the same'}"
         predicate += f" ({format_relative_change(change)})"
@@ -160,7 +163,7 @@ def _describe_confidence_bound(case: _BudgetComparison) -> str:
 
 def _describe_result_briefly(case: _BudgetComparison, first: _BudgetComparison) -> str:
     result = paired_changes.assess_gain([case.row]).short.partition(" (")[0]
-    if case.row.substantial_direction != "nothing":
+    if case.row.significant_direction != "nothing":
         result = f"{_format_ratio(case.row)} ×"
     return f"{result} with {case.budget}" + (
         "" if case.nodes == first.nodes else f" ({format_quantity(case.nodes, 'node')})"
@@ -175,9 +178,7 @@ def _build_budget_bar_chart(cases: list[_BudgetComparison], axis_max: float, *, 
         ratio, low, high = (None if share is None else 1 + share for share in (row.change, row.low, row.high))
         text = "no CI" if ratio is None else f"{_format_ratio(row)} ×"
         label = f"{arm_label(case.arm)} ({case.nodes})" if case.nodes > 1 else arm_label(case.arm)
-        bars.append(
-            Bar(label, ratio, text, paired_changes.format_rate(row), low, high, _TONES[row.significant_direction])
-        )
+        bars.append(Bar(label, ratio, text, paired_changes.format_rate(row), low, high, choose_row_colour(row)))
     title = f"{first.workload}, {first.budget}" if show_workload else capitalize_first(first.budget)
     return BarChart(title, bars, hint="reads per second, with 95 % CI", most=axis_max)
 

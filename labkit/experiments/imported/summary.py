@@ -13,6 +13,7 @@ from labkit._internal.number_formatting import (
     format_min_to_max,
     format_number,
     format_quantity,
+    format_relative_change,
     format_two_significant_digits,
 )
 from labkit.analysis import frames
@@ -203,13 +204,19 @@ def _describe_differences(
     if not substantial:
         reported = [row for row in tested_rows if row.measure == latency_measure] or tested_rows
         noun = _NOUNS[reported[0].measure]
-        says, adds, short = paired_changes.describe_small_change(reported, f" in {noun}")
-        limited_claim = f"{capitalize_first(noun)}: {short}."
+        says, adds, short = paired_changes.describe_small_change(reported, f" in {noun}", noun)
+        *_, verdict = paired_changes.describe_small_change(reported)
+        limited_claim = f"{capitalize_first(noun)}: {verdict}."
         if stall and stall not in p99_rows:
             return stall_text, limited_claim, f"p99 {_format_both_latencies(stall)}"
         if other := next(iter([*p99_rows, *different_load_rows]), None):
-            short = f"only {_describe_change(other)}" if p99_rows else f"{noun}: {short}"
+            short = f"only {_describe_change(other)}" if p99_rows else f"{noun}: {verdict}"
             return limited_claim, stall_text or f"But it has {_describe_change(other)}.", short
+        other = next((row for row in with_interval if row.is_slight), None)
+        if other and not any(row.is_slight for row in reported):
+            label = "" if other.label == DEFAULT_WORKLOAD else f" for {other.label}"
+            change = f"{other.verdict} {_NOUNS[other.measure]}{label}"
+            return limited_claim, f"But it has {change} ({format_relative_change(other.change)}).", change
         return says, adds, short
     best = next(
         (row for row in substantial if _is_significant_after_correction(row, comparisons=len(tested_rows))), None

@@ -122,7 +122,13 @@ def _describe_slowdown(ratio: float, low: float, high: float) -> str:
     if np.isnan(low):
         return "too few rounds"
     verdict = paired_changes.classify_change(ratio - 1, low - 1, high - 1)
-    return "yes" if verdict == "up" else "no, faster" if verdict == "down" else verdict
+    answers = {
+        "up": "yes",
+        "slightly higher": "slightly",
+        "down": "no, faster",
+        "slightly lower": "no, slightly faster",
+    }
+    return answers.get(verdict, verdict)
 
 
 def tabulate_results(run: Run) -> pd.DataFrame:

@@ -83,7 +83,7 @@ def _compare_sync_settings_with_async(run: Run) -> list[KeyFigure]:
 def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]:
     """Describe how much longer synchronous commits take, as (first sentence, second sentence, one-line version).
 
-    The text calls a setting slower or faster only if its change is significant and at least 10 %.
+    A significant change below 10 % is called slight.
     """
     if without_interval := [row for row in rows if row.low is None]:
         reason = paired_changes.explain_no_interval(len(without_interval[0].rounds))
@@ -99,7 +99,7 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
     if faster := [row for row in rows if row.substantial_direction == "better"]:
         detail = f"Commits that waited were faster in {len(faster)} of {format_quantity(len(rows), 'setting')}."
         return "No cost was measured.", detail, "waiting for a replica: no cost measured"
-    says, adds, short = paired_changes.describe_small_change(rows, " in commit latency")
+    says, adds, short = paired_changes.describe_small_change(rows, " in commit latency", "commit latency")
     return says, adds, f"waiting for a replica: {short}"
 
 
@@ -182,7 +182,7 @@ def build_summary_chart(run: Run) -> Chart | None:
     for cost in iter_rows(costs) if len(findings.latency_by_round(run)) else ():
         name, ms, low, high = cost.label, cost.commit_p50_ms, cost.commit_p50_ms_low, cost.commit_p50_ms_high
         row = change_by_setting.get(name)
-        change_text = format_relative_change(row.change) if row and row.substantial_direction != "nothing" else ""
+        change_text = format_relative_change(row.change) if row and row.significant_direction != "nothing" else ""
         tone: Tone = "grey" if name.startswith(ASYNC) else "blue"
         bars.append(Bar(name, ms, format_duration(ms), change_text, low, high, tone))
     hint = "median, with its 95 % CI; grey: waits for no replica"

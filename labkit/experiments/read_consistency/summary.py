@@ -53,6 +53,8 @@ _REMOTE_APPLY = "remote-apply"
 _LONG_FORK_VERDICTS = {
     "up": "long forks were more frequent than with",
     "down": "long forks were rarer than with",
+    "slightly higher": "long forks were slightly more frequent than with",
+    "slightly lower": "long forks were slightly rarer than with",
     "about the same": "long forks were about as frequent as with",
     "inconclusive": "it is inconclusive whether long forks are rarer than with",
 }

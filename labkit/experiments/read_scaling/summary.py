@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from labkit._internal.names import PRIMARY_ONLY, PRIMARY_ONLY_MORE_CONNECTIONS, REPLICAS
-from labkit._internal.number_formatting import finite_or_none, format_duration, format_quantity, format_relative_change
+from labkit._internal.number_formatting import finite_or_none, format_duration
 from labkit.analysis import frames
 from labkit.analysis.charts import ChangeChart, Chart
-from labkit.analysis.formatting import arm_label, format_arm_with_article, format_row_interval
-from labkit.analysis.frames import search_hit_ratio
+from labkit.analysis.formatting import arm_label, format_arm_with_article
 from labkit.analysis.frames.measured_blocks import list_result_blocks
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.statistics import compare
 from labkit.analysis.summaries import caveats, latency_changes, paired_changes, read_load_summary
-from labkit.experiments.read_scaling import slowdown_causes
+from labkit.experiments.read_scaling import opening, slowdown_causes
 from labkit.results.checkers.arm_comparisons import NODES
-from labkit.results.schema import ArmComparison, InterleavedResult
+from labkit.results.schema import ArmComparison
 from labkit.results.schema.answer import Answer, Caveat, FollowUp, KeyFigure
 from labkit.results.schema.events import ExplainSkipped
 from labkit.results.store import Run
 
-_LARGE_CHANGE = 0.15
-"""A change of throughput leads the conclusion if its whole confidence interval is beyond this size."""
-_MIN_BUSY_PERCENT = 5.0
 _WHEN_REPLICAS_HELP = FollowUp(
     question="When do replicas help?",
     answer="When the primary is CPU-bound and replicas add CPU.",
@@ -91,56 +85,22 @@ def _build_summary(run: Run) -> Answer:
             *_build_original_report_notes(run, pair),
         ),
     )
+    summary = _add_latency_changes(run, pair, summary)
     if run.record.interleaved and (pair.against, pair.arm) == (PRIMARY_ONLY, REPLICAS) and not frames.is_open(run):
-        summary = _rewrite_heading_for_interleaved_run(run, summary, main_rows)
-    if skip_reason := _describe_skipped_quota(run):
-        summary = summary.model_copy(update={"adds": f"{summary.adds} {skip_reason}".strip()})
-    return _add_latency_changes(run, pair, summary)
+        summary = opening.rewrite_summary(run, summary, main_rows)
+    return opening.add_skipped_quota(run, summary)
 
 
 def _add_latency_changes(run: Run, pair: ArmComparison, summary: Answer) -> Answer:
-    """Add the main change of latency to the heading, and the others to the notes.
+    """Add the main change of latency as a follow-up question, and the others to the notes.
 
-    A run in rounds, such as a lesson's, keeps its short heading. There the change replaces the general follow-up
-    question, unless a question on the replicas' speed has already done so.
+    The question replaces the general one, unless a question on the replicas' speed has already done so.
     """
     texts = list(latency_changes.describe_latency_changes(run, pair.arm, pair.against))
-    if texts and run.record.interleaved:
-        text = texts.pop(0)
-        if _describe_cpu_quota_result(run):
-            text = f"Without a quota, {text[0].lower()}{text[1:]}"
-        summary = summary.model_copy(update={"adds": f"{summary.adds} {text}".strip()})
-    elif texts and summary.next[-1] == _WHEN_REPLICAS_HELP:
+    if texts and summary.next[-1] == _WHEN_REPLICAS_HELP:
         follow_up = FollowUp(question="Why did latency change?", answer=texts.pop(0))
         summary = summary.model_copy(update={"next": (*summary.next[:-1], follow_up)})
     return summary.model_copy(update={"notes": (*summary.notes, *texts)})
-
-
-def _rewrite_heading_for_interleaved_run(run: Run, summary: Answer, throughput: list[KeyFigure]) -> Answer:
-    """Replace the summary's heading with up to three results, for a run whose arms alternated in short time slices.
-
-    The results, in order:
-    1. The drop in the primary's CPU use. It comes first because it is the most certain result.
-    2. The change in throughput. If this change is large, it matters most and is moved to the front.
-    3. The change in throughput with a CPU quota per node.
-    """
-    results = [_describe_primary_cpu(run), _describe_throughput(run, throughput)]
-    if any(map(_is_large_change, throughput)):
-        results.reverse()
-    says, *adds = filter(None, (*results, _describe_cpu_quota_result(run)))
-    quota_rows = list(filter(None, [_build_cpu_quota_row(run)]))
-    rows = [*throughput, *quota_rows, *summary.rows[len(throughput) :]]
-    changed = summary.model_copy(update={"says": says, "adds": " ".join(adds), "rows": tuple(rows)})
-    if not quota_rows or quota_rows[0].change is None:
-        return changed
-    follow_ups = [
-        follow_up.with_changes(question=follow_up.question.replace("?", " without a quota?"))
-        if follow_up.section
-        else follow_up
-        for follow_up in summary.next
-    ]
-    short = f"{summary.short}; {1 + quota_rows[0].change:.1f} × with a quota"
-    return changed.model_copy(update={"next": tuple(follow_ups), "short": short})
 
 
 def build_summary_chart(run: Run) -> Chart | None:
@@ -248,108 +208,8 @@ def _build_original_report_notes(run: Run, pair: ArmComparison) -> list[str]:
     return [f"The original report saw {result}, in one run each and with more connections to its replicas."]
 
 
-def _describe_primary_cpu(run: Run) -> str:
-    """Describe what moving the first workload to the replicas did to the primary's CPU; empty if that is unknown."""
-    primary = next((node.name for node in run.record.nodes if node.role == "primary"), None)
-    usage, workload = frames.resources(run), list_result_blocks(run)[0].workload
-    cpu = usage[(usage["metric"] == "cpu_percent") & (usage["node"] == primary) & (usage["workload"] == workload)]
-    mean = cpu.groupby("arm")["value"].mean()
-    if not {PRIMARY_ONLY, REPLICAS} <= set(mean.index):
-        return ""
-    before, after = float(mean[PRIMARY_ONLY]), float(mean[REPLICAS])
-    span = f"from {_format_percent(before)} to {_format_percent(after)} of a core"
-    if before >= _MIN_BUSY_PERCENT and after < before / 2:
-        return f"Replicas took the reads off the primary: its CPU fell {span}."
-    return f"With reads on the replicas, the primary's CPU went {span}."
-
-
-def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
-    """Describe the change of throughput of each workload, with its confidence interval."""
-    if all(row.low is None for row in rows):
-        return paired_changes.assess_gain(rows).detail
-    parts, is_named, rows = [], len(rows) > 1, [row for row in rows if row.low is not None]
-    verbs = [paired_changes.choose_verb_for_change(row) for row in rows]
-    for number, row in enumerate(rows):
-        name = row.label.partition(",")[0] if is_named else ""
-        verb = "" if number and verbs[number] == verbs[number - 1] else verbs[number]
-        label = "95 % CI" if not number else "CI"
-        size = f"({format_relative_change(row.change)}, {label} {format_row_interval(row)})"
-        parts.append(" ".join(filter(None, (verb, name and f"for {name}", size))))
-    return f"{_describe_cpu_conditions(run)} throughput {' and '.join(parts)}."
-
-
-def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
-    """Return the summary row that compares replicas and primary under a CPU quota; None if that was not measured."""
-    result = _find_cpu_quota_comparison(run)
-    changes = compare.compare_arm_pair(run, result.workload, REPLICAS, PRIMARY_ONLY) if result else {}
-    if not result or not changes:
-        return None
-    label = search_hit_ratio.workload_label(run, result.workload)
-    row = paired_changes.build_change_row(label, "requests/s", "more", changes["requests_per_s"])
-    return row.with_changes(separate=False)  # no other result of the run was measured under the quota
-
-
-def _describe_cpu_quota_result(run: Run) -> str:
-    """Describe the replicas' throughput against the primary's under a CPU quota per node; empty if not measured."""
-    result, row = _find_cpu_quota_comparison(run), _build_cpu_quota_row(run)
-    if result is None or row is None or row.change is None:
-        return ""
-    replicas = format_quantity(len(result.arms[REPLICAS].nodes), "replica")
-    is_named = len({block.workload for block in list_result_blocks(run)}) > 1
-    start = f"With a quota of {result.node_cpus:g} CPU per node,"
-    name = f"{row.label.partition(',')[0]} " if is_named else ""
-    if not _is_large_change(row):
-        size = f"{format_relative_change(row.change)}, CI {format_row_interval(row)}"
-        return f"{start} {name}throughput {paired_changes.choose_verb_for_change(row)} ({size})."
-    return f"{start} {replicas} served {1 + row.change:.1f} times as many {name}reads."
-
-
-def _is_large_change(row: KeyFigure) -> bool:
-    """Return whether the entire confidence interval of a change lies beyond ± `_LARGE_CHANGE`."""
-    return (row.low or 0.0) > _LARGE_CHANGE or (row.high or 0.0) < -_LARGE_CHANGE
-
-
 def _warn_of_cpu_limit(run: Run) -> list[Caveat]:
     """Warn if the nodes were limited to less than one core throughout the run, which overstates the replicas' gain."""
-    cpus = _get_main_comparison_cpu_limit(run)
+    cpus = opening.get_main_comparison_cpu_limit(run)
     phrase = "Gains are overstated: nodes had a CPU limit, and the primary had more connections than each replica"
     return [Caveat(phrase=f"{phrase}; use cpu-budget", tag="CPU limit")] if cpus and cpus < 1 else []
-
-
-def _describe_skipped_quota(run: Run) -> str:
-    """Explain why the comparison under a CPU quota was skipped; empty if it ran or was not requested."""
-    result = _find_cpu_quota_comparison(run)
-    if not result or not result.skipped:
-        return ""
-    return f"The comparison with a CPU quota per node was skipped: {result.skipped}."
-
-
-def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
-    """Return the comparison of replicas and primary under a CPU quota (the parameter `quota_cpus`), or None.
-
-    This comparison is stored under a workload label of its own, which distinguishes it from the main comparison.
-    """
-    workloads = {block.workload for block in list_result_blocks(run)}
-    return next(
-        (result for result in run.record.interleaved if result.node_cpus and result.workload not in workloads), None
-    )
-
-
-def _get_main_comparison_cpu_limit(run: Run) -> float | None:
-    """Return the per-node CPU limit, in cores, of the run's main comparison; None if there was no limit.
-
-    Ignore the extra comparison under a CPU quota that the parameter `quota_cpus` adds to the run.
-    """
-    workloads = {block.workload for block in list_result_blocks(run)}
-    return next((result.node_cpus for result in run.record.interleaved if result.workload in workloads), None)
-
-
-def _describe_cpu_conditions(run: Run) -> str:
-    if run.record.provider == "attach":
-        return "On these servers"
-    cpus = _get_main_comparison_cpu_limit(run)
-    return f"With {cpus:g} CPU per node" if cpus else "On shared cores"
-
-
-def _format_percent(value: float) -> str:
-    return f"{value:.0f} %" if value >= 0.95 else f"{value:.1f} %"

@@ -59,7 +59,7 @@ def summarize_run(run: Run) -> Answer:
     return Answer(
         question="Do replicas serve more requests behind an HTTP service?",
         says=f"{capitalize_first(gain.short)}."
-        if breakdown and gain.outcome in ("no gain", "nothing")
+        if breakdown and gain.outcome in ("slight gain", "no gain", "nothing")
         else gain.headline,
         adds=breakdown or gain.detail,
         short=f"replicas behind a service: {gain.short}",
@@ -143,6 +143,8 @@ def _build_bottleneck_follow_up(run: Run) -> FollowUp:
     elif gain.outcome in ("gain", "some gain"):
         word = "Yes" if gain.outcome == "gain" else "In part"
         text = f"{word}: {format_process_count(run)} serve {gain.short}. {_describe_direct_speedup(run)}"
+    elif gain.outcome == "slight gain":
+        text = f"Hardly. With {format_process_count(run)}: {gain.short}. {_describe_direct_speedup(run)}"
     else:
         text = f"No evidence. With {format_process_count(run)}: {gain.short}. {_describe_direct_speedup(run)}"
     return FollowUp(question="Is one process the limit?", answer=text.strip(), section="Is one process the limit?")

@@ -7,10 +7,11 @@ from typing import Literal
 from labkit.results.schema.base import StoredModel
 
 BetterDirection = Literal["more", "less"]
+ChangeVerdict = Literal["higher", "lower", "slightly higher", "slightly lower", "about the same", "inconclusive"]
 MAX_SHORT_LENGTH = 80
 """The maximum length of a run's conclusion in the list of runs."""
 MIN_SUBSTANTIAL_CHANGE = 0.1
-"""A smaller relative change is never called a rise or a fall, even if it is significant.
+"""A smaller relative change is called slight, even if it is significant.
 
 The ratio between two arms drifts by several percent within minutes, which the interval of one run cannot show.
 """
@@ -51,11 +52,26 @@ class KeyFigure(StoredModel):
         return self.significant_direction if abs(self.change or 0.0) >= MIN_SUBSTANTIAL_CHANGE else "nothing"
 
     @property
-    def is_about_the_same(self) -> bool:
-        """Whether the change is under 10 %, and its confidence interval rules out a large one."""
+    def verdict(self) -> ChangeVerdict:
+        """How `value` compares with `before`. The row's sentence and its colour both use this verdict."""
         if self.change is None or self.low is None or self.high is None:
-            return False
-        return abs(self.change) < MIN_SUBSTANTIAL_CHANGE and max(-self.low, self.high) <= ABOUT_THE_SAME_LIMIT
+            return "inconclusive"
+        is_small = abs(self.change) < MIN_SUBSTANTIAL_CHANGE
+        if self.low > 0:
+            return "slightly higher" if is_small else "higher"
+        if self.high < 0:
+            return "slightly lower" if is_small else "lower"
+        return "about the same" if is_small and max(-self.low, self.high) <= ABOUT_THE_SAME_LIMIT else "inconclusive"
+
+    @property
+    def is_slight(self) -> bool:
+        """Whether the change is significant, but under 10 %."""
+        return self.verdict in ("slightly higher", "slightly lower")
+
+    @property
+    def is_about_the_same(self) -> bool:
+        """Whether the change is not significant, and its confidence interval rules out a large one."""
+        return self.verdict == "about the same"
 
 
 class Caveat(StoredModel):

@@ -14,6 +14,7 @@ from fixtures.optional_programs import needs
 import labkit
 from labkit._internal import paths
 from labkit._internal.names import GET_USER, PRIMARY_ONLY, REPLICAS, SEARCH_USERS
+from labkit._internal.number_formatting import format_relative_change
 from labkit.analysis.report import html_embedding
 from labkit.kit.measuring import cpu_quota
 
@@ -88,17 +89,19 @@ def test_results_appear_in_the_heading_and_not_in_progress_output(made):
     run, done = made
     shared, *_ = rows = [row for row in run.answer.rows if row.measure == "requests/s"]
     assert "CPU fell" in run.answer.heading
-    assert "CI" in run.answer.heading
+    assert len(run.answer.heading.split()) <= 70
+    assert f"({format_relative_change(shared.change)})" in run.answer.heading
     assert shared.low < shared.change < shared.high
     assert shared.interleaved or "too long" in run.record.interleaved[0].skipped, "on a very busy machine"
     latencies = [row for row in run.answer.rows if row.measure.endswith("ms")]
-    assert ("server time" in run.answer.heading) == any(row.substantial_direction != "nothing" for row in latencies)
+    has_card = any("latency" in follow_up.question for follow_up in run.answer.next)
+    assert has_card == any(row.substantial_direction != "nothing" for row in latencies)
     assert "reads" not in done.stderr
     if cpu_quota.explain_quota_unavailable(run.record.provider, 2, 0.25):
         assert "was skipped" in run.answer.heading
     else:
         assert len(rows) == count_workloads(run) + 1
-        assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].low <= 0.15
+        assert f"{1 + rows[-1].change:.1f} times" in run.answer.adds or rows[-1].verdict != "higher"
         assert labkit.compare.arms(run).iloc[-1]["relative"] == pytest.approx(rows[-1].change)
         assert [arm.connections for arm in run.record.interleaved[-1].arms.values()] == [4, 8]
 

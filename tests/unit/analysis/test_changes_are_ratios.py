@@ -57,7 +57,9 @@ def test_two_sided_import_shows_the_percentiles_of_each_log():
 
 
 @pytest.mark.usefixtures("lab_data")
-@pytest.mark.parametrize(("factor", "heading"), [(1.05, "About the same."), (1.2, "Yes: 20 % higher median latency.")])
+@pytest.mark.parametrize(
+    ("factor", "heading"), [(1.05, "Slightly higher median latency."), (1.2, "Yes: 20 % higher median latency.")]
+)
 def test_import_calls_only_a_change_of_ten_percent_a_difference(factor, heading):
     before, after = record_a_minute("before"), record_a_minute("after")
     answer = labkit.from_requests(pd.concat([before, after.assign(latency_ms=factor * after["latency_ms"])])).answer
@@ -92,7 +94,7 @@ def test_commit_summary_chart_and_steps_use_the_latencies_of_the_table():
 
 @pytest.mark.parametrize(
     ("factor", "heading"),
-    [(1.05, "About the same."), (1.2, "A commit takes 20 % longer."), (0.8, "No cost was measured.")],
+    [(1.05, "Slightly higher commit latency."), (1.2, "A commit takes 20 % longer."), (0.8, "No cost was measured.")],
 )
 def test_waiting_for_a_replica_has_a_cost_only_from_ten_percent(factor, heading):
     row = paired_changes.build_paired_row("", "", "less", [1, 1, 1], factor * np.array([0.99, 1, 1.01]))
@@ -119,12 +121,13 @@ def test_interval_of_a_pooled_ratio_contains_the_ratio_and_the_interval_of_the_r
 @pytest.mark.parametrize(
     ("change", "low", "high", "verb"),
     [
-        (0.06, 0.02, 0.10, "was about the same"),
+        (0.06, 0.02, 0.10, "was slightly higher"),
+        (-0.09, -0.15, -0.04, "was slightly lower"),
         (-0.03, -0.08, 0.02, "was about the same"),
         (0.10, 0.05, 0.15, "rose"),
         (-0.12, -0.20, -0.01, "fell"),
         (0.12, -0.01, 0.14, "gave an inconclusive result"),
-        (0.09, 0.01, 0.18, "gave an inconclusive result"),
+        (0.09, 0.01, 0.18, "was slightly higher"),
         (-0.05, -0.25, 0.03, "gave an inconclusive result"),
     ],
 )

@@ -27,9 +27,9 @@ def spread_over(block):
 def queued_run(make_run, monkeypatch):
     """Return a builder of runs whose primary waits 30 ms and serves in 4 ms. The replicas swap queues every round."""
 
-    def build(waits_ms, server_ms):
+    def build(waits_ms, server_ms, primary_wait_ms=30):
         def make_rows(_, block, rng):
-            waits, server = (waits_ms, server_ms) if block.arm == REPLICAS else ((30, 30), 4)
+            waits, server = (waits_ms, server_ms) if block.arm == REPLICAS else ((primary_wait_ms,) * 2, 4)
             node = np.arange(COUNT, dtype=np.int32) % len(block.nodes)
             wait_ns = (np.take(waits, (node + block.round) % 2) * rng.gamma(100, 1e4, COUNT)).astype(np.int64)
             latency_ns = wait_ns + (server * rng.gamma(10, 1e5, COUNT)).astype(np.int64)
@@ -110,3 +110,12 @@ def test_no_request_succeeded_only_without_throughput(make_run, monkeypatch, res
     monkeypatch.setattr(synthetic_runs, "_requests", make_rows)
     says = as_load_test(make_run(workloads=("get-user",), arms=(PRIMARY_ONLY,), rounds=1)).answer.says
     assert says.startswith("20 requests/s, but none" if responses else "No request succeeded")
+
+
+def test_server_time_is_not_called_unchanged_beside_a_change_of_its_mean(queued_run):
+    answer = as_load_test(queued_run((900, 900), 4.4, primary_wait_ms=800)).answer
+    text = " ".join([answer.adds, *answer.notes])
+    assert "waited longer" in text
+    assert "mean server time, which rose" in text
+    assert "unchanged" not in text
+    assert not re.search(r"(\b0|−[\d.]+) ms server time", text)

@@ -69,8 +69,10 @@ def test_gain_verdict_agrees_with_all_confidence_intervals(rows):
     assert said.headline.startswith("Yes") == all(rose)
     assert said.headline.startswith("No:") == all(fell)
     assert said.headline.startswith("In part") == (any(rose) and not all(rose))
-    assert bool(re.search("fewer|higher", said.headline + said.detail)) == any(fell)
-    is_small = all(abs(row.change) < 0.1 and -0.15 <= row.low <= row.high <= 0.15 for row in rows)
+    assert bool(re.search("% (fewer|higher)", said.headline + said.detail)) == any(fell)
+    is_small = all(abs(row.change) < 0.1 and -0.15 <= row.low <= 0 <= row.high <= 0.15 for row in rows)
+    if not any(rose + fell):
+        assert said.headline.startswith("Slightly") == any(not row.low <= 0 <= row.high for row in rows)
     assert (said.headline == "About the same.") == is_small
     if "at least" in said.detail:
         assert numbers(said.detail)[0] <= min(abs(least), abs(most)) + 1e-6

@@ -115,10 +115,10 @@ def test_slower_balancer_is_reported_as_worse_with_its_cpu_cost(run_of: RunOf) -
     assert [str(each) for each in differs.differs] == [f"route: round-robin → {BALANCED}"]
 
 
-def test_small_significant_gain_is_about_the_same_and_no_reason_to_choose_a_route(run_of: RunOf) -> None:
+def test_small_significant_gain_is_slight_and_no_reason_to_choose_a_route(run_of: RunOf) -> None:
     run = run_of({"round-robin": 1000, BALANCED: 1050})
     assert [row.significant_direction for row in run.answer.rows] == ["better"]
-    assert "about the same" in run.answer.says
+    assert "slightly higher throughput" in run.answer.says
     assert set(findings.tabulate_recommended_routes(run)["take"]) == {"round-robin"}
 
 

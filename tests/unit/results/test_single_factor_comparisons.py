@@ -138,7 +138,7 @@ def test_summary_separates_the_effects_of_replicas_and_connections(make_run: Mak
     rates = {("get-user", "replicas-round-robin"): 950.0, ("get-user", "primary-only-more-connections"): 700.0}
     run = make_run(arms=(*ARMS, MORE_ARMS[0]), rounds=6, rates=rates, workloads=("get-user",))
     answer = run.answer
-    assert answer.says == "About the same."
+    assert answer.says == "Slightly lower throughput."
     assert "−6 %" in answer.adds
     connections, original = answer.notes
     assert re.search("More connections.*get-user −30 %", connections)

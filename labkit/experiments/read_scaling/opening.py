@@ -1,0 +1,160 @@
+"""The opening of the main report: what the replicas took over, whether throughput rose, and why.
+
+The opening has at most 70 words and 8 figures. Confidence intervals are left to the table below it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import get_args
+
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS
+from labkit._internal.number_formatting import format_quantity, format_relative_change
+from labkit.analysis import frames
+from labkit.analysis.frames import search_hit_ratio
+from labkit.analysis.frames.measured_blocks import list_result_blocks
+from labkit.analysis.statistics import compare
+from labkit.analysis.statistics.bottleneck import BOTTLENECK_DESCRIPTIONS, UNKNOWN
+from labkit.analysis.summaries import paired_changes, read_load_summary
+from labkit.results.schema import InterleavedResult
+from labkit.results.schema.answer import Answer, ChangeVerdict, FollowUp, KeyFigure
+from labkit.results.store import Run
+
+_MIN_BUSY_PERCENT = 5.0
+
+
+def rewrite_summary(run: Run, summary: Answer, throughput: Sequence[KeyFigure]) -> Answer:
+    """Replace the summary's heading with up to three results, for a run whose arms alternated in short turns.
+
+    The results, in order:
+    1. The drop in the primary's CPU use. It comes first because it is the most certain result.
+    2. The change in throughput, and its cause. If every workload rose, that matters most and is moved to the front.
+    3. The change in throughput with a CPU quota per node.
+    """
+    results = [_describe_primary_cpu(run), _describe_throughput(run, throughput)]
+    if all(row.verdict == "higher" for row in throughput):
+        results.reverse()
+    says, *adds = filter(None, results)
+    if (quota_row := _build_cpu_quota_row(run)) is None:
+        return summary.model_copy(update={"says": says, "adds": " ".join(adds)})
+    rows = (*throughput, quota_row, *summary.rows[len(throughput) :])
+    adds.append(_describe_cpu_quota_result(quota_row, is_named=len(throughput) > 1))
+    follow_ups = tuple(
+        follow_up
+        if follow_up.command
+        else follow_up.with_changes(question=follow_up.question.replace("?", " without a quota?"))
+        for follow_up in summary.next
+    )
+    short = summary.short if quota_row.change is None else f"{summary.short}; {1 + quota_row.change:.1f} × with a quota"
+    changes = {"says": says, "adds": " ".join(adds), "rows": rows, "next": follow_ups, "short": short}
+    return summary.model_copy(update=changes)
+
+
+def add_skipped_quota(run: Run, summary: Answer) -> Answer:
+    """If the comparison under a CPU quota was skipped, say so in the heading, and give the reason below it."""
+    result = _find_cpu_quota_comparison(run)
+    if not result or not result.skipped:
+        return summary
+    reason = FollowUp(question="Why was the CPU quota skipped?", answer=f"Because {result.skipped}.")
+    adds = f"{summary.adds} The comparison with a CPU quota per server was skipped.".strip()
+    return summary.model_copy(update={"adds": adds, "next": (reason, *summary.next)})
+
+
+def get_main_comparison_cpu_limit(run: Run) -> float | None:
+    """Return the per-node CPU limit, in cores, of the run's main comparison; None if there was no limit.
+
+    Ignore the extra comparison under a CPU quota that the parameter `quota_cpus` adds to the run.
+    """
+    workloads = {block.workload for block in list_result_blocks(run)}
+    return next((result.node_cpus for result in run.record.interleaved if result.workload in workloads), None)
+
+
+def _describe_primary_cpu(run: Run) -> str:
+    """Describe what moving the first workload to the replicas did to the primary's CPU; empty if that is unknown."""
+    primary = next((node.name for node in run.record.nodes if node.role == "primary"), None)
+    usage, workload = frames.resources(run), list_result_blocks(run)[0].workload
+    cpu = usage[(usage["metric"] == "cpu_percent") & (usage["node"] == primary) & (usage["workload"] == workload)]
+    mean = cpu.groupby("arm")["value"].mean()
+    if not {PRIMARY_ONLY, REPLICAS} <= set(mean.index):
+        return ""
+    before, after = float(mean[PRIMARY_ONLY]), float(mean[REPLICAS])
+    span = f"from {_format_percent(before)} to {_format_percent(after)} of a core"
+    if before >= _MIN_BUSY_PERCENT and after < before / 2:
+        return f"Replicas took the reads off the primary: its CPU fell {span}."
+    return f"With reads on the replicas, the primary's CPU went {span}."
+
+
+def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
+    """Say whether throughput rose and why, and give the verdict and the change of each workload."""
+    if all(row.low is None for row in rows):
+        return f"Whether the replicas raised throughput is unknown. {paired_changes.assess_gain(rows).detail}"
+    verdicts, cause = {row.verdict for row in rows}, _explain_no_gain(run)
+    if "higher" in verdicts:
+        result = "The replicas raised throughput" if len(verdicts) == 1 else "The replicas raised throughput in part"
+        cause = "probably because each server has its own CPU quota" if get_main_comparison_cpu_limit(run) else ""
+    elif any(map(paired_changes.is_too_uncertain, rows)):
+        result, cause = "Whether the replicas raised throughput is unclear", "because the measurements varied too much"
+    elif "slightly higher" in verdicts:
+        result = "The replicas raised throughput only slightly"
+    elif "inconclusive" in verdicts:
+        result = "The replicas did not raise throughput significantly"
+    else:
+        result = "The replicas did not raise throughput"
+    parts = []
+    for verdict in get_args(ChangeVerdict):
+        if group := [row for row in rows if row.verdict == verdict]:
+            changes = " and ".join(_format_change(row, is_named=len(rows) > 1) for row in group)
+            parts.append(f"{paired_changes.choose_verb_for_change(group[0])} {changes}")
+    details = f"it {' and '.join(parts)}"
+    return f"{result}, {cause}: {details}." if cause else f"{result}: {details}. This run does not show why."
+
+
+def _explain_no_gain(run: Run) -> str:
+    """Return a clause that names the bottleneck of the primary alone; empty if the run does not identify one."""
+    kinds = set(read_load_summary.find_bottlenecks(run, PRIMARY_ONLY).values()) - {UNKNOWN}
+    if kinds - {"host"}:
+        limit = BOTTLENECK_DESCRIPTIONS[kinds.pop()] if len(kinds) == 1 else "different for each workload"
+        return f"and the bottleneck was {limit}"
+    if cores := read_load_summary.count_saturated_cores(run, PRIMARY_ONLY):
+        return f"{'because' if kinds else 'probably because'} all servers share {format_quantity(cores, 'busy core')}"
+    return "because all servers share the machine's CPU" if kinds else ""
+
+
+def _format_change(row: KeyFigure, *, is_named: bool) -> str:
+    name = f"for {row.label.partition(',')[0]}" if is_named else ""
+    return name if row.change is None else f"{name} ({format_relative_change(row.change)})".strip()
+
+
+def _describe_cpu_quota_result(row: KeyFigure, *, is_named: bool) -> str:
+    """Describe the replicas' throughput against the primary's under a CPU quota per node."""
+    start, name = "With a CPU quota per server,", f"{row.label.partition(',')[0]} " if is_named else ""
+    if row.verdict == "higher":
+        return f"{start} the replicas served {1 + (row.change or 0.0):.1f} times as many {name}reads."
+    result = f"{paired_changes.choose_verb_for_change(row)} {_format_change(row, is_named=False)}".strip()
+    return f"{start} {name}throughput {result}."
+
+
+def _build_cpu_quota_row(run: Run) -> KeyFigure | None:
+    """Return the summary row that compares replicas and primary under a CPU quota; None if that was not measured."""
+    result = _find_cpu_quota_comparison(run)
+    changes = compare.compare_arm_pair(run, result.workload, REPLICAS, PRIMARY_ONLY) if result else {}
+    if not result or not changes:
+        return None
+    label = search_hit_ratio.workload_label(run, result.workload)
+    row = paired_changes.build_change_row(label, "requests/s", "more", changes["requests_per_s"])
+    return row.with_changes(separate=False)  # no other result of the run was measured under the quota
+
+
+def _find_cpu_quota_comparison(run: Run) -> InterleavedResult | None:
+    """Return the comparison of replicas and primary under a CPU quota (the parameter `quota_cpus`), or None.
+
+    This comparison is stored under a workload label of its own, which distinguishes it from the main comparison.
+    """
+    workloads = {block.workload for block in list_result_blocks(run)}
+    return next(
+        (result for result in run.record.interleaved if result.node_cpus and result.workload not in workloads), None
+    )
+
+
+def _format_percent(value: float) -> str:
+    return f"{value:.0f} %" if value >= 0.95 else f"{value:.1f} %"
