@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import html
 import json
-import math
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,16 +12,19 @@ from urllib.parse import quote
 
 import pandas as pd
 
+from labkit._internal.names import LOAD_TEST
+from labkit._internal.secret_masking import SECRET_VARIABLE
 from labkit.analysis.report import notebook_json, run_summary
 from labkit.errors import BadInput
+from labkit.experiments.notebook_figures import NUMBER_COLUMNS, TEXT_COLUMNS, build_figure_records, join_names
+from labkit.kit.measuring.notebook_runs import RUNS_MIME
+from labkit.kit.parameters.notebook_parameters import read_literal_assignments
 from labkit.results.schema import Scalar
-from labkit.results.schema.answer import Answer, KeyFigure
+from labkit.results.schema.answer import Answer
 from labkit.results.store import Run
 
 FIGURES_MIME = "application/vnd.labkit.figures+json"
 _RUN_COLUMNS = ("notebook", "run", "experiment", "valid", "disturbed", "problem")
-_TEXT_COLUMNS = ("label", "measure", "unit", "of", "against")
-_NUMBER_COLUMNS = ("value", "low", "high", "before", "change", "change_low", "change_high")
 
 
 class HtmlPagePath(type(Path())):  # type: ignore[misc]  # Path cannot be subclassed before Python 3.12
@@ -35,7 +37,7 @@ class HtmlPagePath(type(Path())):  # type: ignore[misc]  # Path cannot be subcla
 
 
 def build_run_metadata(run: Run, answer: Answer, changed: Mapping[str, Scalar]) -> dict[str, Any]:
-    """Return the JSON that a notebook stores with a displayed run. `changed` holds the non-default parameters."""
+    """Return the JSON that a notebook stores for a run. `changed` holds the non-default parameters."""
     return {
         "run": run.id,
         "experiment": run.experiment,
@@ -44,19 +46,8 @@ def build_run_metadata(run: Run, answer: Answer, changed: Mapping[str, Scalar]) 
         "disturbed": run_summary.had_cpu_interference(run),
         "parameters": run.parameters,
         "changed": list(changed),
-        "figures": [_build_figure_record(row, answer.sides) for row in answer.rows],
+        "figures": build_figure_records(run, answer),
     }
-
-
-def _build_figure_record(row: KeyFigure, arm_names: tuple[str, str]) -> dict[str, Any]:
-    compared = row.before is not None
-    limits = (None, None, row.low, row.high) if compared else (row.low, row.high, None, None)
-    numbers = (row.value, *limits[:2], row.before, row.change, *limits[2:])
-    baseline, candidate = arm_names if compared else ("", "")
-    # Take the unit from the metric's label: "p99, ms" gives "ms". A label without a comma, "requests/s", is the unit.
-    texts = (row.label, row.measure, row.measure.rpartition(", ")[2], candidate, baseline)
-    finite = [number if number is not None and math.isfinite(number) else None for number in numbers]
-    return dict(zip((*_TEXT_COLUMNS, *_NUMBER_COLUMNS), (*texts, *finite), strict=True))
 
 
 def collect(folder: str | Path) -> pd.DataFrame:
@@ -75,7 +66,13 @@ def collect(folder: str | Path) -> pd.DataFrame:
     - change, change_low, change_high (float): in a comparison, value ÷ before − 1 and its confidence interval, which
       replaces low and high.
 
-    These are followed by one column for each parameter that any notebook set.
+    These are followed by the notebooks' parameters, and by the options that differ between one notebook's load tests.
+    A parameter that has the name of a column gets the suffix `_parameter`. The last column is:
+
+    - series (str): the workload, the arm and the run's label, such as "get-user, replicas". Use it for a chart's lines.
+
+    Every run that a notebook made or displayed has rows. A load test also has rows for its baseline, for each HTTP
+    request, and for the "acknowledged rows" and "lost rows" of each audit.
 
     Raises BadInput if the folder has no notebook.
     """
@@ -87,22 +84,29 @@ def collect(folder: str | Path) -> pd.DataFrame:
     }
     if not notebooks:
         raise BadInput(f"there is no notebook in {root.resolve()}")
-    columns = [*_RUN_COLUMNS, *_TEXT_COLUMNS, *_NUMBER_COLUMNS]
-    names = [
-        name
-        for name in dict.fromkeys(n for content in notebooks.values() for n in content["changed"])
-        if name not in columns
-    ]
+    columns = [*_RUN_COLUMNS, *TEXT_COLUMNS, *NUMBER_COLUMNS]
+    names = {
+        name: f"{name}_parameter" if name in (*columns, "series") else name
+        for runs in notebooks.values()
+        for run in runs
+        for name in run["changed"]
+    }
     rows = [
-        {name: content["parameters"].get(name) for name in names} | content | {"notebook": notebook} | figure
-        for notebook, content in notebooks.items()
-        for figure in content.get("figures") or [{}]
+        {column: run["parameters"].get(name) for name, column in names.items()}
+        | {column: run[column] for column in _RUN_COLUMNS if column in run}
+        # Notebooks that an earlier release executed have no series.
+        | {"notebook": notebook, "series": join_names(figure.get("label", ""), figure.get("of", "")) or None}
+        | figure
+        for notebook, runs in notebooks.items()
+        for run in runs
+        for figure in run.get("figures") or [{}]
     ]
-    return pd.DataFrame(rows, columns=[*columns, *names]).astype(dict.fromkeys(_NUMBER_COLUMNS, float))
+    table = pd.DataFrame(rows, columns=[*columns, *names.values(), "series"])
+    return table.astype(dict.fromkeys(NUMBER_COLUMNS, float))
 
 
-def _read_notebook(path: Path) -> dict[str, Any]:
-    """Return the results of the last run that a notebook displayed, with any error message under the key `problem`.
+def _read_notebook(path: Path) -> list[dict[str, Any]]:
+    """Return the results of each run of a notebook, with any error message under the key `problem`.
 
     If the notebook has no results, return only the problem and the parameters that papermill passed.
     """
@@ -110,14 +114,52 @@ def _read_notebook(path: Path) -> dict[str, Any]:
     try:
         document = notebook_json.read_notebook(path)
         outputs, papermill = list(notebook_json.iter_cell_outputs(document)), document["metadata"].get("papermill", {})
+        defaults = _read_parameter_cell(document)
     except (OSError, ValueError, KeyError, TypeError) as error:  # e.g. the job was killed while saving
         why = "it is not JSON" if isinstance(error, json.JSONDecodeError) else f"{type(error).__name__}: {error}"
-        return empty | {"problem": f"the notebook cannot be read: {why}"}
+        return [empty | {"problem": f"the notebook cannot be read: {why}"}]
     errors = [f"{output['ename']}: {output['evalue']}".rstrip(": ") for output in outputs if "ename" in output]
     if papermill and not papermill.get("end_time"):
         errors.append("the notebook did not finish: its job was killed, or is still running")
-    if payloads := [output["data"][FIGURES_MIME] for output in outputs if FIGURES_MIME in output.get("data", {})]:
-        return dict(payloads[-1], problem="; ".join(payloads[-1]["problems"] or errors[:1]))
-    parameters = papermill.get("parameters") or {}
-    problem = errors[0] if errors else "the notebook contains no results of a run"
-    return empty | {"parameters": parameters, "changed": list(parameters), "problem": problem}
+    given, runs = papermill.get("parameters") or {}, {}
+    for data in (output.get("data", {}) for output in outputs):
+        # A later record of the same run has all of its audits.
+        for run in [data[FIGURES_MIME]] if FIGURES_MIME in data else data.get(RUNS_MIME, {}).get("runs", []):
+            runs[run["run"]] = empty | run | {"problem": "; ".join(run["problems"] or errors[:1])}
+    if not runs:
+        problem = errors[0] if errors else "the notebook contains no results of a run"
+        return [empty | {"parameters": given, "changed": list(given), "problem": problem}]
+    _add_notebook_parameters(list(runs.values()), defaults, given)
+    return list(runs.values())
+
+
+def _read_parameter_cell(document: notebook_json.Document) -> dict[str, Any]:
+    """Return the scalars of the cell tagged `parameters`, except those whose names mark them as secrets."""
+    cells = [cell for cell in document["cells"] if "parameters" in notebook_json.get_cell_tags(cell)]
+    values = read_literal_assignments(notebook_json.join_lines(cells[0]["source"])) if cells else {}
+    return {
+        name: value
+        for name, value in values.items()
+        if isinstance(value, str | int | float) and not SECRET_VARIABLE.search(name)
+    }
+
+
+def _add_notebook_parameters(runs: list[dict[str, Any]], defaults: dict[str, Any], given: dict[str, Any]) -> None:
+    """Add a notebook's parameters to the `parameters` of its runs, and name those that get a column in `changed`.
+
+    An experiment has validated the notebook's parameters, so its own values apply. A load test's option may have the
+    name of a parameter and yet another value, so there the notebook's values apply.
+    """
+    loads = [run["parameters"] for run in runs if run.get("experiment") == LOAD_TEST]
+    varied = [
+        name
+        for name in dict.fromkeys(name for options in loads for name in options)
+        if len({options[name] for options in loads if name in options}) > 1
+        and not (name == "seed" and any(options.get("seed_is_random") for options in loads))
+    ]
+    for run in runs:
+        if run.get("experiment") == LOAD_TEST:
+            run["parameters"], run["changed"] = run["parameters"] | defaults | given, [*given, *defaults, *varied]
+        else:
+            own = [name for name in given if name not in (*run["parameters"], "quick", "fail_if")]
+            run["parameters"], run["changed"] = defaults | given | run["parameters"], [*run["changed"], *own]

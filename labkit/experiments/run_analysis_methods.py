@@ -26,7 +26,7 @@ from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.request_stats import tabulate_sweep_steps
 from labkit.analysis.summaries.audit_summary import add_audit_result
 from labkit.errors import LabkitError, RunDamaged, RunUnreadable
-from labkit.experiments import catalogue
+from labkit.experiments import catalogue, notebook_results
 from labkit.results import layout
 from labkit.results.checkers import completeness
 from labkit.results.schema import BuiltinFailoverBlock, LoadBlock, ManagedFailoverBlock
@@ -55,6 +55,11 @@ def build_answer(run: Run) -> Answer:
             problems=tuple(completeness.find_missing_or_damaged_data(run)) or (error.reason,),
         )
         return add_audit_result(run, answer)
+
+
+def build_notebook_record(run: Run) -> dict[str, Any]:
+    """Return the results that a notebook stores for `labkit.collect`. Raises RunDamaged."""
+    return notebook_results.build_run_metadata(run, build_answer(run), catalogue.find_changed_parameters(run))
 
 
 def explain_failure(run: Run) -> str | None:

@@ -19,6 +19,7 @@ from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
 from labkit.ha.failover import readback
 from labkit.kit import key_lookup, reissued_keys, rows_in_transit
+from labkit.kit.measuring import notebook_runs
 from labkit.results import client_write_log, key_log, stored_audits
 from labkit.results.checkers.audit import Keys, audit_writes
 from labkit.results.run_selection import RunReference, open_run
@@ -139,6 +140,7 @@ def audit(
         log.warning("%s: %s", run.id, warning)
     has_several_requests = isinstance(target, KeyedWritesTarget) and len(target.requests) > 1
     _store_audit(run, result, role, str(request) if has_several_requests else "", lag_warning)
+    notebook_runs.record_after_cell(run)
     return result
 
 

@@ -222,6 +222,11 @@ class AnalysisMixin:
 
         return tabulate_main_results(self)
 
+    def _build_notebook_record(self: Any) -> dict[str, Any]:
+        from labkit.experiments.run_analysis_methods import build_notebook_record
+
+        return build_notebook_record(self)
+
     def __repr__(self: Any) -> str:
         label = f" {self.label!r}" if self.label else ""
         return f"<Run {self.id}{label}: {self.state}{', a sample' if self.is_sample else ''}>"

@@ -39,7 +39,7 @@ from labkit.clusters.providers.provider_metadata import EMBEDDED
 from labkit.errors import BadInput, Declined, LabkitError, LoadError, RunError
 from labkit.ha.managers.managed_cluster import ManagedCluster
 from labkit.kit import up_down
-from labkit.kit.measuring import cluster_for_run
+from labkit.kit.measuring import cluster_for_run, notebook_runs
 from labkit.kit.measuring.capacity_checks import check_resource_limits
 from labkit.kit.measuring.metrics_sampling import read_network_delay_setting
 from labkit.kit.measuring.run_lookup import open_recorded_run as open_recorded_run
@@ -94,6 +94,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
             if isinstance(error, LabkitError) and error.node:  # The quoted log may hold the secrets of any load.
                 reason = reason.partition("\n  last lines of the log of ")[0]
             run.set_status("failed", reason)
+            notebook_runs.add_finished_run(run)
             kept_note = f"What was measured is kept in {run.path} (status: failed)."
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
                 remedy = make_text_remedy("free some space and run again")
@@ -104,6 +105,7 @@ def _manage_run_lifecycle(p: ServerParameters, resumed: Run | None = None) -> It
                 error.add_note(kept_note)
             raise
         run.set_status("complete")
+        notebook_runs.add_finished_run(run)
 
 
 @contextlib.contextmanager

@@ -12,9 +12,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import tracebacks
+from labkit._internal.progress import print_notice
 from labkit.errors import BadInput
 
 _PAPERMILL_HEADER = "# Parameters"
+_NEAR_MISS_RATIO = 0.65  # "vsu" is a near miss of "vus", but the tag "run" is none of "turns_s"
 _V03_PARAMETER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
 
 
@@ -45,16 +47,10 @@ def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> Noteb
     name. A name that resembles no parameter may be the user's own variable, so it gets a warning instead of an error.
     """
     tracebacks.install_exception_handler()
-    sources = [source for source in reversed(namespace.get("In", ())) if isinstance(source, str)]
-    injected = _parse_cell_assignments(next((source for source in sources if source.startswith(_PAPERMILL_HEADER)), ""))
-    user_cells = [source for source in sources if not source.startswith(_PAPERMILL_HEADER)]
-    source = next(
-        (code for names in (known[:1], known) for code in user_cells if _parse_cell_assignments(code).keys() & names),
-        "",
-    )
+    source, injected, user_cells = _find_parameter_cells(namespace, known)
     cell = _parse_cell_assignments(source)
     misspelt = _find_misspelt_parameters(source, namespace, known)
-    if sources and not namespace.keys() & known:
+    if (user_cells or injected) and not namespace.keys() & known:
         print_warning("No parameter is set, so labkit's defaults are used. Did you skip the parameter cell?")
     values = {name: namespace[name] for name in (*known, *misspelt, *injected) if name in namespace}
     for name in cell.keys() & values.keys():
@@ -71,6 +67,49 @@ def read_parameters(namespace: Mapping[str, Any], known: Sequence[str]) -> Noteb
     return NotebookParameterValues(
         values, frozenset(cell), by_papermill, frozenset(stale), bool(_V03_PARAMETER_CELL.search(source))
     )
+
+
+def _find_parameter_cells(
+    namespace: Mapping[str, Any], known: Sequence[str]
+) -> tuple[str, dict[str, ast.expr], list[str]]:
+    """Return the parameter cell's source, papermill's assignments, and the user's executed cells, newest first."""
+    sources = [source for source in reversed(namespace.get("In", ())) if isinstance(source, str)]
+    injected = _parse_cell_assignments(next((source for source in sources if source.startswith(_PAPERMILL_HEADER)), ""))
+    user_cells = [source for source in sources if not source.startswith(_PAPERMILL_HEADER)]
+    source = next(
+        (code for names in (known[:1], known) for code in user_cells if _parse_cell_assignments(code).keys() & names),
+        "",
+    )
+    return source, injected, user_cells
+
+
+def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:
+    """Return a problem for each misspelt parameter of a lab, and warn about other names that the lab does not use.
+
+    People pass further names to tag their jobs. Students add parameters of their own to the parameter cell, so a
+    name in that cell is an error only if it has replaced the parameter that it resembles.
+    """
+    source, injected, _ = _find_parameter_cells(namespace, known)
+    cell, problems = _parse_cell_assignments(source), []
+    for name in (name for name in {**cell, **injected} if name not in known):
+        candidates = known if name in cell else [*known, *cell]
+        matches = difflib.get_close_matches(name.lower(), candidates, n=1, cutoff=_NEAR_MISS_RATIO)
+        if matches and (name not in cell or matches[0] not in {*cell, "fail_if"}):
+            problems.append(f"unknown parameter {name!r}, did you mean {matches[0]!r}?")
+        elif name not in cell or matches:
+            similar = difflib.get_close_matches(name.lower(), known, n=1)
+            hint = f" Did you mean `{similar[0]}`?" if similar else ""
+            print_notice(f"`{name}` is not a parameter of this lab: labkit does not use it.{hint}", stderr=True)
+    return problems
+
+
+def read_literal_assignments(source: str) -> dict[str, Any]:
+    """Return the values that a parameter cell assigns, without those that it computes."""
+    values = {}
+    for name, expression in _parse_cell_assignments(source).items():
+        with contextlib.suppress(ValueError, TypeError):
+            values[name] = ast.literal_eval(expression)
+    return values
 
 
 def _find_misspelt_parameters(source: str, namespace: Mapping[str, Any], known: Sequence[str]) -> list[str]:

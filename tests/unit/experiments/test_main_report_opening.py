@@ -90,7 +90,12 @@ def test_opening_gives_each_rows_verdict_and_says_whether_throughput_rose_and_wh
     ("recipe", "verdict", "node_cpus", "cause"),
     [
         ({"host_cpu": a_host_cpu()}, "about the same", None, "does not show why"),
-        ({"changes": {"connections doubled": 1.5}}, "about the same", None, "the bottleneck was the number of connections"),
+        (
+            {"changes": {"connections doubled": 1.5}},
+            "about the same",
+            None,
+            "the bottleneck was the number of connections",
+        ),
         ({}, "higher", 1.0, "each server has its own CPU quota"),
     ],
 )

@@ -1,0 +1,89 @@
+"""The measured values of a run as a notebook stores them: one record for each row of `labkit.collect`."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from typing import Any
+
+from labkit._internal.names import API, LOAD_TEST
+from labkit._internal.number_formatting import finite_or_none
+from labkit.analysis.formatting import arm_label
+from labkit.analysis.frames import resources, search_hit_ratio
+from labkit.analysis.frames.row_helpers import iter_rows
+from labkit.analysis.summaries.paired_changes import METRIC_LABELS_AND_DIRECTIONS
+from labkit.results import stored_audits
+from labkit.results.schema.answer import Answer, KeyFigure
+from labkit.results.store import Run
+
+TEXT_COLUMNS = ("label", "measure", "unit", "of", "against")
+NUMBER_COLUMNS = ("value", "low", "high", "before", "change", "change_low", "change_high")
+
+
+def build_figure_records(run: Run, answer: Answer) -> list[dict[str, Any]]:
+    """Return a record for each row of the run's summary, and for a load test's further figures and audits."""
+    figures = [_build_figure_record(row, answer.sides) for row in answer.rows]
+    if run.experiment == LOAD_TEST and figures:
+        figures = _build_load_test_figures(run, figures)
+    figures += _build_audit_figures(run)
+    return [figure | {"series": join_names(figure["series"], run.label)} for figure in figures]
+
+
+def _build_figure_record(row: KeyFigure, arm_names: tuple[str, str]) -> dict[str, Any]:
+    compared = row.before is not None
+    limits = (None, None, row.low, row.high) if compared else (row.low, row.high, None, None)
+    numbers = (row.value, *limits[:2], row.before, row.change, *limits[2:])
+    baseline, candidate = arm_names if compared else ("", "")
+    # Take the unit from the metric's label: "p99, ms" gives "ms". A label without a comma, "requests/s", is the unit.
+    texts = (row.label, row.measure, row.measure.rpartition(", ")[2], candidate, baseline)
+    finite = [number if number is not None and math.isfinite(number) else None for number in numbers]
+    record = dict(zip((*TEXT_COLUMNS, *NUMBER_COLUMNS), (*texts, *finite), strict=True))
+    return record | {"series": join_names(row.label, candidate)}
+
+
+def _build_load_test_figures(run: Run, summary: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the figures of a load test's summary, and those that it omits: the baseline's and each HTTP request's."""
+    loads, workload = list(iter_rows(run.table())), str(run.parameters["workload"])
+    arms = list(dict.fromkeys("" if load.arm == API else arm_label(load.arm) for load in loads))
+    cpus = _find_cpu_quota(run)
+
+    def name_series(workload: str, arm: str) -> str:
+        return join_names(workload, arm, f"{cpus:g} CPU each" if cpus else "")
+
+    figures = {}
+    for figure in summary:  # With more than two targets, the label of a summary's row is its target.
+        arm = figure["label"] if len(arms) > 2 else figure["of"] or arms[-1]
+        figures[name_series(workload, arm), figure["measure"]] = figure
+    for load, (metric, (measure, _)) in itertools.product(loads, METRIC_LABELS_AND_DIRECTIONS.items()):
+        arm = "" if load.arm == API else arm_label(load.arm)
+        label = search_hit_ratio.workload_label(run, load.workload)
+        row = KeyFigure(label=label, measure=measure, value=finite_or_none(getattr(load, metric)))
+        figure = _build_figure_record(row, ("", "")) | {"of": arm if len(arms) > 1 else ""}
+        figures.setdefault((name_series(load.workload, arm), measure), figure)
+    return [figure | {"series": series} for (series, _), figure in figures.items()]
+
+
+def _find_cpu_quota(run: Run) -> float | None:
+    """Return the smallest CPU quota of the run's nodes, in cores; None if they could use the whole machine."""
+    samples = resources(run)
+    is_limit = (samples["metric"] == "cpu_limit_cores") & samples["node"].isin([node.name for node in run.record.nodes])
+    cpus = samples.loc[is_limit, "value"].min()
+    return float(cpus) if run.record.host and cpus < run.record.host.sampled_cores else None
+
+
+def _build_audit_figures(run: Run) -> list[dict[str, Any]]:
+    """Return the acknowledged and the lost rows of each stored audit. An invalid audit has no count of lost rows."""
+    figures = []
+    for audit in stored_audits.read_audits(run.path):
+        series = join_names(audit.request or str(run.parameters.get("workload", "")), audit.role)
+        record: dict[str, Any] = {"label": f"{audit.role} {audit.node}", "unit": "rows", "series": series}
+        record |= {"of": "", "against": ""}
+        if not audit.valid:
+            record |= {"valid": False, "problem": "; ".join(["the audit is not valid", *audit.remarks])}
+        figures.append(record | {"measure": "acknowledged rows", "value": audit.acknowledged})
+        figures.append(record | {"measure": "lost rows", "value": audit.lost if audit.valid else None})
+    return figures
+
+
+def join_names(*names: str) -> str:
+    return ", ".join(filter(None, names))
