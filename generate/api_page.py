@@ -28,10 +28,11 @@ class DocumentedClass:
 
 
 FUNCTIONS = {
-    "Starting and finding clusters": ("up", "down", "cluster", "compose", "seed"),
+    "Starting and finding clusters": ("up", "down", "cluster", "compose", "seed", "start_lab"),
     "Measuring": ("load_test", "background_load", "http", "record", "audit", "run", "explain"),
     "Analysing runs": (
         *("open_run", "runs", "from_requests", "compare", "compare.arms", "expect", "verdicts", "reference"),
+        "collect",
         *("frames.faults", "frames.errors", "frames.not_measured", "frames.per_second"),
         *("plots.side_by_side", "plots.by_users"),
     ),

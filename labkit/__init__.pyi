@@ -26,6 +26,7 @@ from .clusters.providers.compose.containers import ServiceContainer as ServiceCo
 from .clusters.providers.compose.discovery import compose as compose
 from .course.example_stack import example_stack_folder as example_stack_folder
 from .course.exercises.ui.notebook_api import exercises as exercises
+from .course.lab_job import start_lab as start_lab
 from .course.playground.ui.entry_point import playground as playground
 from .course.runtime.entry_point import lesson as lesson
 from .course.stack_lab import StackLab as StackLab

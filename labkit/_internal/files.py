@@ -80,11 +80,14 @@ def read_tail(file: Path, lines: int) -> str:
 
 
 @contextlib.contextmanager
-def hold_lock(file: Path, refusal: Callable[[str], LabkitError], deadline_s: float = 0.0) -> Iterator[None]:
+def hold_lock(
+    file: Path, refusal: Callable[[str], LabkitError], deadline_s: float = 0.0, holder: str = ""
+) -> Iterator[None]:
     """Hold an exclusive flock on `file`, creating its folder if needed. The lock is released even if the process dies.
 
     If another process still holds the lock after `deadline_s` seconds, raises the error that `refusal(pid)` returns.
-    The pid is `unknown` if the holder has not written it yet. Raises LabkitError if the folder is not writable.
+    The pid is `unknown` if the holder has not written it yet. If that process gave a description of itself as `holder`,
+    `refusal` gets the description instead. Raises LabkitError if the folder is not writable.
 
     Never delete the lock file: one process could lock the deleted file while another locks a new file of that name.
     """
@@ -100,10 +103,10 @@ def hold_lock(file: Path, refusal: Callable[[str], LabkitError], deadline_s: flo
         deadline = time.monotonic() + deadline_s
         while not _try_flock(descriptor):
             if time.monotonic() >= deadline:
-                raise refusal(os.pread(descriptor, 32, 0).decode().strip() or "unknown")
+                raise refusal(os.pread(descriptor, 1000, 0).decode(errors="replace").strip() or "unknown")
             time.sleep(_RETRY_INTERVAL_S)
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+        os.pwrite(descriptor, f"{holder or os.getpid()}\n".encode(errors="replace"), 0)
         with drop_descriptor_on_fork(descriptor):
             yield
     finally:

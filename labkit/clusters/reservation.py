@@ -7,6 +7,8 @@ These lock and marker files are stored next to a provider's clusters, for each N
     .NAME.guard.lock        held by the guard, a helper process that stops the servers if that run is killed
     .NAME.unfinished        holds the latest run's ID until that run succeeds; meanwhile the servers may be in any state
     .NAME.own               exists if only experiments have created and used the cluster, so labkit may recreate it
+    .NAME.lab.lock          held by the lab notebook that uses the cluster, from its first cell to its last
+    .NAME.lab               exists if a lab has created the cluster, so the next lab may delete it
 
 A temporary cluster is named after its run. That name is never reused, so these files are deleted with the cluster.
 """
@@ -14,16 +16,17 @@ A temporary cluster is named after its run. That name is never reused, so these 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import secrets
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Literal
 
 from labkit._internal import files, interrupts, paths
-from labkit._internal.progress import print_notice
+from labkit._internal.progress import print_notice, print_to_stderr
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.clusters import private_folders, providers
 from labkit.clusters.providers import provider_metadata
@@ -39,6 +42,8 @@ _GUARD_TIMEOUT_S = 300.0
 # without that line, the run has died, and the guard executes the teardown command. The guard is a shell script, to save
 # memory. It ignores SIGTERM, because batch systems send that signal to all processes of a job.
 _GUARD_SCRIPT = "trap '' HUP INT TERM; read -r _ || exec \"$@\""
+_HELD_BY_LAB: set[Path] = set()
+"""The lock files that a lab in this process holds."""
 
 
 @contextlib.contextmanager
@@ -50,7 +55,7 @@ def reserve_cluster(
     Raises ClusterError if an experiment still uses the cluster after `wait_s`. The error advises the user to wait, and
     offers the text `alternative` as a second remedy. Raises BadInput for an invalid name.
     """
-    if not PROVIDER_DECLARATIONS[provider].owns_servers:
+    if not PROVIDER_DECLARATIONS[provider].owns_servers or _is_held_by_lab(provider, cluster, "experiment.lock"):
         yield
         return
     lock = _lock_or_marker_path(provider, cluster, "experiment.lock")
@@ -85,6 +90,42 @@ def reserve_clusters(provider: ProviderName, *names: str) -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def reserve_for_lab(
+    provider: ProviderName, cluster: str, lab: str, alternative: str, *, is_job: bool
+) -> Iterator[None]:
+    """Keep other labs from a cluster. With `is_job`, keep out the experiments and commands of other processes too.
+
+    `lab` describes the caller to a lab that has to wait. `labkit.up` and `labkit.down` still work in this process.
+    Raises ClusterError, with the remedy `alternative`, if the cluster is still in use after $LABKIT_WAIT_S.
+    """
+    lock, wait_s = _lock_or_marker_path(provider, cluster, "lab.lock"), read_reservation_timeout_s()
+    private_folders.create_private_folder(lock.parent)
+
+    def make_busy_error(other: str) -> ClusterError:
+        waited = f", after {wait_s:g} s of waiting" if wait_s else ""
+        remedies = ["wait for its last cell", "if it is open in JupyterLab, shut down its kernel", alternative]
+        return ClusterError(
+            f"another lab uses cluster {cluster} now ({other}){waited}", remedy=list(map(make_text_remedy, remedies))
+        )
+
+    if wait_s and files.is_locked(lock):
+        print_to_stderr(f"another lab uses cluster {cluster} now; waiting up to {wait_s:g} s for it to finish")
+    with contextlib.ExitStack() as locks:
+        locks.enter_context(files.hold_lock(lock, make_busy_error, max(wait_s, _MIN_LOCK_WAIT_S), lab))
+        held = {lock}
+        if is_job:
+            locks.enter_context(reserve_cluster(provider, cluster, alternative, wait_s))
+            held.add(_lock_or_marker_path(provider, cluster, "experiment.lock"))
+        _HELD_BY_LAB.update(held)
+        locks.callback(_HELD_BY_LAB.difference_update, held)
+        yield
+
+
+def _is_held_by_lab(provider: ProviderName, cluster: str, lock: str) -> bool:
+    return _lock_or_marker_path(provider, cluster, lock) in _HELD_BY_LAB
+
+
 def read_reservation_timeout_s() -> float:
     """Return $LABKIT_WAIT_S, the time that an experiment waits for a cluster that is in use. Raises BadInput."""
     value = os.environ.get("LABKIT_WAIT_S") or "0"
@@ -103,16 +144,7 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
     if not PROVIDER_DECLARATIONS[provider].owns_servers:
         yield
         return
-    teardown = [sys.executable, "-m", __name__, provider, run, "purge" if purge else "stop", *clusters]
-    with subprocess.Popen(
-        ["/bin/sh", "-c", _GUARD_SCRIPT, "labkit-guard", *teardown],
-        cwd=paths.PACKAGE.parent,
-        env=os.environ | {"LABKIT_DATA": str(paths.data_folder())},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-    ) as guard:
+    with start_guard(provider, run, "purge" if purge else "stop", clusters) as guard:
         try:
             for cluster in clusters:
                 write_run_id_marker(provider, cluster, "run", run)
@@ -123,6 +155,22 @@ def ensure_teardown_if_killed(provider: ProviderName, run: str, *clusters: str, 
             for cluster in clusters:
                 remove_markers(provider, cluster, "run")
             guard.communicate(b"\n")
+
+
+def start_guard(
+    provider: ProviderName, run: str, action: str, clusters: Sequence[str], module: str = __name__
+) -> subprocess.Popen[bytes]:
+    """Start the guard of `ensure_teardown_if_killed`. The program `module` must call `tear_down_clusters`."""
+    teardown = [sys.executable, "-m", module, provider, run, action, *clusters]
+    return subprocess.Popen(
+        ["/bin/sh", "-c", _GUARD_SCRIPT, "labkit-guard", *teardown],
+        cwd=paths.PACKAGE.parent,
+        env=os.environ | {"LABKIT_DATA": str(paths.data_folder())},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
 
 
 def find_killed_run_of_cluster(provider: ProviderName, cluster: str) -> str:
@@ -140,16 +188,17 @@ def cancel_teardown(provider: ProviderName, cluster: str) -> None:
 
 def mark_as_user_owned(provider: ProviderName, cluster: str) -> None:
     """Mark a cluster as belonging to the user, so that labkit never recreates it."""
-    remove_markers(provider, cluster, "own", "unfinished")
+    remove_markers(provider, cluster, "own", "unfinished", "lab")
 
 
 def was_started_by_user(name: str, provider: ProviderName) -> bool:
     """Return whether the cluster is running and was not started for an experiment. The caller must hold its lock."""
-    existing = None if read_run_id_marker(provider, name, "run") else providers.get_provider(provider).find(name)
+    is_of_run = read_run_id_marker(provider, name, "run") and not _is_held_by_lab(provider, name, "experiment.lock")
+    existing = None if is_of_run else providers.get_provider(provider).find(name)
     return existing is not None and any(node.control.running() for node in existing.nodes)
 
 
-MarkerKind = Literal["run", "unfinished", "own"]
+MarkerKind = Literal["run", "unfinished", "own", "lab"]
 
 
 def write_run_id_marker(provider: ProviderName, cluster: str, marker: MarkerKind, run: str) -> None:
@@ -166,9 +215,12 @@ def read_run_id_marker(provider: ProviderName, cluster: str, marker: MarkerKind)
         return ""
 
 
-def remove_markers(provider: ProviderName, cluster: str, *markers: MarkerKind) -> None:
+def remove_markers(provider: ProviderName, cluster: str, *markers: MarkerKind, even_if_held: bool = False) -> None:
+    """Remove marker files. Those of a lab in this process stay, because its own cells call `up` and `down`."""
+    locks = {} if even_if_held else {"run": "experiment.lock", "lab": "lab.lock"}
     for marker in markers:
-        _lock_or_marker_path(provider, cluster, marker).unlink(missing_ok=True)
+        if marker not in locks or not _is_held_by_lab(provider, cluster, locks[marker]):
+            _lock_or_marker_path(provider, cluster, marker).unlink(missing_ok=True)
 
 
 @contextlib.contextmanager
@@ -236,7 +288,7 @@ def delete_abandoned_temporary_clusters(provider: ProviderName) -> None:
     for file in PROVIDER_DECLARATIONS[provider].root().glob(f".{TEMPORARY_PREFIX}*.run"):
         cluster = file.stem.removeprefix(".")
         if find_killed_run_of_cluster(provider, cluster) == cluster:
-            _tear_down_clusters(provider, cluster, "purge", cluster)
+            tear_down_clusters(provider, cluster, "purge", cluster)
 
 
 def _lock_or_marker_path(provider: ProviderName, cluster: str, suffix: str) -> Path:
@@ -254,19 +306,22 @@ def _hold_guard_lock(provider: ProviderName, cluster: str) -> contextlib.Abstrac
     return files.hold_lock(_lock_or_marker_path(provider, cluster, "guard.lock"), make_timeout_error, _GUARD_TIMEOUT_S)
 
 
-def _tear_down_clusters(provider_name: str, run: str, action: str, *clusters: str) -> None:
+def tear_down_clusters(
+    provider_name: str, run: str, action: str, *clusters: str, down: Callable[[str], None] | None = None
+) -> None:
+    """Stop or purge the clusters that the killed `run` has left. `down` replaces the provider's own method."""
     provider = providers.get_provider(provider_name)
     name = provider.declaration.name
     for cluster in clusters:
         with contextlib.suppress(ClusterError), _hold_guard_lock(name, cluster):
             if find_killed_run_of_cluster(name, cluster) == run:
-                provider.down(cluster, purge=action == "purge")
+                (down or functools.partial(provider.down, purge=action == "purge"))(cluster)
                 remove_markers(name, cluster, "run")
                 if action == "purge":
-                    remove_markers(name, cluster, "own", "unfinished")
+                    mark_as_user_owned(name, cluster)
             if run == cluster and cluster not in provider.list_cluster_names():
                 remove_locks_and_markers(name, cluster)
 
 
 if __name__ == "__main__":
-    _tear_down_clusters(*sys.argv[1:])
+    tear_down_clusters(*sys.argv[1:])

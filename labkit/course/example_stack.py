@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 from labkit._internal import files, paths
@@ -33,10 +34,25 @@ def copy_example_stack(work_folder: Path) -> None:
         target.chmod(0o755 if source.is_dir() else 0o644)  # the containers read these files as the user postgres
 
 
-def compose_example(project: str, command: str, **variables: str) -> None:
-    """Run a `docker compose` command on the example, with extra environment variables. Raises ClusterError."""
+def _require_compose() -> None:
     if not shutil.which("docker") or subprocess.run(["docker", "compose", "ls"], capture_output=True).returncode:
         raise ProviderUnavailable("this lab needs a running Docker engine with Compose; labs 1 and 2 do not")
+
+
+def has_containers_or_volumes(project: str) -> bool:
+    """Return whether `docker compose down --volumes` would find anything in a project. Raises ClusterError."""
+    _require_compose()
+    from labkit.clusters.providers.compose.project_paths import PROJECT_LABEL
+    from labkit.clusters.providers.docker.engine import Engine, translate_errors
+
+    api, filters = Engine().client.api, {"label": f"{PROJECT_LABEL}={project}"}
+    with translate_errors():
+        return bool(api.containers(all=True, filters=filters) or api.volumes(filters=filters)["Volumes"])
+
+
+def compose_example(project: str, command: str, **variables: str) -> None:
+    """Run a `docker compose` command on the example, with extra environment variables. Raises ClusterError."""
+    _require_compose()
     # Imported late, because `labkit lab` copies the example even without the package docker.
     from labkit.clusters.providers.docker import file_volumes, own_container, provider
     from labkit.clusters.providers.docker.engine import Engine
@@ -55,3 +71,9 @@ def compose_example(project: str, command: str, **variables: str) -> None:
         raise ClusterError(f"docker compose {command} failed", log_tail=done.stderr[-2000:])
     if is_teardown:
         file_volumes.remove_copies(engine, project)
+
+
+if __name__ == "__main__":  # the guard of a batch job of lab 4
+    from labkit.clusters.reservation import tear_down_clusters
+
+    tear_down_clusters(*sys.argv[1:], down=lambda project: compose_example(project, "down --volumes --timeout=1"))

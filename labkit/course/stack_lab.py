@@ -51,10 +51,7 @@ class StackLab:
     """
 
     def __init__(self, project: str | Sequence[str], url: str, mode: str, *, allow_undo: bool, example: str) -> None:
-        problems = [] if mode in _MODES else [f"mode: {mode!r} is not one of {', '.join(map(repr, _MODES))}"]
-        if allow_undo not in (True, False):
-            problems.append(f"allow_undo: expected True or False, not {allow_undo!r}")
-        if problems:
+        if problems := find_mode_and_consent_problems(mode, allow_undo):
             raise BadInput(problems)
         self.name, self.modes = project or example, ["async", "ANY 1"] if mode == "both" else [mode]
         self._is_example, self._url, self._allow_undo = not project, url, allow_undo
@@ -247,6 +244,14 @@ class StackLab:
             return " ".join(["No result: the last kill has no valid audit.", *audits["text"]])
         leading = audits[audits["leading"]].iloc[0]
         return f"{leading['text']} The audit ran on {leading['time']:%Y-%m-%d at %H:%M} UTC."
+
+
+def find_mode_and_consent_problems(mode: object, allow_undo: object) -> list[str]:
+    """Return the problems of the lab's parameters `mode` and `allow_undo`."""
+    problems = [] if mode in _MODES else [f"mode: {mode!r} is not one of {', '.join(map(repr, _MODES))}"]
+    if allow_undo not in (True, False):
+        problems.append(f"allow_undo: expected True or False, not {allow_undo!r}")
+    return problems
 
 
 def _get_primary_name(run: Run) -> str:

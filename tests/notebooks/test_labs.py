@@ -36,10 +36,14 @@ def run_with_papermill(notebook, checks, folder, **parameters):
     )
     notebook.cells = [first, *notebook.cells, last]
     nbformat.write(notebook, given)
+    parameters |= {"fail_if": "invalid"}
     options = [str(word) for pair in parameters.items() for word in ("-p", *pair)]
     command = [sys.executable, *list_papermill_arguments(), given, executed, "--no-progress-bar", *options]
     done = subprocess.run(command, capture_output=True, text=True, timeout=540, check=False)
     assert done.returncode == 0, done.stderr[-4000:]
+    results = labkit.collect(folder).query("notebook == 'out.ipynb'")
+    assert results["valid"].all(), results["problem"]
+    assert not results.query("measure == 'requests/s'").duplicated("series").any(), results["series"]
     return nbformat.read(executed, as_version=4)
 
 
@@ -51,7 +55,7 @@ def execute(lab_data, provider, tmp_path):
 
     def run(lab, checks, **parameters):
         notebook = nbformat.read(lab, as_version=4)
-        names.append(re.search(r'labkit.up\("([\w-]+)"', "".join(cell.source for cell in notebook.cells))[1])
+        names.append(re.search(r'cluster_name = "([\w-]+)"', "".join(cell.source for cell in notebook.cells))[1])
         notebook = run_with_papermill(notebook, checks, tmp_path, provider=provider, **parameters)
         if provider == "docker":  # the HTML exports do not depend on the provider
             return sum("image/png" in out.get("data", {}) for cell in notebook.cells for out in cell.get("outputs", []))
@@ -105,6 +109,7 @@ for workload in runs:
     rates = results.loc[workload, "requests_per_s"]
     shown = [figures["change, %"][workload, "requests_per_s"], conclusion["change, %"][workload, "this run"]]
     assert all(abs(change - 100 * (rates["replicas"] / rates["primary only"] - 1)) < 1e-6 for change in shown), shown
+assert set(verdicts) == set(figures.index)
 assert len(comparisons) == (3 if sys.platform == "linux" or provider == "docker" else 2)
 """
     assert execute(READ_REPLICAS, checks, users=5000, vus=20, connections=4, duration_s=duration_s, turns_s=1) == 4
@@ -118,12 +123,14 @@ assert len(comparisons) == (3 if sys.platform == "linux" or provider == "docker"
         pytest.param("ANY 1", False, "docker", marks=[needs("docker"), pytest.mark.before_release]),
     ],
 )
-def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, mode, loses, provider):
+def test_lab_2_loses_acknowledged_rows_only_without_a_quorum(execute, tmp_path, mode, loses, provider):
     checks = f"assert audit.acknowledged > 0 and (audit.lost > 0) == {loses}, audit"
     checks += "\nassert writes.run.parameters['vus'] == 3"
     if provider == "docker":  # on embedded servers, the rows lost with async show that a replica was disconnected
         checks += "\nassert positions.received_bytes[lagging[0].name] < positions.received_bytes.max(), positions"
     assert execute(FAILOVER, checks, mode=mode, vus=3, duration_s=1, lag_s=1) == 1
+    (lost,) = labkit.collect(tmp_path).query("measure == 'lost rows'").itertuples()
+    assert (lost.value > 0, lost.mode, lost.series) == (loses, mode, "insert, promoted node")
 
 
 @pytest.mark.parametrize("provider", ["embedded"])
@@ -204,7 +211,7 @@ with pytest.raises(labkit.ClusterError, match="undo_failover"):
     lab.check_stack(stack)
 exec({kill!r})
 assert is_repeated and stack.primary().name == survivor.name
-restarted = dict(project=project, url=url, mode=mode, allow_undo=allow_undo)
+restarted = dict(project=project, url=url, mode=mode, allow_undo=allow_undo, cluster_name=cluster_name)
 exec({imports!r}, restarted)
 exec({conclusion!r}, restarted)
 assert restarted["findings"] == findings

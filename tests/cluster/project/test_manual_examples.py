@@ -71,6 +71,8 @@ def read_examples(page: Path) -> list[str]:
     blocks = manual_pages.read_code_blocks(page)
     if page.name == "homework.md":  # test_own_stack_programs.py runs the index homework
         tested_elsewhere += [code for _, code in blocks if "by_users" in code]
+    if page.name == "papermill.md":  # test_lab_jobs.py runs the sweep and its chart
+        tested_elsewhere += [code for _, code in blocks if "sns.lineplot" in code]
     return [code for language, code in blocks if language == "python" and code not in tested_elsewhere]
 
 

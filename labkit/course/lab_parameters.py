@@ -1,0 +1,201 @@
+"""The parameters of the five labs, and the checks that run before a lab starts a server.
+
+A lab's cells use its variables directly, so these classes only refuse values with which a later cell would fail.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Mapping, MutableMapping
+from typing import Any, ClassVar, Literal, Self
+from urllib.parse import urlencode, urlsplit
+
+import psutil
+
+from labkit._internal.names import PRIMARY_ONLY, REPLICAS, Policy
+from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable
+from labkit.clusters.providers import provider_metadata
+from labkit.clusters.providers.provider_metadata import OfferedProviderName
+from labkit.course.stack_lab import find_mode_and_consent_problems
+from labkit.errors import BadInput, LabkitError
+from labkit.experiments.read_scaling.parameters import ReadScaling
+from labkit.kit.arguments import LoadTestOptions
+from labkit.kit.http_api import http
+from labkit.kit.parameters import notebook_parameters
+from labkit.kit.parameters.base import Parameters, param, param_with_new_default
+
+DEFAULT_URL = "http://127.0.0.1:8080"
+
+
+def _load_option(name: str, default: float, *, low: float | None = None) -> Any:
+    return param_with_new_default(LoadTestOptions, name, default, low=low)
+
+
+class LabParameters(Parameters):
+    """The parameters that every lab has."""
+
+    passed_on_if_none: ClassVar[tuple[str, ...]] = ()
+    """The parameters for which None has a meaning in the lab's cells. For the others, None selects the default."""
+    unchecked: ClassVar[tuple[str, ...]] = ()
+    """The parameters whose values only the user's running backend or database can judge."""
+
+    cluster_name: str
+
+    @classmethod
+    def check_variables(cls, namespace: MutableMapping[str, Any]) -> Self:
+        """Validate a lab's variables, and replace those that are None or a number as text. Raises BadInput."""
+        known = [row["name"] for row in cls.table()]
+        problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked])
+        values = cls._select_used_values({name: namespace[name] for name in known if name in namespace})
+        try:
+            parameters = cls.build(values)
+        except BadInput as error:
+            problems += error.problems
+        if problems:
+            raise BadInput(problems)
+        for name, value in values.items():
+            if isinstance(value, str) or (value is None and name not in cls.passed_on_if_none):
+                parsed = getattr(parameters, name)
+                namespace[name] = int(parsed) if isinstance(parsed, float) and parsed.is_integer() else parsed
+        return parameters
+
+    @classmethod
+    def _select_used_values(cls, values: dict[str, Any]) -> dict[str, Any]:
+        return values
+
+    def find_conflicts(self) -> list[str]:
+        return [f"cluster_name: {text}" for text in provider_metadata.find_cluster_name_problems(self.cluster_name)]
+
+
+class ReadReplicasLab(LabParameters):
+    passed_on_if_none = ("vus", "connections", "policy", "duration_s", "turns_s")
+
+    provider: OfferedProviderName = "embedded"
+    cluster_name: str = "lab-read-replicas"
+    users: int = _load_option("users", 1_000_000, low=1)
+    vus: int = _load_option("vus", 1000, low=1)
+    connections: int = _load_option("connections", 32)
+    policy: Policy = "round-robin"
+    duration_s: float = _load_option("duration_s", 8)
+    turns_s: float = _load_option("duration_s", 3)
+    quota_cpus: float = param(0.25, "CPU quota of each node", low=0)
+
+    @classmethod
+    def _select_used_values(cls, values: dict[str, Any]) -> dict[str, Any]:
+        if values.get("quota_cpus") and (values.get("provider") != "embedded" or sys.platform == "linux"):
+            return values
+        return {name: value for name, value in values.items() if name != "turns_s"} | {"quota_cpus": 0}
+
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
+        try:
+            ReadScaling.build({"connections": self.connections, "arms": f"{PRIMARY_ONLY},{REPLICAS}"})
+        except BadInput as error:
+            problems += error.problems if self.provider != "attach" else []  # their limit is not known yet
+        if not self.quota_cpus:
+            return problems
+        problems += provider_metadata.describe_missing_capabilities(self.provider, {CpuLimitable: "quota_cpus"})
+        if not MIN_CPUS <= self.quota_cpus <= (cores := _count_cores(self.provider)):
+            problems.append(
+                f"quota_cpus: {self.quota_cpus:g} is out of range; use {MIN_CPUS} to {cores}, or 0 for none"
+            )
+        return problems
+
+
+class _LabThatKills(LabParameters):
+    provider: OfferedProviderName = "embedded"
+
+    def find_conflicts(self) -> list[str]:
+        needs: dict[type, str] = {Killable: "provider: this lab kills a server, which"}
+        return super().find_conflicts() + provider_metadata.describe_missing_capabilities(self.provider, needs)
+
+
+class FailoverLab(_LabThatKills):
+    passed_on_if_none = ("vus",)
+
+    cluster_name: str = "lab-quorum-failover"
+    mode: Literal["ANY 1", "FIRST 1", "async"] = "ANY 1"
+    vus: int = _load_option("vus", 10, low=1)
+    duration_s: float = _load_option("duration_s", 5, low=0)
+    lag_s: float = _load_option("duration_s", 0.5, low=0)
+
+
+class OwnExperimentLab(_LabThatKills):
+    passed_on_if_none = ("vus",)
+
+    cluster_name: str = "lab-own-experiment"
+    users: int = _load_option("users", 200_000, low=1)
+    vus: int = _load_option("vus", 20, low=1)
+    duration_s: float = _load_option("duration_s", 4)
+
+
+class OwnStackLab(LabParameters):
+    passed_on_if_none = ("writers",)
+    unchecked = (
+        *("database", "table", "key_column", "users_sql", "login_path", "token_field", "get_path", "search_path"),
+        *("register_path", "register_json", "key_field", "sent_key_field", "move_reads"),
+    )
+
+    project: Any = None
+    cluster_name: str = "lab-4-example"
+    url: str = DEFAULT_URL
+    login_json: Any = None
+    search_query: Any = None
+    vus: int = _load_option("vus", 1000, low=1)
+    duration_s: float = _load_option("duration_s", 20)
+    mode: Any = "both"
+    writers: int = _load_option("vus", 10, low=1)
+    write_s: float = _load_option("duration_s", 10, low=0)
+    allow_undo: Any = False
+
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts() + find_mode_and_consent_problems(self.mode, self.allow_undo)
+        if self.cluster_name != self.cluster_name.lower():
+            problems.append(f"cluster_name: {self.cluster_name!r} must be in lower case, as a Compose project's name")
+        try:
+            http(self.url)
+            if not self.project and not urlsplit(self.url).port:
+                problems.append(f"url: the example needs a port, as in {DEFAULT_URL}")
+        except BadInput:
+            problems.append(f"url: expected an address without a query, such as {DEFAULT_URL}")
+        is_list = isinstance(self.project, list | tuple) and all(isinstance(name, str) for name in self.project)
+        if self.project and not (is_list or isinstance(self.project, str | os.PathLike)):
+            problems.append("project: expected a name, a folder or a list of containers; pass digits with papermill -r")
+        # The messages quote no value, because a request's body may hold a password.
+        if "login_json" in self.model_fields_set and not isinstance(self.login_json, Mapping):
+            problems.append("login_json: expected a dict; pass one with papermill -y or -f, because -p passes text")
+        try:
+            urlencode(self.search_query or {})
+        except TypeError:
+            problems.append("search_query: expected a dict; pass one with papermill -y or -f, because -p passes text")
+        return problems
+
+
+class ByHandLab(LabParameters):
+    rate: float = _load_option("rate", 200)
+    cluster_name: str = "lab-by-hand"
+    duration_s: float = _load_option("duration_s", 4)
+    orders: float = 100
+
+    def find_conflicts(self) -> list[str]:
+        problems = super().find_conflicts()
+        if self.rate * self.duration_s < 2:
+            problems.append("rate: the conflict needs at least 2 inserts; raise rate or duration_s")
+        return problems
+
+
+LAB_PARAMETERS: Mapping[int, type[LabParameters]] = dict(
+    enumerate((ReadReplicasLab, FailoverLab, OwnExperimentLab, OwnStackLab, ByHandLab), start=1)
+)
+
+
+def _count_cores(provider: str) -> int:
+    """Return the number of cores that the provider's servers can use."""
+    if provider == "docker":
+        from labkit.clusters.providers.docker.engine import Engine  # imported late: the package docker is optional
+
+        with contextlib.suppress(LabkitError):  # the start of the cluster reports a missing engine
+            return Engine().read_capacity().cpus
+    return psutil.cpu_count() or 1
