@@ -29,7 +29,7 @@ VUS      ?=
 DURATION ?=
 PARAMS    = $(if $(USERS),-p users=$(USERS)) $(if $(VUS),-p vus=$(VUS)) $(if $(DURATION),-p duration_s=$(DURATION))
 
-.PHONY: help report docker-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample evidence release clean install install-dev
+.PHONY: help report docker-report lab site unit test test-more test-all coverage walks check generated bench bench-speed sample example-report evidence release clean install install-dev
 
 help:
 	@echo "make report   measure, and write one HTML file   (USERS=1000000 VUS=1000 DURATION=300: as large as the original)"
@@ -47,6 +47,7 @@ help:
 	@echo "make bench    labkit's load generator beside pgbench and other clients, and over HTTP beside wrk, k6 and others"
 	@echo "make bench-speed   check labkit's limits on speed, CPU and memory; needs a quiet machine"
 	@echo "make sample NAME=failover   record a small run for data/sample; docs/run_format.md lists them"
+	@echo "make example-report   run lab 1, and replace its hand-in in docs/example_report; needs a quiet machine"
 	@echo "make release NAME=0.4.0   record a release's public interface and sample files for the compatibility tests   (COMMIT=HEAD)"
 	@echo "make evidence   record the measurements that the manual quotes; takes over an hour, and can be interrupted   (STEPS='envoy matrix': only these)"
 	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
@@ -111,6 +112,13 @@ bench-speed: install-dev
 # NAME is a preset in configs/experiments/sample. INSTEAD is the id of the sample run to replace.
 sample: install-dev
 	$(BIN)/python -m benchmarks.samples $(NAME) $(if $(INSTEAD),--instead $(INSTEAD))
+
+# If other programs disturb the measurement, papermill fails and the committed report stays.
+example-report: install
+	mkdir -p build
+	PATH="$(abspath $(BIN)):$$PATH" papermill notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb -p fail_if disturbed
+	rm -rf docs/example_report
+	$(BIN)/labkit hand-in build/lab1.ipynb -o docs/example_report/README.md
 
 evidence: install-dev
 	$(BIN)/python -m benchmarks.evidence $(STEPS)
