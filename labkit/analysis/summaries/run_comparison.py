@@ -237,12 +237,15 @@ def _describe_difference(measure: _MetricWording, rows: Sequence[KeyFigure]) -> 
     increases, loads = sum(change > 0 for change in changes), format_quantity(len(rows), "load")
     if 0 < increases < len(changes):
         return f"{measure.up} {measure.noun} in {increases} of {loads}, {measure.down} in {len(changes) - increases}"
-    sizes = format_min_to_max(map(abs, changes), format_abs_percent)
-    where = "" if len(changes) == len(rows) else f" in {len(changes)} of {loads}"
-    change = f"{measure.up if increases else measure.down} {measure.noun}"
-    if all(row.substantial_direction == "nothing" for row in rows):
-        return f"slightly {change} (by {sizes} %){where}"
-    return f"{sizes} % {change}{where}"
+    direction = measure.up if increases else measure.down
+    substantial = [row.change or 0.0 for row in rows if row.substantial_direction != "nothing"]
+    described = substantial or changes
+    sizes = format_min_to_max(map(abs, described), format_abs_percent)
+    where = "" if len(described) == len(rows) else f" in {len(described)} of {loads}"
+    if not substantial:
+        return f"slightly {direction} {measure.noun} (by {sizes} %){where}"
+    slight = f", slightly {direction} in {len(changes) - len(substantial)}" if len(changes) > len(substantial) else ""
+    return f"{sizes} % {direction} {measure.noun}{where}{slight}"
 
 
 def _warn_about_failed_requests(a: RunGroup, b: RunGroup) -> list[Caveat]:

@@ -98,6 +98,9 @@ def describe_sync_commit_cost(rows: Sequence[KeyFigure]) -> tuple[str, str, str]
         return f"A commit takes {percent} % longer{scope}.", adds, f"commits that wait take {percent} % longer{scope}"
     if faster := [row for row in rows if row.substantial_direction == "better"]:
         detail = f"Commits that waited were faster in {len(faster)} of {format_quantity(len(rows), 'setting')}."
+        if slight := [row for row in rows if row.verdict == "slightly higher"]:
+            scope = f"in {len(slight)} of {len(rows)} settings"
+            return f"A commit takes slightly longer {scope}.", detail, f"commits that wait take slightly longer {scope}"
         return "No cost was measured.", detail, "waiting for a replica: no cost measured"
     says, adds, short = paired_changes.describe_small_change(rows, " in commit latency", "commit latency")
     return says, adds, f"waiting for a replica: {short}"

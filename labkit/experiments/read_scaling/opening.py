@@ -94,6 +94,8 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
         cause = "probably because each server has its own CPU quota" if get_main_comparison_cpu_limit(run) else ""
     elif any(map(paired_changes.is_too_uncertain, rows)):
         result, cause = "Whether the replicas raised throughput is unclear", "because the measurements varied too much"
+    elif "slightly higher" in verdicts and verdicts & {"lower", "slightly lower"}:
+        result = "The effect on throughput was mixed"
     elif "slightly higher" in verdicts:
         result = "The replicas raised throughput only slightly"
     elif "inconclusive" in verdicts:
@@ -105,8 +107,10 @@ def _describe_throughput(run: Run, rows: Sequence[KeyFigure]) -> str:
         if group := [row for row in rows if row.verdict == verdict]:
             changes = " and ".join(_format_change(row, is_named=len(rows) > 1) for row in group)
             parts.append(f"{paired_changes.choose_verb_for_change(group[0])} {changes}")
-    details = f"it {' and '.join(parts)}"
-    return f"{result}, {cause}: {details}." if cause else f"{result}: {details}. This run does not show why."
+    details = " and ".join(parts)
+    if cause:
+        return f"{result}, {cause}: throughput {details}."
+    return f"{result}: it {details}. This run does not show why."
 
 
 def _explain_no_gain(run: Run) -> str:

@@ -102,6 +102,14 @@ def test_waiting_for_a_replica_has_a_cost_only_from_ten_percent(factor, heading)
     assert describe_sync_commit_cost([row])[0] == heading
 
 
+def test_slight_cost_is_named_beside_a_setting_that_was_faster():
+    rows = [
+        paired_changes.build_paired_row("", "", "less", [1, 1, 1], factor * np.array([0.99, 1, 1.01]))
+        for factor in (0.7, 1.05)
+    ]
+    assert "slightly longer in 1 of 2" in describe_sync_commit_cost(rows)[0]
+
+
 def test_cost_of_a_read_policy_is_the_ratio_of_the_rates_in_its_table():
     costs = compute_policy_costs(open_sample("read-consistency"))
     primary = costs.query("policy == 'primary-only'").set_index("scenario")["reads_per_s"]

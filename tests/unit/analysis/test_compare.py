@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from fixtures.run_records import a_host_cpu
-from fixtures.synthetic_runs import MakeRun, Recipe, as_if_asked, build, shares_samples
+from fixtures.synthetic_runs import ARMS, MakeRun, Recipe, as_if_asked, build, shares_samples
 
 from labkit._internal.number_formatting import (
     UNKNOWN,
@@ -108,6 +108,15 @@ def sides(tmp_path_factory: pytest.TempPathFactory) -> list[list[Run]]:
         [build(root, Recipe(**SHORT | {"rate": rate}, rounds=2, seed=10 * side + i)) for i, rate in enumerate(rates)]
         for side, rates in enumerate((BASELINE_RATES, (590.0, 600.0, 610.0)))
     ]
+
+
+def test_run_comparison_keeps_a_slight_change_apart_from_a_rise(make_run: MakeRun) -> None:
+    def record(primary: float, replicas: float) -> list[Run]:
+        rates = {("get-user", ARMS[0]): primary, ("get-user", ARMS[1]): replicas}
+        return [make_run(**SHORT | {"rates": rates}, rounds=2, seed=seed) for seed in range(3)]
+
+    found = run_comparison.summarize_comparison(record(500, 500), record(530, 650))
+    assert re.fullmatch(r"B has \d\d % higher throughput in 1 of 2 loads, slightly higher in 1\.", found.says)
 
 
 def test_run_comparison_treats_each_run_as_one_sample(sides: list[list[Run]]) -> None:

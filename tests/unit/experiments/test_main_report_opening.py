@@ -79,6 +79,8 @@ def test_opening_gives_each_rows_verdict_and_says_whether_throughput_rose_and_wh
             assert ("in part" in shared) == (verdicts[0] != verdicts[1])
         elif "inconclusive" in verdicts:
             result, cause = "is unclear", "varied too much"
+        elif "slightly higher" in verdicts and any("lower" in verdict for verdict in verdicts):
+            result, cause = "was mixed", "probably because all servers share 2 busy cores"
         else:
             result = "only slightly" if "slightly higher" in verdicts else "did not raise throughput,"
             cause = "probably because all servers share 2 busy cores"
