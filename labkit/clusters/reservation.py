@@ -104,7 +104,7 @@ def reserve_for_lab(
 
     def make_busy_error(other: str) -> ClusterError:
         waited = f", after {wait_s:g} s of waiting" if wait_s else ""
-        remedies = ["wait for its last cell", "if it is open in JupyterLab, shut down its kernel", alternative]
+        remedies = ["wait until its last cell has run or its kernel is shut down", alternative]
         return ClusterError(
             f"another lab uses cluster {cluster} now ({other}){waited}", remedy=list(map(make_text_remedy, remedies))
         )

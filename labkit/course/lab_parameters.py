@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Mapping, MutableMapping
 from typing import Any, ClassVar, Literal, Self
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlsplit
 
 import psutil
 
@@ -45,7 +45,7 @@ class LabParameters(Parameters):
 
     @classmethod
     def check_variables(cls, namespace: MutableMapping[str, Any]) -> Self:
-        """Validate a lab's variables, and replace those that are None or a number as text. Raises BadInput."""
+        """Validate a lab's variables, and replace those that are None or of the wrong type. Raises BadInput."""
         known = [row["name"] for row in cls.table()]
         problems = notebook_parameters.check_parameter_names(namespace, [*known, *cls.unchecked])
         values = cls._select_used_values({name: namespace[name] for name in known if name in namespace})
@@ -56,8 +56,9 @@ class LabParameters(Parameters):
         if problems:
             raise BadInput(problems)
         for name, value in values.items():
-            if isinstance(value, str) or (value is None and name not in cls.passed_on_if_none):
-                parsed = getattr(parameters, name)
+            parsed = getattr(parameters, name)
+            is_text = isinstance(value, str) or isinstance(parsed, str)  # `-p cluster_name 10` passes a number
+            if (value is None and name not in cls.passed_on_if_none) or (value is not None and is_text):
                 namespace[name] = int(parsed) if isinstance(parsed, float) and parsed.is_integer() else parsed
         return parameters
 
@@ -97,7 +98,8 @@ class ReadReplicasLab(LabParameters):
         if not self.quota_cpus:
             return problems
         problems += provider_metadata.describe_missing_capabilities(self.provider, {CpuLimitable: "quota_cpus"})
-        if not MIN_CPUS <= self.quota_cpus <= (cores := _count_cores(self.provider)):
+        cores = _count_cores(self.provider)
+        if not MIN_CPUS <= self.quota_cpus <= cores:
             problems.append(
                 f"quota_cpus: {self.quota_cpus:g} is out of range; use {MIN_CPUS} to {cores}, or 0 for none"
             )
@@ -135,7 +137,7 @@ class OwnStackLab(LabParameters):
     passed_on_if_none = ("writers",)
     unchecked = (
         *("database", "table", "key_column", "users_sql", "login_path", "token_field", "get_path", "search_path"),
-        *("register_path", "register_json", "key_field", "sent_key_field", "move_reads"),
+        *("register_path", "key_field", "sent_key_field", "move_reads"),
     )
 
     project: Any = None
@@ -143,6 +145,7 @@ class OwnStackLab(LabParameters):
     url: str = DEFAULT_URL
     login_json: Any = None
     search_query: Any = None
+    register_json: Any = None
     vus: int = _load_option("vus", 1000, low=1)
     duration_s: float = _load_option("duration_s", 20)
     mode: Any = "both"
@@ -163,13 +166,13 @@ class OwnStackLab(LabParameters):
         is_list = isinstance(self.project, list | tuple) and all(isinstance(name, str) for name in self.project)
         if self.project and not (is_list or isinstance(self.project, str | os.PathLike)):
             problems.append("project: expected a name, a folder or a list of containers; pass digits with papermill -r")
-        # The messages quote no value, because a request's body may hold a password.
-        if "login_json" in self.model_fields_set and not isinstance(self.login_json, Mapping):
-            problems.append("login_json: expected a dict; pass one with papermill -y or -f, because -p passes text")
-        try:
-            urlencode(self.search_query or {})
-        except TypeError:
-            problems.append("search_query: expected a dict; pass one with papermill -y or -f, because -p passes text")
+        not_dicts = {
+            "login_json": "login_json" in self.model_fields_set and not isinstance(self.login_json, Mapping),
+            "search_query": self.search_query and not isinstance(self.search_query, Mapping | list | tuple),
+            "register_json": isinstance(self.register_json, str) and self.register_json.lstrip().startswith("{"),
+        }
+        advice = "expected a dict; pass one with papermill -y or -f, because -p passes text"
+        problems += [f"{name}: {advice}" for name, is_wrong in not_dicts.items() if is_wrong]
         return problems
 
 

@@ -28,6 +28,7 @@ from labkit.course.example_stack import compose_example
 from labkit.errors import BadInput, ClusterError, Declined, LabkitError, RunNotFound
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.load_tests import load_test
+from labkit.kit.measuring.notebook_runs import SERIES_NAMES
 from labkit.kit.row_audit import audit
 from labkit.results import run_labels
 from labkit.results.store import Run, read_run
@@ -159,7 +160,7 @@ class StackLab:
 
     def check_writes(self, stack: Cluster, request: ApiRequest, table: str, column: str) -> None:
         """Write for a second, and raise BadInput unless an audit finds those rows on the primary."""
-        self.check_requests(run := load_test(stack, request, vus=1, duration_s=1, warmup_s=0))
+        self.check_requests(run := load_test(stack, request, vus=1, duration_s=1, warmup_s=0, label="write check"))
         result = audit(run, stack, table=table, column=column)
         if result.lost == result.acknowledged:
             raise BadInput(f"{request.name} cannot be audited: {result.reason}", remedy=_FIX_REQUESTS)
@@ -185,7 +186,9 @@ class StackLab:
 
     def label(self, step: str) -> str:
         """Return the label of a step's run: "before", "after" or a mode. Its checksum tells projects apart."""
-        return f"lab 4 {step} {zlib.crc32(str(self.name).encode()):08x}"
+        label = f"lab 4 {step} {zlib.crc32(str(self.name).encode()):08x}"
+        SERIES_NAMES[label] = step
+        return label
 
     def open_run(self, step: str) -> Run:
         """Open the newest run of a step. Raises RunNotFound if there is none, or if it was interrupted."""

@@ -12,6 +12,7 @@ from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import resources, search_hit_ratio
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.summaries.paired_changes import METRIC_LABELS_AND_DIRECTIONS
+from labkit.kit.measuring.notebook_runs import SERIES_NAMES
 from labkit.results import stored_audits
 from labkit.results.schema.answer import Answer, KeyFigure
 from labkit.results.store import Run
@@ -26,7 +27,8 @@ def build_figure_records(run: Run, answer: Answer) -> list[dict[str, Any]]:
     if run.experiment == LOAD_TEST and figures:
         figures = _build_load_test_figures(run, figures)
     figures += _build_audit_figures(run)
-    return [figure | {"series": join_names(figure["series"], run.label)} for figure in figures]
+    label = SERIES_NAMES.get(run.label, run.label)
+    return [figure | {"series": join_names(figure["series"], label)} for figure in figures]
 
 
 def _build_figure_record(row: KeyFigure, arm_names: tuple[str, str]) -> dict[str, Any]:

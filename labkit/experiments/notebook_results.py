@@ -13,7 +13,7 @@ from urllib.parse import quote
 import pandas as pd
 
 from labkit._internal.names import LOAD_TEST
-from labkit._internal.secret_masking import SECRET_VARIABLE
+from labkit._internal.secret_masking import SECRET_COLUMN, mask_secrets
 from labkit.analysis.report import notebook_json, run_summary
 from labkit.errors import BadInput
 from labkit.experiments.notebook_figures import NUMBER_COLUMNS, TEXT_COLUMNS, build_figure_records, join_names
@@ -67,7 +67,8 @@ def collect(folder: str | Path) -> pd.DataFrame:
       replaces low and high.
 
     These are followed by the notebooks' parameters, and by the options that differ between one notebook's load tests.
-    A parameter that has the name of a column gets the suffix `_parameter`. The last column is:
+    Passwords are masked. A parameter that has the name of a column gets the suffix `_parameter`. If a load test had
+    another value than the notebook's parameter of that name, such as `vus`, `vus_of_run` has it. The last column is:
 
     - series (str): the workload, the arm and the run's label, such as "get-user, replicas". Use it for a chart's lines.
 
@@ -121,7 +122,7 @@ def _read_notebook(path: Path) -> list[dict[str, Any]]:
     errors = [f"{output['ename']}: {output['evalue']}".rstrip(": ") for output in outputs if "ename" in output]
     if papermill and not papermill.get("end_time"):
         errors.append("the notebook did not finish: its job was killed, or is still running")
-    given, runs = papermill.get("parameters") or {}, {}
+    given, runs = _mask_parameter("", papermill.get("parameters") or {}), {}
     for data in (output.get("data", {}) for output in outputs):
         # A later record of the same run has all of its audits.
         for run in [data[FIGURES_MIME]] if FIGURES_MIME in data else data.get(RUNS_MIME, {}).get("runs", []):
@@ -134,14 +135,23 @@ def _read_notebook(path: Path) -> list[dict[str, Any]]:
 
 
 def _read_parameter_cell(document: notebook_json.Document) -> dict[str, Any]:
-    """Return the scalars of the cell tagged `parameters`, except those whose names mark them as secrets."""
+    """Return the scalars that the cell tagged `parameters` assigns."""
     cells = [cell for cell in document["cells"] if "parameters" in notebook_json.get_cell_tags(cell)]
     values = read_literal_assignments(notebook_json.join_lines(cells[0]["source"])) if cells else {}
     return {
-        name: value
-        for name, value in values.items()
-        if isinstance(value, str | int | float) and not SECRET_VARIABLE.search(name)
+        name: _mask_parameter(name, value) for name, value in values.items() if isinstance(value, str | int | float)
     }
+
+
+def _mask_parameter(name: str, value: Any) -> Any:
+    """Mask a parameter whose name marks it as a secret, and the secrets inside any other."""
+    if isinstance(value, dict):
+        return {key: _mask_parameter(str(key), item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_mask_parameter(name, item) for item in value]
+    if value and SECRET_COLUMN.search(name):
+        return "***"
+    return mask_secrets(value) if isinstance(value, str) else value
 
 
 def _add_notebook_parameters(runs: list[dict[str, Any]], defaults: dict[str, Any], given: dict[str, Any]) -> None:
@@ -159,7 +169,11 @@ def _add_notebook_parameters(runs: list[dict[str, Any]], defaults: dict[str, Any
     ]
     for run in runs:
         if run.get("experiment") == LOAD_TEST:
-            run["parameters"], run["changed"] = run["parameters"] | defaults | given, [*given, *defaults, *varied]
+            options, of_notebook = run["parameters"], defaults | given
+            shared = [name for name in of_notebook if name in options]
+            differing = [f"{name}_of_run" for name in shared if options[name] != of_notebook[name]]
+            run["parameters"] = options | {f"{name}_of_run": options[name] for name in shared} | of_notebook
+            run["changed"] = [*given, *defaults, *varied, *differing]
         else:
             own = [name for name in given if name not in (*run["parameters"], "quick", "fail_if")]
             run["parameters"], run["changed"] = defaults | given | run["parameters"], [*run["changed"], *own]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -87,6 +88,15 @@ def test_collect_tabulates_notebooks_including_failed_ones(tmp_path: Path) -> No
     assert "3 responses were wrong" in figure["problem"]
     assert ("killed" in table.loc["b.ipynb", "problem"], table.loc["b.ipynb", "vus"]) == (True, 7)
     assert "cannot be read" in table.loc["c.ipynb", "problem"]
+
+
+def test_collect_masks_passwords_and_renames_a_parameter_that_has_the_name_of_a_column(tmp_path: Path) -> None:
+    given = {"password": 4711, "dsn": "postgresql://app:hunter2@db/x", "login": {"token": "hunter3"}, "passes": 3}
+    papermill = {"parameters": given | {"label": "night"}, "end_time": None}
+    (tmp_path / "a.ipynb").write_text(json.dumps({"cells": [], "metadata": {"papermill": papermill}}))
+    table = labkit.collect(tmp_path)
+    assert not re.search("4711|hunter", table.to_csv())
+    assert table[["passes", "label_parameter"]].iloc[0].tolist() == [3, "night"]
 
 
 def test_run_with_cpu_interference_fails_only_when_fail_if_is_set_to_disturbed() -> None:

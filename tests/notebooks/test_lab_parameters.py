@@ -41,6 +41,8 @@ def test_every_parameter_of_a_lab_is_known_and_keeps_its_default(number, capsys)
     [
         (1, "vsu", "vus"),
         (1, "VUS", "vus"),
+        (1, "num_users", "users"),
+        (2, "vis", "vus"),
         (1, "cluster", "cluster_name"),
         (2, "duration", "duration_s"),
         (3, "failif", "fail_if"),
@@ -56,6 +58,7 @@ def test_near_miss_is_refused_with_the_right_name(number, given, meant):
 @pytest.mark.parametrize("number", LAB_PARAMETERS)
 def test_tags_only_warn_and_a_students_own_parameter_is_known(number, capsys):
     tags = dict.fromkeys(("tag", "run", "run_id", "iteration", "commit", "note", "label", "host"), "night")
+    tags |= dict.fromkeys(("date", "cores", "nodes", "node", "model", "tags", "name"), 2)
     check(number, tags | {"think_s": 1}, "think_s = 0")
     assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
     with pytest.raises(labkit.BadInput, match="did you mean 'think_s'"):
@@ -67,6 +70,8 @@ def test_tags_only_warn_and_a_students_own_parameter_is_known(number, capsys):
     [
         (1, {"vus": 0, "users": 0, "policy": "fastest", "duration_s": 0.1, "connections": 1, "quota_cpus": 4096}),
         (1, {"connections": 900, "turns_s": "soon", "cluster_name": "a/b", "fail_if": "always"}),
+        (1, {"quota_cpus": 0.005}),
+        (4, {"register_json": '{"name": "a"}'}),
         (2, {"provider": "attach", "mode": "ANY1", "vus": 1.5, "duration_s": -1, "lag_s": "1,5"}),
         (3, {"provider": "podman", "users": "many", "duration_s": 0}),
         (4, {"mode": "sync", "allow_undo": "false", "url": "localhost", "writers": 0, "login_json": "{}"}),
@@ -96,7 +101,8 @@ def test_unusual_values_that_work_are_accepted_unchanged(number, unusual):
 
 
 def test_numbers_given_as_text_are_converted_and_none_selects_the_default():
-    variables = check(2, {"duration_s": "2", "lag_s": None, "vus": "1e1"})
+    variables = check(2, {"duration_s": "2", "lag_s": None, "vus": "1e1", "cluster_name": 10})
+    assert variables["cluster_name"] == "10"
     assert [repr(variables[name]) for name in ("duration_s", "lag_s", "vus")] == ["2", "0.5", "10"]
 
 

@@ -171,6 +171,9 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
         down = ["docker", "compose", "--project-name", project, "down", "--volumes", "--timeout=0"]
         subprocess.run(down, cwd=labkit.example_stack_folder(), capture_output=True, check=True)
     assert images_in_exports(executed) == 5
+    collected = labkit.collect(tmp_path).query("notebook == 'out.ipynb'")
+    assert {"get-user, before", "search-users, after", "register, promoted node, ANY 1"} <= set(collected["series"])
+    assert collected.query("series == 'register, async'")[["vus", "vus_of_run"]].iloc[0].tolist() == [20, 3]
     report = check_hand_in(tmp_path / "out.ipynb", 5)
     for text in ("| wal_level | replica |", "| max_wal_senders | 10 |", "synchronous_standby_names = 'ANY 1 (\""):
         assert text in report

@@ -15,6 +15,8 @@ from labkit.errors import LabkitError
 from labkit.results.store import Run, read_run
 
 RUNS_MIME = "application/vnd.labkit.runs+json"
+SERIES_NAMES: dict[str, str] = {}
+"""The names to use in the column `series` for those run labels that differ between the jobs of a sweep."""
 _FINISHED: list[Path] = []
 _UNRECORDED: list[Path] = []
 _OPEN_RUNS = WeakValueDictionary[Path, Run]()  # a Run caches its frames, so it is reused, but not kept alive

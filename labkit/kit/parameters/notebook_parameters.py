@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import difflib
+import operator
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,7 +17,8 @@ from labkit._internal.progress import print_notice
 from labkit.errors import BadInput
 
 _PAPERMILL_HEADER = "# Parameters"
-_NEAR_MISS_RATIO = 0.65  # "vsu" is a near miss of "vus", but the tag "run" is none of "turns_s"
+_NEAR_MISS_RATIO = 0.8
+_USUAL_TAGS = ("date", "model", "node")  # each is one letter away from `rate` or `mode`
 _V03_PARAMETER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
 
 
@@ -93,7 +95,8 @@ def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str]) ->
     cell, problems = _parse_cell_assignments(source), []
     for name in (name for name in {**cell, **injected} if name not in known):
         candidates = known if name in cell else [*known, *cell]
-        matches = difflib.get_close_matches(name.lower(), candidates, n=1, cutoff=_NEAR_MISS_RATIO)
+        near = [candidate for candidate in candidates if _is_near_miss(name.lower(), candidate)]
+        matches = difflib.get_close_matches(name.lower(), near, n=1, cutoff=0)
         if matches and (name not in cell or matches[0] not in {*cell, "fail_if"}):
             problems.append(f"unknown parameter {name!r}, did you mean {matches[0]!r}?")
         elif name not in cell or matches:
@@ -101,6 +104,15 @@ def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str]) ->
             hint = f" Did you mean `{similar[0]}`?" if similar else ""
             print_notice(f"`{name}` is not a parameter of this lab: labkit does not use it.{hint}", stderr=True)
     return problems
+
+
+def _is_near_miss(name: str, known: str) -> bool:
+    """Return whether a name is `known` with a typing error, with a word more, or without its last word."""
+    if name in _USUAL_TAGS:
+        return False
+    is_mistyped = len(name) == len(known) and (sorted(name) == sorted(known) or sum(map(operator.ne, name, known)) == 1)
+    differs_by_word = known.startswith(f"{name}_") or f"_{known}_" in f"_{name}_"
+    return is_mistyped or differs_by_word or difflib.SequenceMatcher(None, name, known).ratio() >= _NEAR_MISS_RATIO
 
 
 def read_literal_assignments(source: str) -> dict[str, Any]:
