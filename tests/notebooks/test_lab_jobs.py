@@ -98,7 +98,9 @@ def test_sweep_of_the_manual_draws_a_line_for_each_workload_target_and_quota(tmp
     blocks = [code for _, code in manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "papermill.md")]
     sweep, chart = (next(code for code in blocks if text in code) for text in ("for vus in 10 ", "sns.lineplot"))
     notebook = nbformat.read(READ_REPLICAS, as_version=4)
-    notebook.cells = [cell for cell in notebook.cells if "side_by_side" not in cell.source]  # saves time
+    # To save time, run two of the three jobs, and only the cells that measure. test_labs.py runs the others.
+    sweep, needed = sweep.replace(" 100 ", " "), ("cluster_name", "labkit.seed(", "labkit.load_test(")
+    notebook.cells = [cell for cell in notebook.cells if any(text in cell.source for text in needed)]
     notebook.cells.insert(0, nbformat.v4.new_code_cell(cheap_logins.build_prelude()))
     (tmp_path / "my_notebooks" / "labs").mkdir(parents=True)
     nbformat.write(notebook, tmp_path / "my_notebooks" / "labs" / READ_REPLICAS.name)
@@ -117,7 +119,7 @@ def test_sweep_of_the_manual_draws_a_line_for_each_workload_target_and_quota(tmp
     if sys.platform == "linux":
         expected |= {f"get-user, {target}, 0.25 CPU each" for target in targets}
     assert {text.get_text() for text in ax.get_legend().get_texts()} == expected
-    assert throughput.groupby("series")["vus"].agg(sorted).tolist() == [[10, 100, 1000]] * len(expected)
+    assert throughput.groupby("series")["vus"].agg(sorted).tolist() == [[10, 1000]] * len(expected)
     assert set(throughput["connections"]) == {4}
     for row in throughput.itertuples():
         stored = labkit.open_run(row.run)

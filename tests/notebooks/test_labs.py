@@ -57,7 +57,7 @@ def execute(lab_data, provider, tmp_path):
         notebook = nbformat.read(lab, as_version=4)
         names.append(re.search(r'cluster_name = "([\w-]+)"', "".join(cell.source for cell in notebook.cells))[1])
         notebook = run_with_papermill(notebook, checks, tmp_path, provider=provider, **parameters)
-        if provider == "docker":  # the HTML exports do not depend on the provider
+        if provider == "docker" or parameters.get("mode") == "async":  # the HTML exports depend on neither
             return sum("image/png" in out.get("data", {}) for cell in notebook.cells for out in cell.get("outputs", []))
         figures = images_in_exports(notebook)
         check_hand_in(tmp_path / "out.ipynb", figures)

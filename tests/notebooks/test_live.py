@@ -25,6 +25,7 @@ import labkit
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput
 from labkit.kit.measuring.live_display import read_cluster_activity
+from labkit.kit.measuring.notebook_runs import RUNS_MIME
 from labkit.loadgen.generator.live_stats import LiveStatsReader, LiveStatsWriter
 from labkit.loadgen.generator.records import FAIL, OK, RequestRecorder
 from labkit.metrics.sampler import Sampler
@@ -140,7 +141,10 @@ with labkit.record(cluster, live=live), labkit.background_load(cluster, "SELECT 
     labkit.load_test(cluster, "SELECT 1", rate=20, duration_s=0.5, warmup_s=0, live=live)
 """
     papermill = notebook.run("live = True" + every_call, interactive=False)  # as if started from a notebook
-    assert not {"display_data", "comm_open"} & {m["msg_type"] for m in papermill}
+    assert "comm_open" not in {m["msg_type"] for m in papermill}
+    (record,) = (m["content"]["data"] for m in papermill if m["msg_type"] == "display_data")
+    assert record == {RUNS_MIME: record[RUNS_MIME], "text/plain": ""}
+    assert len(record[RUNS_MIME]["runs"]) == 3
     assert "comm_open" not in {m["msg_type"] for m in notebook.run("live = False" + every_call)}
     assert figures(notebook.run("live = True" + every_call))
 

@@ -83,7 +83,8 @@ def test_turns_keep_their_connections_and_record_every_request_that_a_server_ran
 def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossible_cpu_quota(steady):
     steady.never_skip_turns()
     run = labkit.run("read-scaling", **SMALL, duration_s=1.5, quota_cpus=64)
-    assert run.record.interleaved[-1].skipped in run.answer.heading
+    assert "was skipped" in run.answer.heading
+    assert run.record.interleaved[-1].skipped in run.answer.next[0].answer
     assert run.passed, run.problem
     assert run.answer.rows[0].interleaved
     assert (run.parameters["rounds"], run.parameters["comparison"]) == (3, "turns")
