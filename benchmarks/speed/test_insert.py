@@ -37,3 +37,19 @@ def test_insert_of_a_million_rows_takes_at_most_twice_as_long_as_psql():
             assert node.sql("SELECT count(*) FROM people").iloc[0, 0] == ROWS
     print(table := pd.DataFrame(times_s))
     assert table.median().max() <= 2 * table["psql"].median()
+
+
+@pytest.mark.usefixtures("lab_data")
+@pytest.mark.parametrize("dtype", ["category", "string[pyarrow]", "Sparse[object]"])
+def test_cpu_time_of_insert_grows_linearly(dtype):
+    times_s = []
+    with labkit.cluster(replicas=0) as cluster:
+        cluster.primary().sql("CREATE UNLOGGED TABLE people (surname text)")
+        for rows in (10, 300_000, 3_000_000):  # the first only warms up
+            surnames = pd.Categorical.from_codes(np.arange(rows) // 10, [f"name{n}" for n in range(rows // 10)])
+            people = pd.DataFrame({"surname": surnames}).astype(dtype)
+            started = time.thread_time()
+            cluster.primary().insert("people", people)
+            times_s.append(time.thread_time() - started)
+    print(dtype, times_s[1:])
+    assert times_s[2] <= 20 * times_s[1]

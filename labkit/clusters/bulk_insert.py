@@ -6,8 +6,12 @@ The data is in COPY's text format. In CSV, the line number of an error would als
 from __future__ import annotations
 
 import datetime as dt
+import itertools
 import json
 import re
+import uuid
+from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any
 
 import numpy as np
@@ -24,11 +28,37 @@ from labkit.errors import BadInput, ClusterError
 _CHUNK_ROWS = 10_000  # the server loads one chunk while the next is encoded
 _LARGEST_EXACT_FLOAT = 2.0**53
 _ESCAPES = {"\\": r"\\", "\t": r"\t", "\n": r"\n", "\r": r"\r"}
-_ENCODING_ERRORS = (ValueError, TypeError, psycopg.Error)
-_COLUMNS = """SELECT attname::text, atttypid::regtype::text FROM pg_attribute
+_ENCODING_ERRORS = (ValueError, TypeError, ArithmeticError, RecursionError, NotImplementedError, psycopg.Error)
+_COLUMNS = """SELECT attname::text, atttypid FROM pg_attribute
 WHERE attrelid = %s::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
+_TYPE = "SELECT typname::text, typbasetype, typelem, typrelid FROM pg_type WHERE oid = %s"
+_FLOAT_TYPES = ("float4", "float8")
 # "COPY users, line 3, column age: ...", in the language of lc_messages.
 _COPY_CONTEXT = re.compile(r"^COPY .+?, \w+ (\d+)(?:, \w+ (.+?) ?:)?", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class _SqlType:
+    """A type by its pg_type.typname, with the element type of an array or the field types of a composite."""
+
+    name: str = "text"
+    element: _SqlType | None = None
+    fields: tuple[_SqlType, ...] = ()
+
+
+def _read_type(connection: Connection, oid: int) -> _SqlType:
+    """Read a type from pg_type, replacing each domain with its base type."""
+    ((name, base, element, relation),) = connection.execute(_TYPE, [oid])
+    if base:
+        return _read_type(connection, base)
+    fields = _read_column_types(connection, str(relation)) if relation else {}
+    return _SqlType(name, _read_type(connection, element) if element else None, tuple(fields.values()))
+
+
+def _read_column_types(connection: Connection, relation: str) -> dict[str, _SqlType]:
+    oids = {row[0]: row[1] for row in connection.execute(_COLUMNS, [relation])}
+    types = {oid: _read_type(connection, oid) for oid in set(oids.values())}
+    return {name: types[oid] for name, oid in oids.items()}
 
 
 def insert_frame(connection: Connection, table: str, rows: pd.DataFrame, node: str) -> None:
@@ -39,7 +69,7 @@ def insert_frame(connection: Connection, table: str, rows: pd.DataFrame, node: s
         connection.execute("SET client_encoding = 'UTF8'")
         query = "SELECT coalesce(to_regclass(quote_ident(%(name)s)), %(name)s::text::regclass)::text"
         ((quoted_table,),) = connection.execute(query, {"name": table})
-        types: dict[str, str] = {row[0]: row[1] for row in connection.execute(_COLUMNS, [quoted_table])}
+        types = _read_column_types(connection, quoted_table)
         if levels := [name for name in rows.index.names if name in types and name not in rows.columns]:
             rows = rows.reset_index(levels).set_axis(rows.index)
         if (unknown := [repr(name) for name in rows.columns if name not in types]) or rows.columns.empty:
@@ -47,6 +77,10 @@ def insert_frame(connection: Connection, table: str, rows: pd.DataFrame, node: s
             raise BadInput(f"rows: the DataFrame has {problem}; {table} has {', '.join(types)}")
         columns = sql.SQL(", ").join(map(sql.Identifier, rows.columns))
         statement = sql.SQL("COPY {} ({}) FROM STDIN").format(sql.SQL(quoted_table), columns)
+        # Expand these once: for each chunk, pandas would go through all the categories or sparse values again.
+        compact = (pd.CategoricalDtype, pd.SparseDtype)
+        if expanded := {name: object for name, dtype in rows.dtypes.items() if isinstance(dtype, compact)}:
+            rows = rows.astype(expanded)
         with connection.cursor().copy(statement) as copy:
             for start in range(0, len(rows), _CHUNK_ROWS):
                 copy.write(_encode_chunk(rows, start, types, Transformer(connection)))
@@ -68,7 +102,7 @@ def _locate(rows: pd.DataFrame, position: int, column: object) -> str:
     return f"{row}, column {column}" if column else row
 
 
-def _encode_chunk(rows: pd.DataFrame, start: int, types: dict[str, str], adapters: abc.Transformer) -> memoryview:
+def _encode_chunk(rows: pd.DataFrame, start: int, types: dict[str, _SqlType], adapters: abc.Transformer) -> memoryview:
     fields = []
     for name, column in rows.iloc[start : start + _CHUNK_ROWS].items():
         try:
@@ -88,7 +122,7 @@ def _concatenate(texts: pa.Array) -> memoryview:
     return memoryview(pc.binary_join(pa.ListArray.from_arrays([0, len(texts)], texts), "")[0].as_buffer()).cast("B")
 
 
-def _encode_column(column: pd.Series[Any], sql_type: str, adapters: abc.Transformer) -> pa.Array:
+def _encode_column(column: pd.Series[Any], sql_type: _SqlType, adapters: abc.Transformer) -> pa.Array:
     """Return the escaped text of each value."""
     texts = _format_with_arrow(column, sql_type)
     if texts is None:
@@ -104,10 +138,8 @@ def _encode_column(column: pd.Series[Any], sql_type: str, adapters: abc.Transfor
     return texts.fill_null(r"\N")
 
 
-def _format_with_arrow(column: pd.Series[Any], sql_type: str) -> pa.Array | None:
+def _format_with_arrow(column: pd.Series[Any], sql_type: _SqlType) -> pa.Array | None:
     """Format text, numbers, booleans, dates or timestamps without a Python loop. Return None for other values."""
-    if isinstance(column.dtype, pd.CategoricalDtype | pd.SparseDtype):
-        column = column.astype(object)
     if column.dtype == object:
         objects = column.to_numpy()
         if pd.api.types.infer_dtype(objects) == "string":
@@ -115,39 +147,100 @@ def _format_with_arrow(column: pd.Series[Any], sql_type: str) -> pa.Array | None
         if set(map(type, objects)) - {type(None), type(pd.NaT)} != {dt.date}:
             return None
         values = pa.array(objects, pa.date32(), from_pandas=True)
+    elif getattr(getattr(column.dtype, "pyarrow_dtype", column.dtype), "tz", None):
+        return _format_zoned_times(column, sql_type)
     elif column.dtype.kind in "biufMU" or isinstance(column.dtype, pd.StringDtype):
         values = pa.array(column, from_pandas=True)
     else:
         return None
-    if isinstance(values, pa.ChunkedArray):
-        values = pa.concat_arrays(values.chunks)
-    if getattr(values.type, "tz", None) and sql_type == "timestamp with time zone":
-        in_utc = values.cast(pa.timestamp(values.type.unit))  # much faster to format than local times
-        return pc.binary_join_element_wise(in_utc.cast(pa.string()), "Z", "")
+    # Copy even a single slice, because the time to cast one grows with its offset.
+    values = pa.concat_arrays(values.chunks if isinstance(values, pa.ChunkedArray) else [values])
+    if pa.types.is_floating(values.type):
+        return _format_floats(values, sql_type)
     texts = values.cast(pa.string())
-    if pa.types.is_floating(values.type):  # pandas turns integers with a NULL into floats, and bigint rejects 1e+10
-        values = values.cast(pa.float64())
-        is_integer = pc.and_(pc.equal(pc.floor(values), values), pc.less(pc.abs(values), _LARGEST_EXACT_FLOAT))
-        return pc.if_else(is_integer, values.cast(pa.int64(), safe=False).cast(pa.string()), texts)
+    if pa.types.is_temporal(values.type) and pc.any(pc.starts_with(texts, "<")).as_py():  # Arrow's placeholder
+        raise ValueError("the year is out of range")
     return texts
 
 
-def _unwrap_integers(value: Any) -> Any:
-    """Convert NumPy integers and arrays, also in lists and dicts: JSON and arrays of mixed types reject them."""
+def _format_floats(values: pa.Array, sql_type: _SqlType) -> pa.Array:
+    doubles = values.cast(pa.float64())
+    texts = pc.if_else(pc.is_nan(doubles), None, values.cast(pa.string()))
+    # pandas turns integers with a NULL into floats, and bigint rejects 1e+10.
+    is_integer = pc.and_(pc.equal(pc.floor(doubles), doubles), pc.less(pc.abs(doubles), _LARGEST_EXACT_FLOAT))
+    if sql_type.name in _FLOAT_TYPES:  # keep the sign of -0.0
+        is_integer = pc.and_(is_integer, pc.not_equal(doubles, 0))
+    return pc.if_else(is_integer, doubles.cast(pa.int64(), safe=False).cast(pa.string()), texts)
+
+
+def _format_zoned_times(column: pd.Series[Any], sql_type: _SqlType) -> pa.Array:
+    """Format times that have a zone. pandas finds the local times, because Arrow knows no summer time after 2037."""
+    if isinstance(column.dtype, pd.ArrowDtype):
+        column = pa.array(column).to_pandas()
+    in_utc = column.dt.tz_convert(None)
+    if sql_type.name == "timestamptz":
+        return pc.binary_join_element_wise(_format_with_arrow(in_utc, sql_type), "Z", "")
+    local = column.dt.tz_localize(None)
+    texts = _format_with_arrow(local, sql_type)
+    if sql_type.name in ("timestamp", "date", "time"):
+        return texts
+    offsets = pa.array(local - in_utc).dictionary_encode()
+    suffixes = [f"{dt.time(tzinfo=dt.timezone(offset)):%z}" for offset in offsets.dictionary.to_pylist()]
+    return pc.binary_join_element_wise(texts, pa.array(suffixes, pa.string()).take(offsets.indices), "")
+
+
+def _unwrap_numpy(value: Any) -> Any:
+    """Convert a NumPy number or array to Python's. Times stay, because `tolist` can turn them into integers."""
+    if not isinstance(value, np.generic | np.ndarray):
+        return value
+    if value.dtype.kind in "mM":
+        return list(value) if isinstance(value, np.ndarray) else value
+    return value.tolist()
+
+
+def _prepare_json(value: Any) -> Any:
+    value = _unwrap_numpy(value)
     if isinstance(value, dict):
-        return {_unwrap_integers(key): _unwrap_integers(item) for key, item in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(map(_unwrap_integers, value))
-    is_integer = isinstance(value, np.integer) and value.dtype.kind in "iu"  # timedelta64 is a subclass
-    return value.tolist() if is_integer or isinstance(value, np.ndarray) else value
+        keys = list(map(_unwrap_numpy, value))
+        if repeated := [key for key in keys if not isinstance(key, str) and json.dumps(key) in value]:
+            raise ValueError(f"JSON keys are strings, so the key {repeated[0]} would appear twice")
+        return dict(zip(keys, map(_prepare_json, value.values()), strict=True))
+    return list(map(_prepare_json, value)) if isinstance(value, list | tuple) else value
 
 
-def _format_value(value: Any, sql_type: str, adapters: abc.Transformer) -> str | bytes:
-    value = _unwrap_integers(value)
-    if isinstance(value, str | np.datetime64):
+def _format_element(value: Any, sql_type: _SqlType, adapters: abc.Transformer) -> Any:
+    """Format an element of an array, or a nested list of elements."""
+    value = _unwrap_numpy(value)
+    if isinstance(value, list):
+        return [_format_element(item, sql_type, adapters) for item in value]
+    return _format_value(value, sql_type, adapters)
+
+
+def _format_value(value: Any, sql_type: _SqlType, adapters: abc.Transformer) -> str | None:
+    """Return the text of a value. psycopg's own text suits only the SQL type that psycopg would choose."""
+    value = _unwrap_numpy(value)
+    if isinstance(value, str):
+        return str.__str__(value)  # `str` returns the name of an Enum's member
+    if pd.api.types.is_scalar(value) and pd.isna(value):  # inside an array or a composite, where a number can be NaN
+        return "NaN" if isinstance(value, float | Decimal) and sql_type.name in (*_FLOAT_TYPES, "numeric") else None
+    if isinstance(value, dict | bool) or sql_type.name in ("json", "jsonb"):
+        return json.dumps(_prepare_json(value), ensure_ascii=False)
+    if isinstance(value, uuid.UUID) and sql_type.name == "bytea":
+        raise ValueError("a UUID is ambiguous for bytea; pass its `.bytes`, or its text")
+    if isinstance(value, uuid.UUID | np.datetime64):
         return str(value)
-    if isinstance(value, dict) or sql_type in ("json", "jsonb"):
-        return json.dumps(value, ensure_ascii=False)
+    if isinstance(value, bytes | bytearray | memoryview) and sql_type.name != "bytea":
+        try:
+            return bytes(value).decode()
+        except UnicodeDecodeError:
+            raise ValueError("the bytes are not UTF-8 text; decode them, or use a bytea column") from None
     if isinstance(value, float) and value.is_integer() and abs(value) < _LARGEST_EXACT_FLOAT:
-        value = int(value)
-    return bytes(adapters.get_dumper(value, PyFormat.TEXT).dump(value) or b"")
+        value = value if sql_type.name in _FLOAT_TYPES else int(value)
+    elif isinstance(value, np.timedelta64):
+        value = pd.Timedelta(value)
+    elif isinstance(value, list):
+        value = _format_element(value, sql_type.element or _SqlType(), adapters)
+    elif isinstance(value, tuple):
+        types = itertools.chain(sql_type.fields, itertools.repeat(sql_type.element or _SqlType()))
+        value = tuple(_format_value(item, field, adapters) for item, field in zip(value, types, strict=False))
+    return bytes(adapters.get_dumper(value, PyFormat.TEXT).dump(value) or b"").decode()

@@ -1,12 +1,18 @@
 """`node.insert`, and the display of the frames of `node.sql` and `node.log`."""
 
 import datetime as dt
+import enum
 import uuid
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
+import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 from bs4 import BeautifulSoup
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 import labkit
 from labkit._internal.full_text_frame import FullTextFrame
@@ -21,6 +27,9 @@ TEXTS = ["", "\\N", "\\.", "NULL", " a\tb\r\nc\\", "\"Шарик\", 'x' 🐕"]
 def node(lab_data):
     del lab_data
     with labkit.cluster(replicas=0) as cluster:
+        cluster.primary().sql(
+            "CREATE DOMAIN blob AS bytea; CREATE DOMAIN document AS jsonb; CREATE TYPE pair AS (a text, b blob)"
+        )
         yield cluster.primary()
 
 
@@ -49,6 +58,102 @@ def test_insert_keeps_values_and_nulls(node, sql_type, values, dtype):
     node.insert("My rows", pd.DataFrame({"Имя %": pd.Series([*values, None], dtype=dtype)}))
     with node.connect() as connection:
         assert [row[1] for row in connection.execute('TABLE "My rows" ORDER BY id')] == [*values, None]
+
+
+def round_trip(node, columns, cast=""):
+    """Insert (SQL type, Series) pairs as the columns of one table, and return the stored values of each."""
+    with node.connect() as connection:
+        definitions = ", ".join(f"c{number} {sql_type}" for number, (sql_type, _) in enumerate(columns))
+        connection.execute(f"DROP TABLE IF EXISTS trip; CREATE TABLE trip (id int, {definitions})")
+        rows = pd.DataFrame({f"c{number}": series for number, (_, series) in enumerate(columns)})
+        node.insert("trip", rows.rename_axis("id"))
+        stored = connection.execute(f"SELECT {', '.join(name + cast for name in rows)} FROM trip ORDER BY id")
+        return [list(column) for column in zip(*stored, strict=True)]
+
+
+def same(value):
+    return value
+
+
+BERLIN = ZoneInfo("Europe/Berlin")
+BERLIN_DTYPES = [pd.DatetimeTZDtype("us", BERLIN), pd.ArrowDtype(pa.timestamp("us", "Europe/Berlin"))]
+ANY_TEXT = st.sampled_from(TEXTS) | st.text("".join(TEXTS) + "{}()\x0b")
+TIMES = st.datetimes(dt.datetime(1900, 1, 1), dt.datetime(2200, 1, 1))
+# For each kind: the values, their dtypes besides object and category, and the stored value by column type.
+KINDS = {
+    "text": (ANY_TEXT, ["string[python]", "string[pyarrow]"], {"text": same, "varchar": same}),
+    "encoded text": (ANY_TEXT.map(str.encode), ["binary[pyarrow]"], {"text": bytes.decode, "bytea": same}),
+    "bytes": (st.binary(), ["binary[pyarrow]"], {"bytea": same}),
+    "uuid": (st.uuids(), [], {"uuid": same, "text": str, "char(36)": str}),
+    "integer": (st.integers(1 - 2**63, 2**63 - 1), ["Int64", "int64[pyarrow]"], {"int8": same, "text": str}),
+    "whole float": (st.integers(-(2**52), 2**52).map(float), [float, "Sparse[float]"], {"int8": int, "jsonb": int}),
+    "float": (st.floats(allow_nan=False), [float, "Float64", "double[pyarrow]"], {"float8": same}),
+    "decimal": (st.decimals(allow_nan=False), [], {"numeric": same}),
+    "boolean": (st.booleans(), ["boolean"], {"bool": same, "jsonb": same, "text": lambda value: str(value).lower()}),
+    "date": (st.dates(), ["date32[pyarrow]"], {"date": same, "text": str}),
+    "time": (TIMES, ["datetime64[ns]", "timestamp[us][pyarrow]"], {"timestamp": same}),
+    "zoned time": (
+        TIMES.map(lambda time: time.replace(hour=12, tzinfo=BERLIN)),
+        BERLIN_DTYPES,
+        {"timestamptz": same, "timestamp": lambda time: time.replace(tzinfo=None), "date": dt.datetime.date},
+    ),
+    "duration": (st.timedeltas(dt.timedelta(-9999), dt.timedelta(9999)), ["timedelta64[ns]"], {"interval": same}),
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@settings(max_examples=6)
+@given(data=st.data())
+def test_every_dtype_round_trips_through_every_fitting_column_type(node, kind, data):
+    strategy, dtypes, conversions = KINDS[kind]
+    values = data.draw(st.lists(strategy, min_size=8, max_size=8))
+    objects = pd.Series([*values, None], dtype=object)
+    for_scalars = [objects, *(objects.astype(dtype) for dtype in ("category", *dtypes))]
+    columns, expected = [], []
+    for sql_type, convert in conversions.items():
+        stored = [*map(convert, values), None]
+        columns += [(sql_type, series) for series in for_scalars]
+        expected += [stored] * len(for_scalars)
+        columns.append((f"{sql_type}[]", pd.Series([[value] for value in objects])))
+        expected.append([[value] for value in stored])
+    assert round_trip(node, columns) == expected
+
+
+def test_values_whose_default_text_is_another_value(node):
+    summer = dt.datetime(2045, 7, 1, tzinfo=BERLIN)
+    cases = [
+        *(("date", pd.Series([summer], dtype=dtype), "2045-07-01") for dtype in BERLIN_DTYPES),
+        *(("timetz", pd.Series([summer], dtype=dtype), "00:00:00+02") for dtype in BERLIN_DTYPES),
+        ("text", pd.Series([None], dtype=BERLIN_DTYPES[0]), None),
+        ("text[]", [[enum.Enum("Colour", {"RED": "red"}, type=str).RED, bytearray(b"a")]], "{red,a}"),
+        ("text[]", [[pd.NaT, pd.NA, np.nan]], "{NULL,NULL,NULL}"),
+        ("text[]", [np.array(["2020-01-01"], "datetime64[ns]")], "{2020-01-01T00:00:00.000000000}"),
+        ("interval[]", [np.array([10**9], "timedelta64[ns]")], "{00:00:01}"),
+        ("float8[]", [np.array([[np.nan], [-0.0]])], "{{NaN},{-0}}"),
+        ("float8", [-0.0], "-0"),
+        ("float8", pd.arrays.ArrowExtensionArray(pa.array([np.nan])), None),
+        ("document", [[]], "[]"),
+        ("point", [(1, 2.5)], "(1,2.5)"),
+        ("pair", [(b"a", b"\xff")], r'(a,"\\xff")'),
+    ]
+    columns = [(sql_type, pd.Series(values)) for sql_type, values, _ in cases]
+    assert round_trip(node, columns, "::text") == [[text] for *_, text in cases]
+
+
+@pytest.mark.parametrize(
+    ("sql_type", "value"),
+    [
+        ("text", b"\xff"),
+        ("text[]", [b"a\0"]),
+        ("text", np.datetime64(10**13, "s")),
+        ("bytea", uuid.UUID(int=7)),
+        ("jsonb", {1: "a", "1": "b"}),
+        ("jsonb", np.array([1], "datetime64[ns]")),
+    ],
+)
+def test_value_that_would_change_is_refused(node, sql_type, value):
+    with pytest.raises(BadInput, match="row 0, column c0"):
+        round_trip(node, [(sql_type, pd.Series([value]))])
 
 
 @pytest.mark.parametrize("value", ["many", 1.5, 2**40, None, "a\0", "\ud800", {1}], ids=ascii)
