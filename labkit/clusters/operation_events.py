@@ -9,11 +9,13 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from labkit._internal.operation_fields import OperationFields, parse_description
+
 if TYPE_CHECKING:
     from labkit.clusters.node import Node
 
-OperationListener = Callable[[str, int], None]
-"""A callback that receives an operation's description, such as `kill pg1`, and when it took effect (monotonic)."""
+OperationListener = Callable[[OperationFields, int], None]
+"""A callback that receives an operation, and when it took effect (monotonic)."""
 
 # Maps each listener to the `identity` of the servers that it watches, because every `labkit.up()` returns new Node
 # objects for the same servers.
@@ -65,11 +67,12 @@ def listen_for_operations(nodes: Iterable[Node], listener: OperationListener) ->
 
 
 @contextlib.contextmanager
-def announce_operation(node: Node, operation: str) -> Iterator[None]:
-    """Report `operation`, such as `kill pg1`, to the listeners once the with-block has succeeded.
+def announce_operation(node: Node, verb: str, /, *targets: str, **arguments: str | None) -> Iterator[None]:
+    """Report an operation to the listeners of `node` once the with-block has succeeded.
 
     An operation that is part of another one, such as the promotion within a failover, is not reported.
     """
+    operation = parse_description(verb) if " " in verb else OperationFields(verb, targets, arguments)
     token = _is_nested.set(True)
     try:
         with time_effect() as effect:

@@ -70,11 +70,9 @@ def configure_node(node: Node, settings: Mapping[str, SettingValue], *, restart:
         raise BadInput(f"settings: a {type(settings).__name__} is not a dict, such as {{'work_mem': '64MB'}}")
     values, problems = format_settings(settings)
     # Show only single-word values: a longer one, such as a connection string, may hold a password.
-    descriptions = (
-        f"{name}={value}" if re.fullmatch(r"[\w.]+", value or "") else name for name, value in values.items()
-    )
+    shown = {name: value if re.fullmatch(r"[\w.]+", value or "") else None for name, value in values.items()}
     with (
-        announce_operation(node, f"configure {node.name} {', '.join(descriptions)}"),
+        announce_operation(node, "configure", node.name, **shown),
         _save_rollback_file(node, values),
     ):
         with node.session() as connection:  # not pinned: a value may name one of the user's objects

@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from typing import Unpack
 
 from labkit._internal import interrupts, names
+from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import Progress, print_notice
 from labkit.clusters import connection_reuse, operation_events, stall_diagnosis
 from labkit.clusters.cluster import Cluster
@@ -141,8 +142,8 @@ def _open_run_and_load(request: ValidatedLoadTest, bar: Progress, *, live: bool)
         if request.seeded:
             stack.enter_context(user_scripts.lock_users_table(p, cluster, data))
 
-        def record_cluster_operation(operation: str, started_ns: int) -> None:
-            run.record_event(UserOperation(what=operation, at_ns=started_ns - run.epoch_ns))
+        def record_cluster_operation(operation: OperationFields, started_ns: int) -> None:
+            run.record_event(UserOperation.from_fields(operation, started_ns - run.epoch_ns))
 
         probes = [QueryProbe(query, cluster, run) for query in request.sampled_queries]
         extra = ExtraMetricSources(probes=probes, mask_log=request.mask_secrets)

@@ -110,9 +110,12 @@ def _read_primary_changes(run: Run, first_primary: str) -> tuple[set[str], float
     is_first = primaries["node"] == first_primary
     last_seen_ns = max(primaries.loc[is_first, "t_ns"], default=0)
     times_ns = [t_ns for t_ns in primaries.loc[~is_first, "t_ns"] if t_ns > last_seen_ns]
-    verbs = {f"{verb} {first_primary}": verb for verb in ("kill", "stop", "start")}
-    operations = [event for event in run.events_of(UserOperation) if event.what in verbs]
-    if times_ns and operations and verbs[operations[-1].what] != "start":
+    operations = [
+        event
+        for event in run.events_of(UserOperation)
+        if event.verb in ("kill", "stop", "start") and first_primary in event.targets
+    ]
+    if times_ns and operations and operations[-1].verb != "start":
         # A sample can be stamped just after the kill. A later one shows a restart that labkit did not make.
         times_ns += [event.t_ns for event in operations[-1:] if event.t_ns > last_seen_ns - _SAMPLE_DELAY_NS]
     gone_ns = min(times_ns, default=math.inf)

@@ -11,11 +11,11 @@ MAX_LABELS = 8
 _FAULT_VERBS = (*NODE_FAULTS, *FAULT_TYPES, "stop", "freeze", "restart", "partition")
 
 
-def build_fault_marks(seconds: Iterable[float], descriptions: Iterable[str]) -> list[Annotation]:
+def build_fault_marks(seconds: Iterable[float], descriptions: Iterable[str], verbs: Iterable[str]) -> list[Annotation]:
     """Return a mark for each operation, in the order of time: red for a fault such as a kill, and otherwise grey."""
     return [
-        Annotation(f"{text} at {second:.1f} s", x=second, tone="red" if text.startswith(_FAULT_VERBS) else "grey")
-        for second, text in sorted(zip(seconds, descriptions, strict=True))
+        Annotation(f"{text} at {second:.1f} s", x=second, tone="red" if verb.startswith(_FAULT_VERBS) else "grey")
+        for second, text, verb in sorted(zip(seconds, descriptions, verbs, strict=True))
     ]
 
 

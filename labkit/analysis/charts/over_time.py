@@ -28,6 +28,7 @@ from labkit.analysis.frames import (
     query_samples,
     search_hit_ratio,
 )
+from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import CONTAINER_PROVIDERS, METRICS, OVERVIEW_METRICS, MetricDefinition
 from labkit.analysis.statistics import compare
@@ -187,8 +188,8 @@ class _LoadTimeSeries:
             offset_s = 0.0
             for run in self._a if group == "A" else self._b:
                 with contextlib.suppress(RunUnreadable):  # The metrics do not depend on a damaged event log.
-                    rows = filter_rows(frames.faults(run), workload=workload, arm=arm)
-                    marks[plot_key] += build_fault_marks(rows["second"] + offset_s, rows["what"])
+                    rows = filter_rows(tabulate_operations(run), workload=workload, arm=arm)
+                    marks[plot_key] += build_fault_marks(rows["second"] + offset_s, rows["what"], rows["verb"])
                 offset_s += sum(b.measured_s for b in _list_load_blocks(run) if (b.workload, b.arm) == (workload, arm))
         return marks
 

@@ -68,23 +68,29 @@ def faults(run: Run) -> pd.DataFrame:
     - second (float): when the operation took effect, on the time axis of `per_second`. For a kill, that is the signal.
     - what (str): a description of the operation, such as `kill pg1`.
     """
+    return tabulate_operations(run).drop(columns="verb")
+
+
+def tabulate_operations(run: Run) -> pd.DataFrame:
+    """Return `faults(run)` with the column `verb`, which for a trial is the name of its fault."""
     blocks = tabulate_block_times(run).reset_index()
     # An operation that began before the first measurement, such as during the warm-up, is shown at second 0.
     operations = [
-        (max(event.at_ns, blocks["from_ns"].min()), event.what, None) for event in run.events_of(UserOperation)
+        (max(event.at_ns, blocks["from_ns"].min()), event.what, event.verb, None)
+        for event in run.events_of(UserOperation)
     ]
-    operations += [(event.from_ns, f"freeze {event.node}", None) for event in run.events_of(ServerStalled)]
+    operations += [(event.from_ns, f"freeze {event.node}", "freeze", None) for event in run.events_of(ServerStalled)]
     # Trials may run concurrently, so match each trial's fault by block number, not only by time.
     trials = [block for block in run.blocks if isinstance(block, BuiltinFailoverBlock | ManagedFailoverBlock)]
-    trial_faults = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.block) for trial in trials]
+    trial_faults = [(trial.fault_ns, f"{trial.fault} {trial.old}", trial.fault, trial.block) for trial in trials]
     after_ns = _find_pause_starts(run)
     rows = [
-        (block.workload, block.arm, block.begins_s + max(at_ns - block.from_ns, 0) / 1e9, description)
+        (block.workload, block.arm, block.begins_s + max(at_ns - block.from_ns, 0) / 1e9, description, verb)
         for block in iter_rows(blocks)
-        for at_ns, description, number in (*operations, *trial_faults)
+        for at_ns, description, verb, number in (*operations, *trial_faults)
         if number in (None, block.block) and after_ns.get(block.block, block.from_ns) <= at_ns <= block.to_ns
     ]
-    return pd.DataFrame(rows, columns=["workload", "arm", "second", "what"]).astype({"second": float})
+    return pd.DataFrame(rows, columns=["workload", "arm", "second", "what", "verb"]).astype({"second": float})
 
 
 def _find_pause_starts(run: Run) -> dict[int, int]:

@@ -35,7 +35,7 @@ def list_idle_containers(runs: Iterable[Run]) -> list[str]:
         names.update(run.record.containers)
         cpu = tabulate_mean_usage(run).reindex(index=run.record.containers, columns=["cpu_percent"])["cpu_percent"]
         busy.update(cpu[cpu >= _MIN_BUSY_CPU_PERCENT].nlargest(_MAX_BUSY_CONTAINERS).index)
-        busy.update(word for operation in run.events_of(UserOperation) for word in operation.what.split()[1:])
+        busy.update(name for operation in run.events_of(UserOperation) for name in operation.targets)
     return sorted(names - busy)
 
 

@@ -139,7 +139,7 @@ def _list_times_under_load(run: Run, block: LoadBlock) -> list[Tenure]:
         return [Tenure(node, block.from_ns, block.to_ns, block.to_ns) for node in block.nodes]
     last = tenures[-1]
     for operation in run.events_of(UserOperation):
-        if operation.what in ("failover", "switchover") and last.last_response_ns < operation.t_ns < block.to_ns:
+        if operation.verb in ("failover", "switchover") and last.last_response_ns < operation.t_ns < block.to_ns:
             # The new primary never responded, so the requests do not show which node it is.
             others = (node.name for node in run.record.nodes if node.name != last.node and not node.is_standalone)
             return [*tenures, *(Tenure(node, operation.t_ns, operation.t_ns, block.to_ns) for node in others)]

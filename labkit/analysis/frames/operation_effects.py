@@ -5,7 +5,6 @@ A load test stays valid despite these. Any other error or outage counts against 
 
 from __future__ import annotations
 
-import re
 import sys
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
@@ -16,6 +15,7 @@ import pandas as pd
 
 from labkit._internal.faults import NODE_FAULTS
 from labkit._internal.names import API
+from labkit._internal.sync_replication_setting import ASYNC
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.service_periods import list_tenures
 from labkit.results.schema import CANNOT_CONNECT, SQLSTATE_DROPPED, TIMEOUT_SQLSTATES, LoadBlock
@@ -123,7 +123,7 @@ def _select_affected_requests(failed: pd.DataFrame, effect: OperationEffect) -> 
 def _derive_effects(
     run: Run, operation: UserOperation, earlier: Sequence[UserOperation], later: Sequence[UserOperation]
 ) -> Iterator[OperationEffect]:
-    verb, nodes = _parse_operation(run, operation)
+    verb, nodes = operation.verb, _list_targets(run, operation)
     from_ns, to_ns = operation.at_ns - _SIGNAL_TOLERANCE_NS, _find_end_of_effect(run, operation, later)
     if verb in ("failover", "switchover"):
         old_primaries = _find_primaries(run, operation.at_ns)
@@ -136,18 +136,20 @@ def _derive_effects(
         yield OperationEffect(nodes, from_ns, back_ns, _UNAVAILABLE)
         if fault.sqlstates:
             yield OperationEffect(nodes, from_ns, back_ns, fault.sqlstates)
+        if nodes.isdisjoint(_list_node_names(run)):  # No commit waits for a container such as the backend.
+            return
     elif verb == "partition":
         # Clients still reach an embedded server, but an HA manager stops a partitioned primary.
         stopped = nodes & _find_primaries(run, operation.at_ns) if run.record.provider == "embedded" else nodes
         yield OperationEffect(stopped, from_ns, to_ns, _UNAVAILABLE)
     elif verb in ("start", "rejoin", "configure"):  # `configure` may restart the server.
         yield OperationEffect(nodes, from_ns, to_ns, _UNAVAILABLE)
-    elif verb == "limit" or (verb == "synchronous" and "async" not in operation.what):
+    elif verb == "limit" or (verb == "synchronous" and operation.arguments.get("mode") != ASYNC):
         yield OperationEffect(nodes, from_ns, to_ns, _TIMEOUTS)
     if verb == "rejoin":
         yield OperationEffect(nodes, from_ns, _NEVER, _READ_ONLY)
     if verb == "configure":
-        for setting in _ERRORS_BY_SETTING.keys() & re.findall(r"\w+", operation.what.lower()):
+        for setting in _ERRORS_BY_SETTING.keys() & operation.arguments.keys():
             yield OperationEffect(nodes, from_ns, _NEVER, _ERRORS_BY_SETTING[setting])
     disturbs_replication = verb in (*_FAULT_BY_VERB, "partition", "delay", "limit", "promote", "repoint", "disconnect")
     if (disturbs_replication or verb in ("rejoin", "configure")) and _may_wait_for_replicas(run, earlier):
@@ -158,19 +160,20 @@ def _list_node_names(run: Run) -> set[str]:
     return {node.name for node in run.record.nodes}
 
 
-def _parse_operation(run: Run, operation: UserOperation) -> tuple[str, set[str]]:
-    """Return an operation's verb and the node that it names. One without a node, such as `heal`, concerns all nodes."""
-    verb, *words = operation.what.split()
-    return verb, _list_node_names(run).intersection(words) or _list_node_names(run)
+def _list_targets(run: Run, operation: UserOperation) -> set[str]:
+    """Return the nodes or containers that an operation concerns: all nodes if it has no target, such as `failover`."""
+    targets = set(operation.targets)
+    if operation.is_legacy:  # Keep the run's verdict: its release ignored targets that were not nodes.
+        targets &= _list_node_names(run)
+    return targets or _list_node_names(run)
 
 
 def _find_end_of_effect(run: Run, operation: UserOperation, later: Sequence[UserOperation]) -> int:
-    verb, nodes = _parse_operation(run, operation)
-    if verb not in _UNDONE_BY or operation.what.endswith(" 0 ms"):
+    verb, nodes = operation.verb, _list_targets(run, operation)
+    if verb not in _UNDONE_BY or operation.arguments.get("delay_ms") == "0":
         return operation.t_ns
     for other in later:
-        other_verb, other_nodes = _parse_operation(run, other)
-        if other_verb in _UNDONE_BY[verb] and nodes <= other_nodes:
+        if other.verb in _UNDONE_BY[verb] and nodes <= _list_targets(run, other):
             return other.t_ns
     return _NEVER
 
@@ -194,6 +197,6 @@ def _find_primaries(run: Run, at_ns: int) -> set[str]:
 def _may_wait_for_replicas(run: Run, earlier: Sequence[UserOperation]) -> bool:
     """Return whether synchronous_standby_names may be set after the `earlier` operations."""
     for operation in reversed(earlier):
-        if operation.what.startswith("synchronous") or "synchronous_standby_names" in operation.what:
-            return not operation.what.startswith("synchronous async")
+        if operation.verb == "synchronous" or "synchronous_standby_names" in operation.arguments:
+            return operation.arguments.get("mode") != ASYNC
     return any(node.settings.get("synchronous_standby_names") for node in run.record.nodes)

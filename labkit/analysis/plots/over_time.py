@@ -32,6 +32,7 @@ from labkit.analysis.frames import (
     request_table,
     wait_events,
 )
+from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
@@ -138,8 +139,8 @@ class _FigureColumn:
 
     @cached_property
     def faults(self) -> list[Annotation]:
-        rows = filter_rows(frames.faults(self.run), **self.selection)
-        return build_fault_marks(rows["second"], rows["what"])
+        rows = filter_rows(tabulate_operations(self.run), **self.selection)
+        return build_fault_marks(rows["second"], rows["what"], rows["verb"])
 
 
 def _select_columns(

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from labkit._internal import interrupts, text_decoding
 from labkit._internal.names import API
+from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import log as logger
 from labkit.clusters import config_snapshot, connection_reuse, operation_events
 from labkit.clusters.cluster import Cluster
@@ -135,8 +136,8 @@ def _record_run(
             extra = ExtraMetricSources(probes=[QueryProbe(query, cluster, run) for query in queries])
             sampler = stack.enter_context(sample_all_metrics(run, cluster, p.sample_interval_s, [], extra))
 
-        def record_operation(operation: str, at_ns: int) -> None:
-            run.record_event(UserOperation(what=operation, at_ns=at_ns - run.epoch_ns))
+        def record_operation(operation: OperationFields, at_ns: int) -> None:
+            run.record_event(UserOperation.from_fields(operation, at_ns - run.epoch_ns))
 
         stack.enter_context(operation_events.listen_for_operations(cluster.nodes, record_operation))
         if live:

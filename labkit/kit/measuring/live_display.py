@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 
+from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import Progress, has_progress_bar
 from labkit.clusters import operation_events
 from labkit.clusters.cluster import Cluster
@@ -39,8 +40,8 @@ def open_live_view(run: Run, cluster: Cluster, sampler: Sampler, bar: Progress |
         yield LiveView(run.path, None, show_status=bar.show_status) if bar and has_progress_bar() else None
         return
 
-    def add_operation(operation: str, at_ns: int) -> None:
-        operations.append((at_ns / 1e9, operation))
+    def add_operation(operation: OperationFields, at_ns: int) -> None:
+        operations.append((at_ns / 1e9, operation.describe()))
 
     with contextlib.closing(view), operation_events.listen_for_operations(cluster.nodes, add_operation):
         view.reserve_output()

@@ -6,9 +6,12 @@ speed.
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal, Self
+
+from pydantic import Field
 
 from labkit._internal.names import Policy
+from labkit._internal.operation_fields import OperationFields, parse_description
 from labkit._internal.sync_replication_setting import SyncCommitLevel
 from labkit.results.schema.base import StoredModel
 
@@ -99,8 +102,26 @@ class UserOperation(Event):
     """The user operated on the cluster during a load, for example killed a node."""
 
     kind: str = "operation"
-    what: str  # such as `kill pg1`
+    what: str  # the description, such as `kill pg1`
     at_ns: int  # when the operation took effect, such as its signal, since the run started; `t_ns` is when it ended
+    verb: str = ""
+    targets: tuple[str, ...] = ()  # nodes or other containers; empty for the whole cluster
+    arguments: dict[str, str | None] = Field(default_factory=dict)
+
+    @classmethod
+    def from_fields(cls, operation: OperationFields, at_ns: int) -> Self:
+        """Build the event of an operation."""
+        return cls(what=operation.describe(), at_ns=at_ns, **operation._asdict())
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether only `what` was stored, as by labkit 0.6.0 and earlier."""
+        return "verb" not in self.model_fields_set
+
+    def model_post_init(self, _context: Any, /) -> None:
+        """Fill in the fields of a legacy event, without changing its stored form."""
+        if self.is_legacy:
+            vars(self).update(parse_description(self.what)._asdict())
 
 
 class InsertWorkloadTarget(Event):

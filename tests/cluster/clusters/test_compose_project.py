@@ -15,6 +15,7 @@ from fixtures.compose_stacks import AWKWARD, READY_S, SERVER_SCRIPT, Project, ru
 from fixtures.optional_programs import needs
 
 import labkit
+from labkit.analysis.frames.operation_effects import list_operation_effects
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput, ClusterError, Declined
@@ -202,6 +203,9 @@ def test_load_records_usage_and_operations_across_a_restart_of_the_primary(
         *("kill postgres-exporter", "kill db-master", "start postgres-exporter"),
         "start db-master",
     ]
+    kill_exporter, kill_primary, *_ = (effect for effect in list_operation_effects(run) if effect.stops_nodes)
+    assert (kill_exporter.nodes, kill_primary.nodes) == ({"postgres-exporter"}, {"db-master"})
+    assert kill_primary.to_ns > run.events_of(UserOperation)[-1].at_ns
     samples = pd.read_parquet(run.path / "samples")
     measured = set(zip(samples.node, samples.metric, strict=True))
     metrics = ("cpu_seconds_total", "memory_bytes", "sent_bytes_total", "data_directory_bytes")

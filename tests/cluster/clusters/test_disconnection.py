@@ -36,7 +36,7 @@ def test_replicas_miss_rows_and_get_them_after_checkpoints(trio):
     pg1, pg2, pg3 = trio.nodes
     pg1.configure({"wal_keep_size": 0})
     operations = []
-    with listen_for_operations(trio.nodes, lambda operation, _: operations.append(operation)):
+    with listen_for_operations(trio.nodes, lambda operation, _: operations.append(operation.describe())):
         pg2.reconnect()
         for replica in (pg2, pg3, pg3):
             replica.disconnect()

@@ -12,6 +12,8 @@ import pytest
 from fixtures.run_records import a_load, a_server
 from fixtures.synthetic_runs import NODES, SECOND, requests
 
+from labkit._internal.names import API
+from labkit._internal.operation_fields import OperationFields, parse_description
 from labkit.analysis import frames
 from labkit.analysis.frames.node_outages import find_outages
 from labkit.analysis.frames.node_roles import label_nodes
@@ -29,11 +31,12 @@ def build_load_test(
     errors: Sequence[tuple[float, float, str]] = (),
     down: Sequence[tuple[str, float, float]] = (),
     moves: Sequence[tuple[float, str]] = (),
+    is_legacy: bool = False,
 ) -> Run:
     """Write a load on the primary, pg1. Each operation takes 0.1 s.
 
     `errors` holds (from, to, SQLSTATE). `down` holds (node, from, to), as the sampler saw it. `moves` holds (time,
-    node): requests are recorded for that node from then on.
+    node): requests are recorded for that node from then on. With `is_legacy`, only descriptions are stored.
     """
     nodes = [a_server("pg1", "primary"), a_server("pg2"), a_server("pg3")]
     run = RunStore(folder).create("load-test", {"sample_interval_s": 1}, provider="embedded", nodes=nodes)
@@ -42,8 +45,8 @@ def build_load_test(
     for from_s, to_s, state in errors:
         codes[(start_s >= from_s) & (start_s < to_s)] = states.index(state)
     for from_s, node in moves:
-        served[start_s >= from_s] = NODES.index(node)
-    columns = {"sqlstate": (codes.astype(np.int32), states), "node": (served.astype(np.int32), NODES)}
+        served[start_s >= from_s] = (*NODES, API).index(node)
+    columns = {"sqlstate": (codes.astype(np.int32), states), "node": (served.astype(np.int32), (*NODES, API))}
     with run.open_table_writer("ops", f"{layout.block_prefix(0)}load") as ops:
         ops.write(requests(0, (start_s * SECOND).astype(np.int64), 1_000_000, codes > 0, **columns))
     events = [
@@ -52,7 +55,11 @@ def build_load_test(
     ]
     probes = [ProbeFailed(node=node, probe="server", reason="refused", t_ns=int(s * SECOND)) for node, s, _ in down]
     recoveries = [ProbeRecovered(node=node, probe="server", t_ns=int(s * SECOND)) for node, _, s in down if s < END_S]
-    lines = [event.model_dump_json() for event in sorted([*events, *probes, *recoveries], key=lambda e: e.t_ns)]
+    omitted = set(OperationFields._fields) if is_legacy else None
+    lines = [
+        event.model_dump_json(exclude=omitted)
+        for event in sorted([*events, *probes, *recoveries], key=lambda e: e.t_ns)
+    ]
     (run.path / "events.jsonl").write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
     sqlstates = Counter(states[int(code)] for code in codes if code)
     block = a_load(workload="insert", to_ns=END_S * SECOND, requests=len(codes), sqlstates=sqlstates)
@@ -86,11 +93,48 @@ def build_load_test(
         ({5: "heal"}, "08006", False),
     ],
 )
+@pytest.mark.parametrize("is_legacy", [False, True])
 def test_operation_excuses_only_the_errors_that_it_can_cause(
-    tmp_path: Path, operations: dict[float, str], sqlstate: str, is_excused: bool
+    tmp_path: Path, operations: dict[float, str], sqlstate: str, is_excused: bool, is_legacy: bool
 ) -> None:
-    run = build_load_test(tmp_path, operations, errors=[(10, 12, sqlstate)])
+    run = build_load_test(tmp_path, operations, errors=[(10, 12, sqlstate)], is_legacy=is_legacy)
     assert len(frames.validity(run)) == (0 if is_excused else 1)
+
+
+@pytest.mark.parametrize(
+    ("operations", "node", "sqlstate", "is_excused", "was_excused"),
+    [
+        ({5: "kill backend"}, "pg1", "08001", False, True),
+        ({1: "synchronous ANY 1", 5: "stop backend"}, "pg1", "08006", False, True),
+        ({1: "kill pg1", 2: "start backend"}, "pg1", "08001", True, False),
+        ({1: "kill backend", 2: "start cache"}, API, "08001", True, False),
+        ({1: "kill backend", 2: "start backend"}, API, "08001", False, False),
+    ],
+)
+def test_operation_on_a_container_concerns_no_node_but_stored_runs_keep_their_verdicts(
+    tmp_path: Path, operations: dict[float, str], node: str, sqlstate: str, is_excused: bool, was_excused: bool
+) -> None:
+    for is_legacy, expected in (False, is_excused), (True, was_excused):
+        run = build_load_test(tmp_path, operations, errors=[(10, 12, sqlstate)], moves=[(0, node)], is_legacy=is_legacy)
+        assert (not frames.validity(run)) == expected
+
+
+@pytest.mark.parametrize(
+    ("what", "fields"),
+    [
+        ("kill db-primary", ("kill", ("db-primary",), {})),
+        ("heal", ("heal", (), {})),
+        ("undo failover", ("undo", (), {})),
+        ("limit pg1 to 0.5 CPU", ("limit", ("pg1",), {"cpus": "0.5"})),
+        ("lift the CPU limit of pg1", ("lift", ("pg1",), {})),
+        ("delay pg2 0 ms", ("delay", ("pg2",), {"delay_ms": "0"})),
+        ("synchronous ANY 1", ("synchronous", (), {"mode": "ANY 1"})),
+        ("configure pg1 jit=on, search_path", ("configure", ("pg1",), {"jit": "on", "search_path": None})),
+    ],
+)
+def test_stored_description_gives_the_fields_that_render_it(what: str, fields: OperationFields) -> None:
+    assert parse_description(what) == fields
+    assert OperationFields(*fields).describe() == what
 
 
 def test_error_rate_and_quoted_error_leave_out_the_excused_requests(tmp_path: Path) -> None:

@@ -203,15 +203,15 @@ class ServiceContainer(ServiceControl):
 
         Raises ClusterError, also for a `scope` other than "tree".
         """
-        with announce_operation(self._cluster_node, f"kill {self.name}"):
+        with announce_operation(self._cluster_node, "kill", self.name):
             return super().kill(scope)
 
     def stop(self, mode: StopMode = "fast") -> None:
         """Stop the container with its own stop signal, as `docker stop` does, whatever `mode`. Raises ClusterError."""
-        with announce_operation(self._cluster_node, f"stop {self.name}"):
+        with announce_operation(self._cluster_node, "stop", self.name):
             super().stop(mode)
 
     def start(self) -> None:
         """Start or unpause this container alone, without waiting until its program is ready. Raises ClusterError."""
-        with announce_operation(self._cluster_node, f"start {self.name}"):
+        with announce_operation(self._cluster_node, "start", self.name):
             super().start()
