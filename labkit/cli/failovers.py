@@ -98,6 +98,7 @@ def _run_failover(cluster: Cluster, old: str | None, policy: Policy, as_json: bo
             "left_behind": left_behind,
             "lost": decision.loss and decision.loss.as_json(),
             "lost_commits": outcome.lost_commits,
+            "lost_is_upper_bound": outcome.is_upper_bound,
             "unreplicated_commits": outcome.unreplicated_commits,
             "unproven": decision.unproven or None,
             "unconfirmed": decision.unconfirmed and decision.unconfirmed.as_json(),

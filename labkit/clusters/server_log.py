@@ -9,6 +9,8 @@ import re
 import zoneinfo
 from collections.abc import Callable, Iterator, Mapping
 
+from labkit.clusters import sql
+
 STARTUP_MESSAGE = "starting PostgreSQL"
 # The prefix ends at the first severity. With log_error_verbosity = verbose, the SQLSTATE precedes the message.
 _ENTRY = re.compile(r"(?!\t)(.*?)([A-Z]+[1-5]?):  (?:[0-9A-Z]{5}: )?(.*)")
@@ -16,21 +18,75 @@ _TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) UTC")
 _LOCAL_TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+) ([+-]\d+|[A-Za-z]*)")
 _POSIX_ZONE = re.compile(r"(<.*?>|[A-Z]*)([+-]?)(\d+)(?::(\d+))?")
 _ZONE_STEP_S = 900
-_IS_READABLE: Mapping[str, Callable[[str], object]] = {
-    "logging_collector": lambda value: value == "off",
-    "log_destination": lambda value: "stderr" in value,
+# setting -> a value that labkit can read the log with, and the test for any such value
+_READABLE: Mapping[str, tuple[str, Callable[[str], object]]] = {
+    "logging_collector": ("off", lambda value: value == "off"),
+    "log_destination": ("stderr", lambda value: "stderr" in value.lower()),
     # In the server log, LOG ranks between ERROR and FATAL.
-    "log_min_messages": lambda value: "fatal" not in value and "panic" not in value,
-    "lc_messages": re.compile(r"(c|posix|en)([._].*)?").fullmatch,
-    "log_timezone": lambda _value: True,  # Only a change matters, because `convert_to_utc` takes one zone.
+    "log_min_messages": ("warning", lambda value: "fatal" not in value and "panic" not in value),
+    "lc_messages": ("C", re.compile(r"(c|posix|en)([._].*)?", re.IGNORECASE).fullmatch),
+    "log_timezone": ("UTC", lambda _value: True),  # Only a change matters, because `convert_to_utc` takes one zone.
+    # The postmaster's prefix ends at %q.
+    "log_line_prefix": ("%m [%p] ", lambda value: re.search(r"%-?\d*m", value.replace("%%", "").partition("%q")[0])),
 }
-LOGGING_SETTINGS = tuple(_IS_READABLE)
+LOGGING_SETTINGS = tuple(name for name in _READABLE if name != "log_line_prefix")
 """The settings that decide whether a LOG message reaches the node's log, in English and with a known time."""
+_LOGGING_CHANGED = re.compile(rf'parameter "({"|".join(_READABLE)})" (?:changed to|removed from)', re.IGNORECASE)
+# pg_describe_object() translates its result as the server translates its log.
+_IS_ENGLISH = "SELECT pg_describe_object('pg_proc'::regclass, 'pg_catalog.now()'::regprocedure, 0) = 'function now()'"
+_ROLE_SETTINGS = """
+SELECT lower(split_part(setting, '=', 1)), lower(split_part(setting, '=', 2)),
+       coalesce(rolreplication OR rolsuper, true),
+       concat_ws(' IN DATABASE ', coalesce(quote_ident(rolname), 'ALL'), quote_ident(datname))
+FROM pg_db_role_setting LEFT JOIN pg_authid r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase,
+     unnest(setconfig) AS setting
+"""
 
 
-def describe_unreadable_logging(settings: Mapping[str, str]) -> str:
-    """Name the values of LOGGING_SETTINGS under which labkit would miss or misread a LOG message; "" if none."""
-    return ", ".join(f"{name} = '{value}'" for name, value in settings.items() if not _IS_READABLE[name](value.lower()))
+def find_logging_corrections(settings: Mapping[str, str], *, is_english: bool = False) -> dict[str, str]:
+    """Return a new value for each of `settings` under which labkit would miss or misread a LOG message.
+
+    An empty lc_messages, PostgreSQL's default, takes the language from the environment, so `is_english` decides.
+    """
+    return {
+        name: _READABLE[name][0]
+        for name, value in settings.items()
+        if not _READABLE[name][1](value) and not (is_english and (name, value) == ("lc_messages", ""))
+    }
+
+
+def query_logging_corrections(session: sql.Connection) -> dict[str, str]:
+    """Apply `find_logging_corrections` to the settings of a running server."""
+    (is_english,) = sql.fetch_row(session, _IS_ENGLISH)
+    return find_logging_corrections(sql.read_settings_fast(session, _READABLE), is_english=is_english)
+
+
+def describe_unreadable_logging(settings: Mapping[str, str], *, is_english: bool = False) -> str:
+    """Name the `settings` under which labkit would miss or misread a LOG message, and the remedy; "" if none."""
+    if not (corrections := find_logging_corrections(settings, is_english=is_english)):
+        return ""
+    found, wanted = (", ".join(f"{name} = '{each[name]}'" for name in corrections) for each in (settings, corrections))
+    return f"{found} (before the next failover, set {wanted} on every node, and restart them)"
+
+
+def find_changed_logging_setting(log: str) -> str:
+    """Return a logging setting that a reload has changed since the server's last start; "" if the log shows none."""
+    entries = list_entries_since_start(log)
+    # Search the raw text, because a changed log_line_prefix can make the lines unparsable.
+    changed = _LOGGING_CHANGED.search(log, log.find(entries[0][0]) if entries else 0)
+    return changed[1].lower() if changed else ""
+
+
+def find_role_overrides(session: sql.Connection) -> Iterator[tuple[str, str]]:
+    """Describe each setting in pg_db_role_setting that the log does not account for, with the SQL that resets it.
+
+    A lower synchronous_commit lets commits skip the wait for a replica. A logging setting of a role that may replicate
+    can hide the message that its standby has become synchronous.
+    """
+    for name, value, may_replicate, role in session.execute(_ROLE_SETTINGS).fetchall():
+        skips_wait = name == "synchronous_commit" and value in ("local", "off", "false", "no", "0")
+        if skips_wait or (name in LOGGING_SETTINGS and may_replicate):
+            yield f"a role or database has its own {name} = '{value}'", f"ALTER ROLE {role} RESET {name}"
 
 
 def parse_log_entries(log: str) -> Iterator[tuple[str, str]]:

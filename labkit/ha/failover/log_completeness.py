@@ -30,19 +30,11 @@ _LOG_LINES = (2000, 100_000)
 """How many final log lines to search for the startup message, per attempt. Few at first, to keep the outage short."""
 _RELOAD_MESSAGE = "received SIGHUP"
 _POSTMASTER_MESSAGES = (STARTUP_MESSAGE, _RELOAD_MESSAGE, "database system is ready to accept")
-_LOGGING_CHANGED = re.compile(
-    rf'parameter "({"|".join(LOGGING_SETTINGS)}|log_line_prefix)" (?:changed to|removed from)', re.IGNORECASE
-)
 _LOG_RESOLUTION_S = 0.002
 _BACKEND_RELOAD_DELAY_S = 0.25
 """How much later than the postmaster a polled session may reload. An idle backend reloads at its next query."""
 # postmaster.opts is rewritten at every start, so it also reveals a start that was logged elsewhere.
 _DATA_DIRECTORY_FILES = ("postgresql.auto.conf", "postmaster.opts")
-_ROLE_SETTINGS = """
-SELECT lower(split_part(setting, '=', 1)), lower(split_part(setting, '=', 2)),
-       coalesce(rolreplication OR rolsuper, true)
-FROM pg_db_role_setting LEFT JOIN pg_authid ON oid = setrole, unnest(setconfig) AS setting
-"""
 
 
 @dataclass(frozen=True)
@@ -80,7 +72,7 @@ def _read_lines_in_utc(node: Node, count: int, reported: ReportedLogging | None)
 
 
 def explain_incomplete_log(node: Node, log: str, reported: ReportedLogging | None = None) -> str:
-    """Explain why `log` may lack messages since the node's last start, or return "" if it is complete.
+    """Explain why `log` may lack messages since the node's last start, with the remedy; "" if it is complete.
 
     `reported` is the server's state just before it failed. It saves reading the configuration files, which is slow.
     """
@@ -93,18 +85,20 @@ def _find_gap(node: Node, log: str, reported: ReportedLogging | None) -> str:
     if not entries or not entries[0][1].startswith(STARTUP_MESSAGE):
         with contextlib.suppress(ClusterError):
             last_settings = reported.settings if reported else _read_logging_configuration(node)[0]
-            if unreadable := server_log.describe_unreadable_logging(last_settings):
+            if unreadable := server_log.describe_unreadable_logging(last_settings, is_english=True):
                 return f"the server had {unreadable}"
-        return "it does not reach back to the server's start" if log else "it is empty or cannot be read"
-    # Search the raw text, because a changed log_line_prefix can make the lines unparsable.
-    if changed := _LOGGING_CHANGED.search(log, log.find(entries[0][0])):
-        return f"{changed[1].lower()} was changed while the server ran"
+        problem = "it does not reach back to an English startup message" if log else "it is empty or cannot be read"
+        return f"{problem} (keep the whole log, within {_LOG_LINES[-1]:,} lines per start, and lc_messages = 'C')"
+    if changed := server_log.find_changed_logging_setting(log):
+        return f"{changed} was changed while the server ran (restart a server after such a change)"
+    # Every start logs such a message. An incomplete translation may lack the startup message, which is more recent.
+    is_english = any(message.startswith("database system ") for _, message in entries)
     last_prefix = next(prefix for prefix, message in reversed(entries) if message.startswith(_POSTMASTER_MESSAGES))
     if (logged_until := server_log.parse_timestamp(last_prefix)) is None:
         if re.search(r":\d\d\.\d{3} ", last_prefix):
-            return "the UTC offset of its log_timezone is unknown"
-        return "log_line_prefix lacks %m, the time with milliseconds"
-    if reported and (unreadable := server_log.describe_unreadable_logging(reported.settings)):
+            return "the UTC offset of its log_timezone is unknown (set it to 'UTC' on every node, and restart them)"
+        return "log_line_prefix lacks %m, the time with milliseconds (add it on every node, and restart them)"
+    if reported and (unreadable := server_log.describe_unreadable_logging(reported.settings, is_english=is_english)):
         return f"the server had {unreadable}"
     # The reported settings were the last ones only if the log shows their reload, and no later reload.
     last_reload_at = _find_last_reload_time(entries)
@@ -114,10 +108,10 @@ def _find_gap(node: Node, log: str, reported: ReportedLogging | None) -> str:
         settings, changed_at = _read_logging_configuration(node)
     except ClusterError:
         return "" if _has_logged_since_last_reload(entries) else "the server's logging settings cannot be read"
-    if unreadable := server_log.describe_unreadable_logging(settings):
+    if unreadable := server_log.describe_unreadable_logging(settings, is_english=is_english):
         return f"the server had {unreadable}"
     if changed_at > logged_until + _LOG_RESOLUTION_S:
-        return "the configuration files changed after the last reload that it shows"
+        return "the configuration files changed after the last reload that it shows (reload after every change)"
     return ""
 
 
@@ -158,17 +152,8 @@ def _read_logging_configuration(node: Node) -> tuple[dict[str, str], float]:
 
 
 def explain_role_overrides(session: sql.Connection) -> str:
-    """Describe a setting in pg_db_role_setting that the server's log does not account for; "" if there is none.
-
-    A lower synchronous_commit lets commits skip the wait for a replica. A logging setting of a role that may replicate
-    can hide the message that its standby has become synchronous.
-    """
-    for name, value, may_replicate in session.execute(_ROLE_SETTINGS):
-        if (name == "synchronous_commit" and not waits_for_replicas(value)) or (
-            name in LOGGING_SETTINGS and may_replicate
-        ):
-            return f"a role or database has its own {name} = '{value}'"
-    return ""
+    """Describe the settings of roles and databases that the log does not account for; "" if there is none."""
+    return ", ".join(f"{problem} (`{reset}` removes it)" for problem, reset in server_log.find_role_overrides(session))
 
 
 def waits_for_replicas(synchronous_commit: str) -> bool:

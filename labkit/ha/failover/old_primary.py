@@ -231,7 +231,7 @@ class OldPrimary:
         promoted = next((cluster.node(s.name) for s in survivors if s.role == "primary"), None)
         was_last_primary = promoted or timelines[latest_node.name] == max(timelines.values())
         end = wal_ends[latest_node] if was_last_primary and wal_ends[self.node] is not None else None
-        measure_loss = partial(offline_state.measure_unreplicated_wal, latest_node, end)
+        measure_loss = partial(self._measure_loss, latest_node, end)
         split_brain_nodes = divergence.find_split_brain_nodes(cluster, self.diverged, wal_ends, promoted or latest_node)
         # If a replica is already promoted, do not report the commits that only the old primary has as a split brain.
         # `recount_loss_after_promotion` counts them as lost.
@@ -253,6 +253,12 @@ class OldPrimary:
             partial(self._explain_external_acknowledgement, cluster, latest_node, replayed_until),
         )
         self.lsn = max((lsn for lsn in (end, self.lsn) if lsn is not None), default=None)
+
+    def _measure_loss(self, primary: Node, end: int | None, survivor: SurveyedReplica) -> rules.UnreplicatedWal | None:
+        """Measure the WAL that `survivor` lacks. It does not show which synchronous commits were acknowledged."""
+        loss = offline_state.measure_unreplicated_wal(primary, end, survivor)
+        may_have_waited = any(setting.guaranteed_replicas for setting in self._evidence.sync_settings)
+        return replace(loss, is_upper_bound=may_have_waited) if loss else None
 
     def _read_sync_history(
         self,
@@ -348,9 +354,7 @@ class OldPrimary:
         end = offline_state.read_primary_wal_end(self.node)
         loss: rules.UnreplicatedWal | None = rules.UnreplicatedWal(0, node=self.node.name)
         if fork_lsn and end is not None:
-            loss = offline_state.measure_unreplicated_wal(
-                self.node, end, SurveyedReplica("", received=fork_lsn, timeline=self._timeline)
-            )
+            loss = self._measure_loss(self.node, end, SurveyedReplica("", received=fork_lsn, timeline=self._timeline))
         unproven = why_unproven(loss) if quorum_holds and why_unproven else ""
         if quorum_holds and not unproven:
             return replace(decision, unconfirmed=loss if loss and loss.commits and not decision.loss else None)

@@ -28,6 +28,8 @@ class FailoverOutcome:
     unreplicated_commits: int | None
     loss_message: str
     warnings: list[str]
+    is_upper_bound: bool = False
+    """Whether `lost_commits` may include commits that no client saw acknowledged."""
 
 
 def read_received_lsn(session: sql.Connection) -> int | None:
@@ -109,16 +111,17 @@ def summarize_outcome(
     """
     lost = None if can_old_commit or (check_failure and not decision.loss) else decision.lost_commits
     waiting = (decision.unconfirmed.commits or 0) if decision.unconfirmed else 0
+    is_upper_bound = bool(lost and decision.loss and (is_upper_bound or decision.loss.is_upper_bound))
     message, warnings = "", [decision.describe_unproven_quorum()] if decision.unproven else []
     if can_old_commit:
         so_far = f" (so far {decision.loss})" if decision.loss else ""
         message = f"{old} is not fenced and can still commit, so {new} may lack an unknown number of commits{so_far}"
     elif lost != 0:
-        verb = "has lost" if decision.loss and not is_upper_bound else "may have lost"
+        verb = "may have lost" if lost is None else "lost at most" if is_upper_bound else "has lost"
         message = f"the failover to {new} {verb} {format_commit_count(lost)}"
-    if lost and is_upper_bound:
+    if is_upper_bound:
         warnings.append(
-            "after a manual promotion, this count includes commits whose clients were still waiting for a replica; "
+            "the count includes any commits that were still waiting for a replica, which no client saw acknowledged; "
             "an audit of the writes decides"
         )
     if check_failure:
@@ -128,4 +131,5 @@ def summarize_outcome(
             f"{old} has {format_commit_count(waiting)} that no replica received: those clients were still waiting, "
             "unless they had lowered synchronous_commit or cancelled the wait, and an audit of the writes decides"
         )
-    return FailoverOutcome(lost, lost + waiting if lost is not None and is_wal_end_known else None, message, warnings)
+    unreplicated = lost + waiting if lost is not None and is_wal_end_known else None
+    return FailoverOutcome(lost, unreplicated, message, warnings, is_upper_bound)

@@ -101,20 +101,23 @@ class UnreplicatedWal:
     """The WAL and commits that exist only on `node`, the last primary.
 
     `commits` is None and `wal_bytes` is 0 if they cannot be counted. `oldest_commit_at` is in seconds since the epoch,
-    or None if it is unknown.
+    or None if it is unknown. `is_upper_bound` means that some of the commits may have been waiting for a synchronous
+    replica. No client saw those acknowledged, so they are not lost.
     """
 
     wal_bytes: int
     commits: int | None = None
     node: str = ""
     oldest_commit_at: float | None = field(default=None, compare=False)
+    is_upper_bound: bool = field(default=False, compare=False)
 
     def as_json(self) -> dict[str, int | str | None]:
         return {"wal_bytes": self.wal_bytes, "commits": self.commits, "node": self.node}
 
     def __str__(self) -> str:
         wal = f"{format_quantity(self.wal_bytes, 'byte')} of WAL" if self.wal_bytes else "WAL"
-        return f"{wal} with {format_commit_count(self.commits)}"
+        bound = "at most " if self.is_upper_bound and self.wal_bytes else ""
+        return f"{bound}{wal} with {format_commit_count(self.commits)}"
 
 
 def format_commit_count(number: int | None) -> str:

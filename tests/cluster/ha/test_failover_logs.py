@@ -74,7 +74,7 @@ def replace_log_file(node):
 
 
 @pytest.mark.parametrize(("hide", "monitored"), [(use_collector, False), (log_only_fatal, True)])
-def test_commits_lost_while_the_log_was_off_may_have_been_acknowledged(pair, hide, monitored):
+def test_commits_lost_while_the_log_was_off_may_have_been_acknowledged(pair, hide, monitored, caplog):
     hide(pair.primary())
     pair.synchronous("off")
     pair.synchronous("ANY 1")  # does not wait for a log line that cannot come
@@ -83,6 +83,31 @@ def test_commits_lost_while_the_log_was_off_may_have_been_acknowledged(pair, hid
     decision = fail_over(pair, monitored=monitored)
     assert (decision.loss.commits, decision.unconfirmed) == (5, None)
     assert decision.unproven
+    assert "at most 5 commits" in caplog.text
+    assert str(decision.loss).startswith("at most")
+
+
+def test_corrected_logging_settings_prove_the_quorum(pair):
+    pg1, pg2 = pair.nodes
+    wrong = {"logging_collector": "on", "log_destination": "csvlog", "log_min_messages": "fatal", "log_line_prefix": ""}
+    pg1.configure(wrong, restart=True)
+    with pg1.session() as session:
+        session.execute("ALTER DATABASE template1 SET synchronous_commit = no")
+        session.execute("ALTER ROLE labkit_app SET synchronous_commit = local")
+        resets = [reset for _, reset in server_log.find_role_overrides(session)]
+        corrections = server_log.query_logging_corrections(session)
+    assert (len(resets), corrections.keys()) == (2, wrong.keys())
+    pg1.configure(corrections, restart=True)
+    for reset in resets:
+        pg1.sql(reset)
+    pair.wait_for_catchup()
+    pg2.stop()
+    with contextlib.closing(pg1.connect()) as client:
+        client.pgconn.send_query(INSERT.encode())
+        waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+        wait_until(lambda: len(pg1.sql(waiting)), 20, "the commit to wait")
+        fail_over(pair)
+    assert (pair.lost_commits, pair.unreplicated_commits) == (0, 1)
 
 
 def test_every_way_to_keep_a_message_from_the_log_is_noticed(make_cluster):

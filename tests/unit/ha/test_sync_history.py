@@ -61,6 +61,8 @@ def test_commit_is_proven_synchronous_only_after_the_setting_was_last_raised(mes
         ("log_destination", "syslog, STDERR", "syslog"),
         ("log_min_messages", "error", "panic"),
         ("lc_messages", "en_US.UTF-8", "cs_CZ.UTF-8"),
+        ("lc_messages", "C", ""),
+        ("log_line_prefix", "%p %m %q%u ", "%t %%m %q%m "),
     ],
 )
 def test_logging_settings_that_hide_messages_are_named(name, readable, unreadable):
