@@ -77,6 +77,8 @@ def _build_audit_figures(run: Run) -> list[dict[str, Any]]:
     """Return the acknowledged and the lost rows of each stored audit. An invalid audit has no count of lost rows."""
     figures = []
     for audit in stored_audits.read_audits(run.path):
+        if audit.corrected:
+            continue
         series = join_names(audit.request or str(run.parameters.get("workload", "")), audit.role)
         record: dict[str, Any] = {"label": f"{audit.role} {audit.node}", "unit": "rows", "series": series}
         record |= {"of": "", "against": ""}

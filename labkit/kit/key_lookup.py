@@ -83,6 +83,12 @@ def _match_name(wanted: str, candidates: Mapping[str, T]) -> T | None:
     return matches[0] if len(matches) == 1 else None
 
 
+def is_unlogged(connection: sql.Connection, column: KeyColumn) -> bool:
+    """Return whether the column's table is UNLOGGED, so that its rows reach no replica."""
+    query = "SELECT relpersistence = 'u' FROM pg_class WHERE oid = %s::regclass"
+    return bool(sql.fetch_row(connection, query, [Identifier(*column.table).as_string(connection)])[0])
+
+
 def look_up_keys(connection: sql.Connection, column: KeyColumn, keys: Sequence[str]) -> dict[str, FoundRows]:
     """Return the keys that the column has, compared as its type. Raises BadInput if they do not fit that type."""
     names = {"table": Identifier(*column.table), "column": Identifier(column.column), "type": Identifier(*column.type)}

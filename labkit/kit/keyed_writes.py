@@ -21,7 +21,8 @@ _PRIMARY_STATE_SQL = """
 SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8), txid_snapshot_xmin(txid_current_snapshot()),
        current_setting('synchronous_commit') = 'off' OR EXISTS (
            SELECT FROM pg_db_role_setting, unnest(setconfig) AS setting
-           WHERE setting ~* '^synchronous_commit=(of|f|n|0)')"""
+           WHERE setting ~* '^synchronous_commit=(of|f|n|0)'),
+       (pg_current_wal_insert_lsn() - '0/0')::bigint"""
 
 
 def prepare_key_logging(run: Run, cluster: Cluster, workload: ApiWorkload) -> None:
@@ -71,7 +72,7 @@ def _record_target(run: Run, cluster: Cluster, workload: ApiWorkload) -> None:
         if len(sql.read_pg_stat_replication(connection)) < len(started):
             started = {}  # A cascading replica keeps its WAL receiver when the primary crashes.
         started[primary.name] = reissued_keys.read_start_time(connection)
-        timeline, oldest_xid, commits_asynchronously = sql.fetch_row(connection, _PRIMARY_STATE_SQL)
+        timeline, oldest_xid, commits_asynchronously, start_lsn = sql.fetch_row(connection, _PRIMARY_STATE_SQL)
         target = KeyedWritesTarget(
             response_keys={request.name: request.key for request in workload.requests if request.key},
             requests=[request.name for request in workload.requests if request.logs_keys],
@@ -81,5 +82,6 @@ def _record_target(run: Run, cluster: Cluster, workload: ApiWorkload) -> None:
             oldest_xid=oldest_xid,
             started=started,
             commits_asynchronously=commits_asynchronously,
+            start_lsn=start_lsn,
         )
     run.record_event(target)

@@ -101,6 +101,12 @@ def check_rows(
     return bool(forks), warnings
 
 
+def were_sent_to_first_primary(run: Run, target: KeyedWritesTarget, writes: Iterable[LoggedWrite]) -> bool:
+    """Return whether all `writes` were sent before another node could have served them as a primary."""
+    other_primaries, gone_ns = _read_primary_changes(run, target.primary)
+    return not other_primaries or all(write.sent_ns < gone_ns < math.inf for write in writes)
+
+
 def _read_primary_changes(run: Run, first_primary: str) -> tuple[set[str], float]:
     """Return the other nodes that the run sampled as primaries, and when `first_primary` was known to be gone."""
     if not run.has_table("samples"):

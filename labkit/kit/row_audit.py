@@ -10,10 +10,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
+import psycopg
 
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import log
-from labkit.clusters import sql, subscriptions
+from labkit.clusters import sql, subscriptions, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import BadInput, ClusterError
@@ -87,7 +88,8 @@ def audit(
         audit = labkit.audit(writes.run, on=cluster.primary())
         assert audit.passed, audit
 
-    The counts are stored with the run, for its summary, its report and `run.audits()`.
+    The counts are stored with the run, for its summary, its report and `run.audits()`. If missing rows arrive
+    later, for example from the backend's queue, another audit on the same node and timeline corrects the summary.
 
     Args:
         run: a finished run of `load_test` or `background_load`, or its name. Its workload is "insert", or HTTP requests
@@ -124,11 +126,13 @@ def audit(
             raise BadInput(f"on: {node.name} does not belong to the cluster that {run.id} has written to")
         lag_warning = rows_in_transit.wait_for_arrival(node, connection)
         rows_in_transit.wait_for_replay(node, connection)
+        history = _read_history(connection)
         if isinstance(target, KeyedWritesTarget):
             key_column = key_lookup.find_key_column(connection, str(table), str(column))
-            result = _audit_http_writes(run, target, request or target.requests[0], node, connection, key_column)
+            request, column = request or target.requests[0], key_column.name
+            result, rows_verified = _audit_http_writes(run, target, request, node, connection, key_column)
         else:
-            result = _audit_inserts(run, target, node, connection)
+            result, rows_verified = _audit_inserts(run, target, node, connection), True
         role = _read_audited_role(run, node, connection, is_behind=bool(lag_warning))
     if result.lost and lag_warning:
         result = replace(result, reason=f"{result.reason}; {lag_warning}", warnings=(*result.warnings, lag_warning))
@@ -139,9 +143,26 @@ def audit(
     for warning in result.warnings:  # A program that reads only the counts must not miss these.
         log.warning("%s: %s", run.id, warning)
     has_several_requests = isinstance(target, KeyedWritesTarget) and len(target.requests) > 1
-    _store_audit(run, result, role, str(request) if has_several_requests else "", lag_warning)
+    stored = _build_stored_audit(result, role, str(request) if has_several_requests else "", lag_warning)
+    if history:
+        fork = history.forks.get(history.timeline)
+        stored = stored.with_changes(timeline=history.timeline, fork_lsn=fork.lsn if fork else None)
+    try:
+        stored_audits.save_audit(run.path, stored.with_changes(column=column or "", rows_verified=rows_verified))
+    except OSError as error:
+        log.warning("%s: the audit cannot be stored (%s), so the report will not show it", run.id, error.strerror)
     notebook_runs.record_after_cell(run)
     return result
+
+
+def _read_history(connection: sql.Connection) -> timeline_history.TimelineHistory | None:
+    """Read the timeline history. A role that is no superuser gets only the timeline ID, and None on a replica."""
+    with contextlib.suppress(psycopg.errors.InsufficientPrivilege):
+        return timeline_history.read_server_history(connection)
+    if sql.read_role(connection) == "replica":
+        return None
+    (segment,) = sql.fetch_row(connection, "SELECT pg_walfile_name(pg_current_wal_lsn())")
+    return timeline_history.TimelineHistory(int(segment[:8], 16), {})
 
 
 def _read_audited_role(
@@ -169,14 +190,15 @@ def _read_audited_role(
     return "freshest replica"
 
 
-def _store_audit(run: Run, result: RowAudit, role: stored_audits.AuditedRole, request: str, lag_warning: str) -> None:
-    """Store the counts with the run; log a warning if its folder is not writable."""
+def _build_stored_audit(
+    result: RowAudit, role: stored_audits.AuditedRole, request: str, lag_warning: str
+) -> stored_audits.StoredAudit:
     # The other warnings mean that more rows may be lost than were counted, so they leave a loss proven.
     is_misleading = any(
         warning in (_UNDO_WARNING, lag_warning) or warning.endswith(reissued_keys.WRONG_COLUMN_ADVICE)
         for warning in result.warnings
     )
-    stored = stored_audits.StoredAudit(
+    return stored_audits.StoredAudit(
         node=result.node,
         time=dt.datetime.now(dt.UTC),
         role=role,
@@ -188,10 +210,6 @@ def _store_audit(run: Run, result: RowAudit, role: stored_audits.AuditedRole, re
         valid=not is_misleading if result.lost else result.acknowledged > 0 and not result.warnings,
         remarks=result.warnings or (() if result.passed or result.lost else (result.reason,)),
     )
-    try:
-        stored_audits.save_audit(run.path, stored)
-    except OSError as error:
-        log.warning("%s: the audit cannot be stored (%s), so the report will not show it", run.id, error.strerror)
 
 
 def _belongs_to_cluster(node: Node, connection: sql.Connection, system_identifier: object) -> bool:
@@ -228,6 +246,28 @@ def _check_http_arguments(target: KeyedWritesTarget, table: object, column: obje
     return problems
 
 
+def _had_keys_before(run: Run, request: str, column: key_lookup.KeyColumn) -> bool:
+    """Return whether an earlier audit, on any node, has shown that the request's keys belong in `column`."""
+    return any(
+        earlier.rows_verified and earlier.lost < earlier.acknowledged
+        for earlier in stored_audits.read_audits(run.path)
+        if earlier.column == column.name and earlier.request in ("", request)
+    )
+
+
+def _has_missed_load(target: KeyedWritesTarget, connection: sql.Connection, column: key_lookup.KeyColumn) -> bool:
+    """Return whether replication cannot have brought the server any row that the load wrote on its first primary."""
+    history = _read_history(connection)
+    if not history or target.start_lsn is None or sql.read_system_identifier(connection) != target.system_identifier:
+        return False
+    if history.timeline == target.timeline:
+        position = sql.read_wal_position(connection)
+        return position.role == "replica" and position.highest_lsn <= target.start_lsn
+    if fork := next((fork for fork in history.forks.values() if fork.parent == target.timeline), None):
+        return fork.lsn <= target.start_lsn or key_lookup.is_unlogged(connection, column)
+    return history.timeline < target.timeline or bool(history.forks)  # It was never on the load's timeline.
+
+
 def _audit_http_writes(
     run: Run,
     target: KeyedWritesTarget,
@@ -235,20 +275,23 @@ def _audit_http_writes(
     node: Node,
     connection: sql.Connection,
     column: key_lookup.KeyColumn,
-) -> RowAudit:
-    """Look up the keys in the run's key log, and check that the rows with those keys are the acknowledged ones."""
+) -> tuple[RowAudit, bool]:
+    """Look up the keys in the run's key log. Also return whether the rows with those keys are the acknowledged ones."""
     writes = [write for write in key_log.read_logged_writes(run.path) if write.request == request]
     successes = [write for write in writes if write.outcome == "ok"]
     acknowledged = Counter(write.key for write in successes if write.key is not None)
     unknown_keys = [write.key for write in writes if write.outcome == "unknown" and write.key is not None]
     rows = key_lookup.look_up_keys(connection, column, [*acknowledged, *unknown_keys])
     lost = [key for key in acknowledged if key not in rows]
-    warnings = []
+    warnings, problems = [], list[str]()
     if without_key := len(successes) - acknowledged.total():
         responses = format_quantity(without_key, "successful response")
         warnings.append(f"{responses} had no key, so those writes were not looked up and count as unknown")
-    if acknowledged and len(lost) == len(acknowledged):
-        warnings.append(f"{column.name} has none of the keys, such as {lost[0]!r}; {reissued_keys.WRONG_COLUMN_ADVICE}")
+    if acknowledged and len(lost) == len(acknowledged) and not _had_keys_before(run, request, column):
+        has_one_source = reissued_keys.were_sent_to_first_primary(run, target, successes)
+        if not (has_one_source and _has_missed_load(target, connection, column)):
+            advice = reissued_keys.WRONG_COLUMN_ADVICE
+            warnings.append(f"{column.name} has none of the keys, such as {lost[0]!r}; {advice}")
     if duplicated := [key for key, found in rows.items() if found.rows > max(1, acknowledged[key])]:
         keys = format_quantity(len(duplicated), "key")
         warnings.append(f"{column.name} has {keys} in several rows, such as {duplicated[0]!r}")
@@ -276,4 +319,4 @@ def _audit_http_writes(
     unknown = without_key + sum(write.outcome == "unknown" for write in writes)
     counts = (acknowledged.total(), len(lost), unknown, len(recovered))
     key_arrays = (sort_keys(acknowledged.elements()), sort_keys(lost), sort_keys(unknown_keys), sort_keys(recovered))
-    return RowAudit(node.name, *counts, not findings, reason, *key_arrays, warnings=tuple(warnings))
+    return RowAudit(node.name, *counts, not findings, reason, *key_arrays, warnings=tuple(warnings)), not problems

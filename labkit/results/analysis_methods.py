@@ -82,7 +82,8 @@ class AnalysisMixin:
         node: str.
         time: datetime, in UTC.
         acknowledged, lost, unknown, passed: as in the result of `labkit.audit`.
-        valid: bool, False if the counts prove nothing, as with a wrong table or after `undo_failover`.
+        valid: bool, False if the counts prove nothing, as with a wrong table, after `undo_failover`, or once a later
+        audit has found missing rows on the same node and timeline.
         leading: bool, True for the audit that leads the summary: the first valid one on a promoted node, or on the
         freshest replica while no primary was up. If neither was audited, it is the first valid one on the original
         primary or a streaming replica.

@@ -55,11 +55,27 @@ class StoredAudit(StoredModel):
     passed: bool
     valid: bool  # the audit shows whether the node lost rows
     remarks: tuple[str, ...]  # the warnings, and any defect other than lost rows
+    column: str = ""  # the column with the keys of an HTTP request, with its schema and table
+    timeline: int | None = None  # the node's timeline; None if it is unknown
+    fork_lsn: int | None = None  # where that timeline began, because two promotions can choose the same ID
+    rows_verified: bool = False  # the rows that were found are the acknowledged ones, not others with the same keys
+    corrected: bool = False  # set by `read_audits`, and not stored: a later audit found missing rows of this one
 
     @property
     def is_conclusive(self) -> bool:
         """Whether the audit shows what the cluster lost, and not only what one node lacks."""
         return self.valid and self.role in _CURRENT_ROLES
+
+    def corrects(self, earlier: StoredAudit) -> bool:
+        """Return whether this audit found rows that arrived after `earlier`, on the same node and timeline."""
+        return (
+            self.lost < earlier.lost
+            and self.rows_verified
+            and self.role != "restored node"
+            and (self.is_conclusive or not self.lost)
+            and self.timeline is not None
+            and all(self[name] == earlier[name] for name in ("node", "timeline", "fork_lsn", "request", "column"))
+        )
 
     def describe_counts(self) -> str:
         """Return a phrase such as `3 of 90 acknowledged rows are lost on the promoted node pg2`."""
@@ -75,13 +91,16 @@ class StoredAudit(StoredModel):
 
 def save_audit(folder: Path, audit: StoredAudit) -> None:
     """Add an audit to the run in `folder`. Raises OSError."""
-    content = audit.as_json() | {"seal": digests.hash_run_record(audit.model_dump_json())}
+    content = audit.as_json() | {"seal": digests.hash_run_record(audit.model_dump_json(exclude_unset=True))}
     (file := layout.make_audit_path(folder)).parent.mkdir(exist_ok=True)
     files.write_atomically(file, json.dumps(content, indent=1, ensure_ascii=False))
 
 
 def read_audits(folder: Path) -> list[StoredAudit]:
-    """Return the audits of the run in `folder`, oldest first. Raises RunDamaged: a skipped file could hide a loss."""
+    """Return the audits of the run in `folder`, oldest first. One that a later audit corrects is no longer valid.
+
+    Raises RunDamaged, because a skipped file could hide a loss.
+    """
     audits = []
     for file in layout.list_audits(folder):
         sanitize.check_directory_entry(file)
@@ -93,6 +112,10 @@ def read_audits(folder: Path) -> list[StoredAudit]:
         if audit.get("seal") != digests.hash_run_record(content):
             raise digests.make_damage_error(file, digests.MISMATCH)
         audits.append(audit)
+    for index, audit in enumerate(audits):
+        if found := [audit.lost - later.lost for later in audits[index + 1 :] if later.corrects(audit)]:
+            remark = f"a later audit found {max(found):,} of the missing rows"
+            audits[index] = audit.with_changes(corrected=True, valid=False, remarks=(remark,))
     return audits
 
 
@@ -101,7 +124,7 @@ def find_leading_audit(audits: Sequence[StoredAudit]) -> StoredAudit | None:
 
     The original primary has the rows that a failover loses, so it leads only if neither of those was audited.
     """
-    candidates = [audit for audit in audits if audit.role in _FAILOVER_ROLES] or audits
+    candidates = [audit for audit in audits if audit.role in _FAILOVER_ROLES and not audit.corrected] or audits
     return next((audit for audit in candidates if audit.is_conclusive), None)
 
 

@@ -22,7 +22,7 @@ def add_audit_result(run: Run, answer: Answer) -> Answer:
         short = f"{format_quantity(sum(audit.lost for audit in worst.values()), 'row')} lost"
         adds = answer.heading
     else:
-        shown = [max(audits, key=lambda audit: (audit.valid, audit.lost))]
+        shown = [max(audits, key=lambda audit: (audit.valid, not audit.corrected, audit.lost))]
         says, short = "Whether rows were lost is unknown.", "audit inconclusive"
         adds = f"No valid audit was made on the primary or the freshest replica. {shown[0].describe()} {answer.heading}"
     follow_ups = list(answer.next)

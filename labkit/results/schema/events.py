@@ -145,6 +145,7 @@ class KeyedWritesTarget(Event):
     oldest_xid: int  # no row that the load writes on this timeline has an older xmin
     started: dict[str, str]  # by node, the start time of the primary's checkpointer or of a replica's WAL receiver
     commits_asynchronously: bool  # synchronous_commit is off for the server, or for some role or database
+    start_lsn: int | None = None  # the primary's WAL insert position; None if it was not recorded
 
 
 # --- a failover, and the trial around it --------------------------------------------------------------------------

@@ -12,6 +12,7 @@ import pytest
 import labkit
 from labkit.clusters.waiting import wait_until
 from labkit.errors import BadInput
+from labkit.experiments.notebook_figures import build_figure_records
 
 TABLE = '"App"."user"'
 CREATE = f"""
@@ -113,6 +114,8 @@ def test_synchronous_replication_loses_no_serial_id_before_or_after_a_failover(o
             audit = labkit.audit(writes.run, on=node, **SERIAL)
             assert (audit.passed, audit.lost) == (True, 0), audit.reason
             assert list(audit.acknowledged_keys) == sorted(row[0] for row in backend.acknowledged)
+        labkit.audit(writes.run, on=backend.node, table=TABLE, column="city")
+        assert list(writes.run.audits().valid) == [True, True, False], "a failover does not explain a wrong column"
 
 
 @pytest.mark.quick
@@ -173,6 +176,46 @@ def test_reissued_serial_ids_do_not_hide_a_loss(make_cluster, reissued_to):
             assert list(audit.lost_keys) == list(range(1, lost + 1))
         else:
             assert "after the promotion" in str(audit)
+
+
+@pytest.mark.parametrize("cause", ["disconnected", "unlogged"])
+def test_a_total_loss_is_a_loss_and_reissued_ids_do_not_correct_it(make_cluster, cause):
+    cluster = make_cluster(replicas=1)
+    old, new = cluster.nodes
+    with serve(cluster) as backend:
+        if cause == "unlogged":
+            old.sql(f"ALTER TABLE {TABLE} SET UNLOGGED")
+        else:
+            disconnect([new])
+        run = labkit.load_test(cluster, backend.register(key="data.id"), **BRIEF)
+    old.kill()
+    if cause == "disconnected":
+        labkit.audit(run, on=new, **SERIAL)
+    new.promote()
+    lost = labkit.audit(run, on=new, **SERIAL).lost
+    assert lost == len(backend.acknowledged)
+    new.sql(f"INSERT INTO {TABLE} (id) VALUES (1)")
+    assert labkit.audit(run, on=new, **SERIAL).lost == lost - 1
+    assert run.audits().valid.all()
+    assert run.answer.short.startswith(f"{lost} rows lost")
+
+
+def test_rows_that_arrive_late_correct_the_summary(cluster, backend):
+    run = labkit.load_test(cluster, backend.register(sent_key="name"), **BRIEF)
+
+    def audit_after(statement, table=TABLE):
+        backend.node.sql(statement)
+        labkit.audit(run, on=cluster, table=table, column="name")
+        return int(run.answer.short.split()[0])
+
+    backend.node.sql(f'CREATE TABLE "App".queue AS TABLE {TABLE}')
+    assert audit_after(f"DELETE FROM {TABLE} WHERE id <= 3") == 3
+    assert audit_after(f'INSERT INTO {TABLE} SELECT * FROM "App".queue WHERE id = 3') == 2
+    assert audit_after("SELECT 1", table="App.queue") == 2
+    assert audit_after(f'INSERT INTO {TABLE} SELECT * FROM "App".queue WHERE id < 3') == 0
+    assert list(run.audits().valid) == [False, False, True, True]
+    assert {row["value"] for row in build_figure_records(run, run.answer) if row["measure"] == "lost rows"} == {0}
+    assert audit_after(f"TRUNCATE {TABLE}") == len(backend.acknowledged)
 
 
 def test_a_crash_without_synchronous_commit_makes_serial_ids_untrusted(make_cluster):

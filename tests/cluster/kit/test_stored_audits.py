@@ -72,10 +72,28 @@ def test_a_promoted_node_leads_although_the_old_primary_was_audited_first(make_c
     run = labkit.load_test(cluster, "insert", **BRIEF)
     assert labkit.audit(run, on=old).passed
     assert run_audit_command(run) == (0, [True])
-    old.kill()
+    old.stop()
     new.promote()
     assert labkit.audit(run, on=new).lost
     assert run_audit_command(run) == (1, [False, True])
+
+    old.start()
+    cluster.rejoin(new)
+    assert labkit.audit(run, on=new).passed
+    assert run_audit_command(run) == (1, [False, True, False]), "the rows are back, but on another timeline"
+
+
+def test_a_replica_that_catches_up_with_a_restarted_primary_has_lost_nothing(make_cluster):
+    cluster = make_cluster(replicas=1)
+    primary, replica = cluster.nodes
+    replica.disconnect()
+    run = labkit.load_test(cluster, "insert", **BRIEF)
+    primary.stop()
+    assert labkit.audit(run, on=replica).lost
+    primary.start()
+    replica.reconnect()
+    assert labkit.audit(run, on=replica).passed
+    assert run_audit_command(run) == (0, [False, True])
 
 
 def test_audits_survive_concurrency_and_copies_and_need_no_writable_folder(make_cluster, tmp_path, caplog):
