@@ -205,7 +205,7 @@ def test_load_records_usage_and_operations_across_a_restart_of_the_primary(
     ]
     kill_exporter, kill_primary, *_ = (effect for effect in list_operation_effects(run) if effect.stops_nodes)
     assert (kill_exporter.nodes, kill_primary.nodes) == ({"postgres-exporter"}, {"db-master"})
-    assert kill_primary.to_ns > run.events_of(UserOperation)[-1].at_ns
+    assert kill_primary.to_ns > run.events_of(UserOperation)[2].t_ns, "starting the exporter ends nothing"
     samples = pd.read_parquet(run.path / "samples")
     measured = set(zip(samples.node, samples.metric, strict=True))
     metrics = ("cpu_seconds_total", "memory_bytes", "sent_bytes_total", "data_directory_bytes")
