@@ -19,12 +19,12 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import sql, topology
+from labkit.clusters import sql, timeline_history, topology
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.operation_events import announce_operation
 from labkit.clusters.streaming_check import StreamingCheck
 from labkit.clusters.waiting import becomes_true_within, wait_until
-from labkit.errors import ClusterError, Declined
+from labkit.errors import ClusterError, Declined, WaitTimeout
 
 if TYPE_CHECKING:
     from labkit.clusters.node import Node
@@ -108,6 +108,7 @@ def reconnect(node: Node, deadline_s: float) -> None:
     """Undo `disconnect`, and wait for the missed WAL if the upstream responds. See `Node.reconnect`."""
     with node.own_session() as connection:
         if not has_disconnect_setting(connection):
+            _finish_reconnect(node, connection, deadline_s)
             return
         if not isinstance(node.control, SupportsOfflineFileAccess):
             raise Declined("labkit does not reconnect an attached server")
@@ -121,6 +122,28 @@ def reconnect(node: Node, deadline_s: float) -> None:
             wait_until(lambda: not has_disconnect_setting(connection), _CATCHUP_S, "the configuration reload", node)
             if upstream:
                 _wait_for_missed_wal(node, connection, upstream, deadline_s)
+    release_held_slots(node.cluster_nodes, [node])
+
+
+def _finish_reconnect(node: Node, connection: sql.Connection, deadline_s: float) -> None:
+    """Take the steps of `reconnect` that follow the reload, in case an earlier call was interrupted there."""
+    is_superuser = connection.info.parameter_status("is_superuser") == "on"
+    if not is_superuser or not isinstance(node.control, SupportsOfflineFileAccess):
+        return
+    before = sql.read_wal_position(connection)
+    if before.role == "replica" and (upstream := _find_responsive_upstream(node, connection)):
+        # Only a held slot proves that the replica was disconnected. Without one, wait longer only if WAL arrives.
+        is_held = format_held_slot_name(node.name) in _list_held_slots(upstream)
+        first_wait_s = deadline_s if is_held else min(deadline_s, _CATCHUP_S)
+        try:
+            _wait_for_missed_wal(node, connection, upstream, first_wait_s)
+        except ClusterError as error:
+            if is_held:
+                raise
+            if isinstance(error, WaitTimeout) and sql.read_wal_position(connection).highest_lsn > before.highest_lsn:
+                _wait_for_missed_wal(node, connection, upstream, deadline_s - first_wait_s)
+            else:
+                log.warning("%s is not disconnected, but receives no WAL: %s", node.name, error.reason)
     release_held_slots(node.cluster_nodes, [node])
 
 
@@ -226,7 +249,9 @@ def release_held_slots(holders: Iterable[Node], replicas: Collection[Node]) -> N
 
 def _drop_slot_after_catchup(holder: Node, slot: str, replica: Node) -> None:
     with _open_session(holder) as source, _open_session(replica) as connection:
-        if sql.read_newest_timeline(connection) <= sql.read_newest_timeline(source):  # else `holder` was replaced
+        replayed = sql.read_wal_position(connection).replayed or 0
+        common_end = timeline_history.find_common_wal_end(source, connection)
+        if common_end is None or replayed <= common_end:  # or else the replica cannot use the WAL of `holder`
             target = _read_sendable_lsn(source)
             wait_until(lambda: sql.read_wal_position(connection).highest_lsn >= target, _CATCHUP_S, "the missed WAL")
         sql.drop_slot(source, slot)

@@ -549,8 +549,8 @@ class Node(UserFacing):
     def reconnect(self, deadline_s: float = 60.0) -> None:
         """Undo `disconnect()`, and wait until this replica has received the WAL that it missed: `replica.reconnect()`.
 
-        Does nothing if the node is not disconnected, and does not wait if its upstream is down or frozen. Raises
-        ClusterError, WaitTimeout.
+        A repeated call finishes an interrupted one, and otherwise changes nothing. Does not wait if the upstream is
+        down or frozen. Raises ClusterError, WaitTimeout.
         """
         _check_deadline(deadline_s)
         disconnection.reconnect(self, deadline_s)

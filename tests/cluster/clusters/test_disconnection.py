@@ -1,5 +1,7 @@
 """`Node.disconnect` and `Node.reconnect`, alone and with failovers."""
 
+from unittest import mock
+
 import pytest
 
 import labkit
@@ -54,6 +56,22 @@ def test_replicas_miss_rows_and_get_them_after_checkpoints(trio):
     assert operations == ["disconnect pg2", "disconnect pg3", "reconnect pg2", "reconnect pg3"]
     assert list_slots(pg1) == ["pg2"]
     assert [node.settings(["primary_slot_name"])["primary_slot_name"] for node in (pg2, pg3)] == ["pg2", ""]
+
+
+def test_repeated_reconnect_finishes_an_interrupted_one(trio):
+    pg1, pg2, pg3 = trio.nodes
+    steps = ["restore_slot_setting", "sql.reload_configuration", "wait_until", "_wait_for_missed_wal", "sql.drop_slot"]
+    for replica, step in [(pg2, "wait_until"), *((pg3, step) for step in steps)]:
+        replica.configure({"wal_retrieve_retry_interval": "100ms"})
+        replica.disconnect()
+        pg1.sql("INSERT INTO marks VALUES (1)")
+        missed_lsn = pg1.lsn().flushed
+        interrupt = mock.patch(f"labkit.clusters.disconnection.{step}", side_effect=KeyboardInterrupt)
+        with interrupt, pytest.raises(KeyboardInterrupt):
+            replica.reconnect()
+        replica.reconnect()
+        assert replica.lsn().highest_lsn >= missed_lsn, step
+        assert list_slots(pg1) == ["pg2"], step
 
 
 def test_slot_on_a_dead_primary_is_dropped_when_it_returns(trio):
