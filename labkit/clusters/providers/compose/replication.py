@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
@@ -116,6 +116,7 @@ def apply_sync_setting(
                 if previous[node.name].guaranteed_replicas >= wanted.guaranteed_replicas:
                     configure_node(node, wanted)
             configure_node(primary, wanted)
+            _warn_if_level_is_overridden(previous, wanted)
             if not wait:
                 return {}
             deadline, expected = time.monotonic() + deadline_s, Counter(wanted.expected_sync_states(streaming).values())
@@ -130,6 +131,16 @@ def apply_sync_setting(
                 if previous[node.name].guaranteed_replicas < wanted.guaranteed_replicas:
                     configure_node(node, wanted)
         return _read_sync_states(replicas, connection)
+
+
+def _warn_if_level_is_overridden(
+    previous: Mapping[str, SyncReplicationSetting], wanted: SyncReplicationSetting
+) -> None:
+    """Warn if the default `level` replaces another synchronous_commit, which the caller may not have intended."""
+    if wanted.level == "on":
+        for level in sorted({setting.level for setting in previous.values()} - {"on"}):
+            names = ", ".join(name for name, setting in previous.items() if setting.level == level)
+            log.warning("%s: synchronous_commit changes from %s to on; pass level=%r to keep it", names, level, level)
 
 
 def _read_sync_states(replicas: Iterable[Node], primary: sql.Connection) -> dict[str, str]:
