@@ -1,9 +1,12 @@
 """Conversion between PostgreSQL's LSN notation and integers (byte positions in the WAL).
 
-As integers, LSNs can be compared and subtracted.
+As integers, LSNs can be compared and subtracted, but only within one timeline history.
 """
 
 from __future__ import annotations
+
+COMMIT_ORDER_TOLERANCE_S = 1.0
+"""Within one WAL history, commit timestamps are assumed to be out of LSN order by less than this."""
 
 
 def parse_lsn(text: str) -> int:

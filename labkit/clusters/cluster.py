@@ -61,6 +61,7 @@ class ReplicaLag:
     `state` comes from pg_stat_replication, on the upstream node in the case of a cascading replica. It is
     `disconnected` if the replica is connected to no node, and `unknown` if an attached replica reports no state.
     While a subscriber's initial table copy runs or keeps failing, its state is `copying` and its lag is unknown.
+    A replica that has replayed WAL which the primary never had is `diverged`, and its lag is None.
     """
 
     name: str
@@ -233,10 +234,18 @@ class Cluster(UserFacing):
             direct = replica_lag.match_replication_rows(members, sql.read_pg_stat_replication(connection))
             written_lsn = sql.read_wal_position(connection).written or 0
         replicas = [node for node in members if node is not primary]
-        responsive = self.replicas() if any(node.name not in direct for node in replicas) else []
+        unverified = [node for node in replicas if not replica_lag.is_following(direct.get(node.name))]
+        responsive = self.replicas() if unverified else []
+        diverged = replica_lag.find_diverged_replicas(primary, (node for node in unverified if node in responsive))
+        diverged += [self.node(name) for name, row in direct.items() if (row["replay_lag_bytes"] or 0) < 0]
+        responsive = [node for node in responsive if node not in diverged]
         cascaded = replica_lag.read_cascaded_rows(members, responsive, direct)
         lags = {}
         for node in replicas:
+            if node in diverged:
+                sync_state = direct.get(node.name, {}).get("sync_state")
+                lags[node.name] = ReplicaLag(node.name, None, None, "diverged", sync_state)
+                continue
             lag: tuple[int | None, float | None] = None, None
             if row := direct.get(node.name):
                 lag_bytes, lag_s = row["replay_lag_bytes"], row["replay_lag_s"]
@@ -428,7 +437,7 @@ class Cluster(UserFacing):
 
         A replica that is disconnected, or streams from a skipped one, is skipped with a warning. If a replica's replay
         is paused or delayed, the cause is logged after 2 s.
-        Raises WaitTimeout; ClusterError if the primary is partitioned.
+        Raises WaitTimeout, early if a replica has diverged; ClusterError if the primary is partitioned.
 
         Logical subscribers are not awaited. One whose initial table copy has not finished gets a warning.
         """
@@ -454,8 +463,6 @@ class Cluster(UserFacing):
         self, deadline_s: float, skip: Collection[str], *, fail_early: bool, required: Collection[str] = ()
     ) -> None:
         self.check_not_partitioned(primary := self.primary(), "no replica catches up")
-        with primary.own_session() as connection:
-            target = sql.flush_wal(connection)
         deadline = time.monotonic() + deadline_s
         partitioned = self.partitioned()
         reachable = [
@@ -470,16 +477,34 @@ class Cluster(UserFacing):
             reachable.remove(node)
         others = [node for node in self.member_nodes if node is not primary]
         upstreams = topology.read_upstreams(others) if len(reachable) < len(others) else {}
+        # Check before the flush, so that even a diverged replica which this role cannot detect is short of the target.
+        diverged = replica_lag.find_diverged_replicas(primary, reachable)
+        with primary.own_session() as connection:
+            target = sql.flush_wal(connection)
         for node in [node for node in reachable if node.name not in skip]:
             chain = topology.list_upstream_chain(node, upstreams)
             broken = next((link for link in chain if link not in reachable), None)
             if broken and not explain_why_not_following_primary(node, others):
                 log.warning("not waiting for %s: its WAL comes from %s, which does not stream", node.name, broken.name)
                 continue
+            if node in diverged and fail_early and node.name not in required:
+                log.warning("not waiting for a replica. %s", self._explain_divergence(node, primary))
+                continue
             with node.own_session() as connection:
                 self._check_catches_up(node, connection, target, deadline_s)
                 left_s = max(0.0, deadline - time.monotonic())
-                self._wait_for_replay(node, connection, target, left_s, fail_early=fail_early)
+                if node not in diverged:
+                    self._wait_for_replay(node, connection, target, left_s, fail_early=fail_early)
+            # Check again: the replica may have reached the target by replaying a backlog from its old timeline.
+            if node in diverged or replica_lag.find_diverged_replicas(primary, [node]):
+                raise self._explain_divergence(node, primary)
+
+    def _explain_divergence(self, node: Node, primary: Node) -> WaitTimeout:
+        reason = f"the replica has diverged, and cannot catch up: it has replayed WAL that {primary.name} never had"
+        remedy = make_text_remedy(f"rebuild it from a base backup of {primary.name}")
+        if self.provider != "attach":
+            remedy = self.make_remedy("rejoin", "discards that WAL", node=node.name)
+        return WaitTimeout(reason, node=node.name, remedy=remedy)
 
     def _wait_for_replay(
         self, node: Node, connection: Connection, target: int, deadline_s: float, *, fail_early: bool

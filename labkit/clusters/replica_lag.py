@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from labkit._internal.lsn import parse_lsn
-from labkit.clusters import server_log, sql, wal
+from labkit.clusters import server_log, sql, timeline_history, wal
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
@@ -46,6 +46,23 @@ def match_replication_rows(nodes: Collection[Node], rows: Iterable[dict[str, Any
             senders = [node for node in senders or nodes if node.application_name == row["application_name"]]
         matched |= {node.name: row for node in senders}
     return matched
+
+
+def is_following(row: Mapping[str, Any] | None) -> bool:
+    """Return whether a row of pg_stat_replication shows a streaming replica that has replayed only WAL sent to it."""
+    if row is None or row["state"] != "streaming" or not row["replay_lsn"] or not row["sent_lsn"]:
+        return False
+    return parse_lsn(row["replay_lsn"]) <= parse_lsn(row["sent_lsn"])
+
+
+def find_diverged_replicas(primary: Node, replicas: Iterable[Node]) -> list[Node]:
+    """Return the replicas that have replayed WAL which the primary never had. Skip those that cannot be queried."""
+    diverged = []
+    for node in replicas:
+        with contextlib.suppress(ClusterError), primary.own_session() as source, node.own_session() as connection:
+            if timeline_history.has_diverged(connection, source):
+                diverged.append(node)
+    return diverged
 
 
 def measure_connected_lag_s(primary: Node, replica: Node, replay_lag_s: float | None) -> float | None:

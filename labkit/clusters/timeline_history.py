@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from labkit._internal.lsn import parse_lsn
+from labkit._internal.lsn import COMMIT_ORDER_TOLERANCE_S, parse_lsn
 from labkit.clusters import sql, wal
 
 FileReader = Callable[[str, int, int], bytes]
@@ -25,6 +25,8 @@ _RECORD_HEADER = struct.Struct("=16xBB2xI")  # the fields xl_info, xl_rmid and x
 _RECORD_LINK = struct.Struct("=4xIQ")  # its fields xl_xid and xl_prev
 _END_OF_RECOVERY = (0x90, 0)
 _MAX_RECORDS_BEFORE_FORK = 5000
+_PRIMARY_POSITION_QUERY = """
+SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8), pg_last_wal_replay_lsn() - '0/0', pg_current_wal_lsn() - '0/0'"""
 
 
 @dataclass(frozen=True)
@@ -94,6 +96,56 @@ def find_common_wal_end(source: sql.Connection, replica: sql.Connection) -> int 
     Return None if both servers are on the same timeline, and 0 if `source` was never on the replica's.
     """
     return read_server_history(source).common_wal_end(read_server_history(replica))
+
+
+def has_diverged(replica: sql.Connection, primary: sql.Connection) -> bool:
+    """Return whether a replica is known to have replayed WAL that the primary never had.
+
+    A superuser compares the timeline histories, and a member of pg_monitor the timeline IDs. Any other role detects
+    divergence while the replica's LSN is higher than the primary's; after that, the replica appears to lag.
+    """
+    # Read the replica's LSN first. Paired with an earlier timeline or primary LSN, it would look like divergence.
+    replayed = sql.read_wal_position(replica).replayed or 0
+    primary_timeline, recovery_end, written = sql.fetch_row(primary, _PRIMARY_POSITION_QUERY)
+    if replayed > written:
+        return True
+    if all(connection.info.parameter_status("is_superuser") == "on" for connection in (replica, primary)):
+        common_end = find_common_wal_end(primary, replica)
+        return common_end is not None and replayed > common_end
+    timeline = _read_visible_timeline(replica)
+    return is_outside_history(timeline, replayed, int(primary_timeline, 16), recovery_end or written)
+
+
+def is_outside_history(timeline: int | None, lsn: int, primary_timeline: int, recovery_end: int) -> bool:
+    """Return whether the timeline IDs prove that a primary never had the WAL at `lsn` on `timeline`.
+
+    `recovery_end` is an LSN by which the primary was on its own timeline, such as its pg_last_wal_replay_lsn().
+    """
+    if timeline is None or timeline == primary_timeline:
+        return False
+    return timeline > primary_timeline or lsn > recovery_end
+
+
+def is_fresher(replica: sql.Connection, other: sql.Connection) -> bool:
+    """Return whether a replica is on a newer timeline than `other`, or has more WAL on the same one.
+
+    If the role may not read the timelines, a lower replay LSN with a later commit identifies the newer one.
+    """
+    timeline, other_timeline = _read_visible_timeline(replica), _read_visible_timeline(other)
+    if timeline is None or other_timeline is None:
+        query = "SELECT extract(epoch FROM pg_last_xact_replay_timestamp()), pg_last_wal_replay_lsn() - '0/0'"
+        (commit_s, lsn), (other_commit_s, other_lsn) = sql.fetch_row(replica, query), sql.fetch_row(other, query)
+        lead_s = commit_s - other_commit_s if commit_s and other_commit_s else 0
+        if abs(lead_s) > COMMIT_ORDER_TOLERANCE_S and lead_s * (lsn - other_lsn) < 0:
+            return bool(lead_s > 0)
+    elif timeline != other_timeline:
+        return timeline > other_timeline
+    return sql.read_wal_position(replica).highest_lsn > sql.read_wal_position(other).highest_lsn
+
+
+def _read_visible_timeline(connection: sql.Connection) -> int | None:
+    (is_allowed,) = sql.fetch_row(connection, "SELECT has_function_privilege('pg_ls_waldir()', 'EXECUTE')")
+    return sql.read_newest_timeline(connection) if is_allowed else None
 
 
 def read_server_history(connection: sql.Connection) -> TimelineHistory:

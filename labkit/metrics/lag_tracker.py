@@ -3,7 +3,8 @@
 pg_stat_replication.replay_lag changes only when a replica reports its position. For a partitioned, frozen or stopped
 replica it keeps its last value, and after wal_sender_timeout the row disappears. The primary's earlier samples still
 show how long the WAL that the replica lacks has existed. Cascaded replicas and logical subscribers are measured against
-the same samples. The age of WAL from before the first sample comes from `Cluster.lag`.
+the same samples. The age of WAL from before the first sample comes from `Cluster.lag`. A replica that has diverged
+from the primary has no lag.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import NamedTuple
 
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.subscriptions import LogicalSlot, select_external_slots
+from labkit.clusters.timeline_history import is_outside_history
 from labkit.clusters.wal import PAGE_BYTES
 from labkit.errors import ClusterError
 from labkit.metrics.probe import Reading
@@ -36,6 +38,8 @@ class PrimarySample(NamedTuple):
     at_s: float
     written_lsn: int
     flushed_lsn: int
+    timeline: int = 1
+    recovery_end_lsn: int | None = None  # pg_last_wal_replay_lsn(); after a promotion, where the timeline forked
 
 
 class ReplicationState(NamedTuple):
@@ -84,20 +88,25 @@ class LagTracker:
 
     def __init__(self, initial_lags: Mapping[str, InitialLag] | None = None) -> None:
         self._initial_lags = initial_lags or {}
+        self.diverged_nodes: set[str] = set()
         self._is_copying: dict[str, bool] = {}
         self._histories: dict[str, list[PrimarySample]] = {}  # for each primary, the first sample of each flushed LSN
         self._responsive_primaries: set[str] = set()
         self._replay_lsns: dict[str, int] = {}
+        self._own_positions: dict[str, tuple[int | None, int]] = {}  # each replica's timeline and replay LSN
         self._subscribed_slots: dict[str, Container[str]] = {}
         self._tick_primary: tuple[str, PrimarySample, Collection[str]] | None = None
         self._tick_states: dict[str, ReplicationState] = {}
 
-    def record_replica(self, node: str, replay_lsn: int, state: ReplicationState | None = None) -> None:
+    def record_replica(
+        self, node: str, replay_lsn: int, state: ReplicationState | None = None, timeline: int | None = None
+    ) -> None:
         """Record a replica's own pg_last_wal_replay_lsn(), and the state of the nodes that replicate from it."""
         self._histories.pop(node, None)
         self._responsive_primaries.discard(node)
         self._subscribed_slots.pop(node, None)
         self._replay_lsns[node] = replay_lsn
+        self._own_positions[node] = timeline, replay_lsn
         self._tick_states[node] = state or ReplicationState({}, {})
 
     def record_subscriber(self, node: str, slots: Container[str], *, is_copying: bool = False) -> None:
@@ -115,7 +124,12 @@ class LagTracker:
         self._responsive_primaries.add(node)
         if node not in self._histories:  # A promoted replica continues the WAL of the old primary.
             inherited = next(reversed(self._histories.values()), [])
-            self._histories[node] = [earlier for earlier in inherited if earlier.flushed_lsn <= sample.flushed_lsn]
+            fork_lsn = sample.recovery_end_lsn or sample.flushed_lsn
+            self._histories[node] = [earlier for earlier in inherited if earlier.flushed_lsn <= fork_lsn]
+            if inherited:
+                self._initial_lags = {
+                    name: lag for name, lag in self._initial_lags.items() if lag.written_lsn <= fork_lsn
+                }
         history = self._histories[node]
         if not history or sample.flushed_lsn > history[-1].flushed_lsn:
             history.append(sample)
@@ -169,9 +183,19 @@ class LagTracker:
                 lsn = min(slot.lsn for slot in own)
                 yield node, ReplicaFeedback(lsn, lsn, max(slot.replay_lag_s or 0.0 for slot in own))
 
+    def _has_diverged(self, node: str, row: ReplicaFeedback, sample: PrimarySample) -> bool:
+        timeline, lsn = self._own_positions.get(node, (None, 0))
+        if is_outside_history(timeline, lsn, sample.timeline, sample.recovery_end_lsn or sample.written_lsn):
+            return True
+        # A streaming replica may be ahead merely because it was sampled after the primary.
+        return sample.timeline > 1 and row.replay_lag_s is None and row.replay_lsn > sample.written_lsn
+
     def _compute_lag(
         self, node: str, row: ReplicaFeedback, sample: PrimarySample, history: list[PrimarySample]
     ) -> list[Reading]:
+        if self._has_diverged(node, row, sample):
+            self.diverged_nodes.add(node)
+            return []
         lag_bytes = max(0, sample.written_lsn - row.replay_lsn)
         # On an idle primary, replay_lag keeps the value of the last write for a while.
         is_writing = history[-1] is sample

@@ -40,6 +40,7 @@ from labkit.metrics.host_probes import (
 from labkit.metrics.lag_tracker import InitialLag, LagTracker
 from labkit.metrics.probe import Probe, Reading, TimestampedReadings
 from labkit.metrics.server_probe import (
+    LAG_METRICS,
     DiskUsageProbe,
     ResourceUsageProbe,
     ServerStatisticsProbe,
@@ -272,6 +273,10 @@ class Sampler:
         for probe in self._every_tick:
             if probe.not_measured:
                 reasons[probe.node] = {**reasons.get(probe.node, {}), **probe.not_measured}
+        for node in self._lags.diverged_nodes.copy():
+            reasons[node] = reasons.get(node, {}) | dict.fromkeys(
+                LAG_METRICS, "the replica has diverged from the primary"
+            )
         # A metric can become available during the run, for example when a CPU limit is set.
         return {
             node: {metric: reason for metric, reason in of_node.items() if (node, metric) not in self._sampled}

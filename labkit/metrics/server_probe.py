@@ -37,7 +37,7 @@ WITH clients AS (
     SELECT pid, application_name, host(client_addr) AS client_addr,
            coalesce(flush_lsn, replay_lsn) - '0/0' AS flush_lsn, replay_lsn - '0/0' AS replay_lsn,
            extract(epoch FROM replay_lag)::float8 AS replay_lag_s, extract(epoch FROM flush_lag)::float8 AS flush_lag_s
-    FROM pg_stat_replication WHERE replay_lsn IS NOT NULL
+    FROM pg_stat_replication WHERE replay_lsn <= sent_lsn -- A diverged replica reports WAL that it was never sent.
 )
 SELECT count(*) AS clients,
        count(*) FILTER (WHERE state = 'active') AS active,
@@ -48,7 +48,9 @@ SELECT count(*) AS clients,
        (SELECT json_agg(feedback) FROM feedback) AS feedback,
        (SELECT json_object_agg(slot_name, restart_lsn - '0/0') FROM pg_replication_slots) AS restart_lsns,
        CASE WHEN NOT pg_is_in_recovery() THEN (pg_current_wal_flush_lsn() - '0/0')::bigint END AS flushed_lsn,
-       CASE WHEN NOT pg_is_in_recovery() THEN (pg_current_wal_lsn() - '0/0')::bigint END AS written_lsn
+       CASE WHEN NOT pg_is_in_recovery() THEN (pg_current_wal_lsn() - '0/0')::bigint END AS written_lsn,
+       CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8)
+            ELSE (SELECT to_hex(received_tli) FROM pg_stat_wal_receiver WHERE status = 'streaming') END AS timeline
 FROM clients"""
 _SET_TIMEOUT = """
 SELECT set_config(name, least(nullif(setting::int, 0), 2000)::text, false) FROM pg_settings
@@ -179,7 +181,7 @@ class ServerStatisticsProbe(Probe):
             row = await self._query_statistics()
         assert row is not None
         sampled_s = time.monotonic()
-        clients, *counts, settings, replay_lsn, senders, restart_lsns, flushed_lsn, written_lsn = row
+        clients, *counts, settings, replay_lsn, senders, restart_lsns, flushed_lsn, written_lsn, timeline = row
         readings: list[Reading] = [
             (self.node, f"connections_{state}", float(count)) for state, count in zip(_STATES, counts, strict=True)
         ]
@@ -197,9 +199,11 @@ class ServerStatisticsProbe(Probe):
         readings.append((self.node, "in_recovery", float(role == "replica")))
         state = await self._read_replication_state(senders or [], restart_lsns or {})
         if role == "replica":
-            self._lags.record_replica(self.node, replay_lsn, state)
+            if timeline is None and self._wal_bytes is not None:  # It does not stream, and pg_wal may be listed.
+                timeline = next((name for (name,) in await self._fetch_rows(sql.NEWEST_TIMELINE_QUERY)), None)
+            self._lags.record_replica(self.node, replay_lsn, state, int(timeline, 16) if timeline else None)
             return readings
-        sample = PrimarySample(sampled_s, written_lsn, flushed_lsn)
+        sample = PrimarySample(sampled_s, written_lsn, flushed_lsn, int(timeline, 16), replay_lsn)
         return readings + self._lags.record_primary(self.node, sample, state, [n.name for n in self._list_members()])
 
     async def _read_io_statistics(self) -> list[Reading]:

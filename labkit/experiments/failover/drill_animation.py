@@ -149,7 +149,7 @@ def _build_replica_choice_caption(trial: FailoverTrialSteps) -> tuple[RichText, 
     bytes_ahead = {
         s.name: s.highest_lsn - chosen.highest_lsn
         for s in decision.survivors
-        if s.name != chosen.name and s.answers and not s.stray
+        if s.name != chosen.name and s.answers and not s.stray and s.timeline == chosen.timeline
     }
     comparisons = [
         f"{name} has {format_quantity(abs(n), 'byte')} of WAL {'more' if n > 0 else 'less'}."

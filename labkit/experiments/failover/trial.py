@@ -310,7 +310,7 @@ class FailoverTrialSteps:
         assert self.failover.decision is not None
         replaying = [s for s in self.failover.decision.survivors if not s.replay_paused and not s.delayed]
         if self.failover.policy.to:  # The user chose the new primary, so list the replica with the most WAL first.
-            replaying.sort(key=lambda s: -s.highest_lsn)
+            replaying.sort(key=lambda s: (s.stray, -(s.timeline or 0), -s.highest_lsn))
         return [
             (self.cluster.node(s.name), s.received) for s in replaying if s.answers and s.name != self.new_primary.name
         ]

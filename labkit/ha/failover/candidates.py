@@ -67,6 +67,7 @@ class PromotionDecision:
     loss: UnreplicatedWal | None = None
     unconfirmed: UnreplicatedWal | None = None
     unproven: str = ""
+    primary_timeline: int | None = None
 
     @property
     def lost_commits(self) -> int | None:
@@ -82,17 +83,21 @@ class PromotionDecision:
         return f"the lost commits may have been acknowledged: {self.unproven}"
 
     def tabulate_candidates(self) -> list[PromotionCandidateRecord]:
-        """Return one row per survivor: its LSNs, its lag, and the managers that would choose it."""
-        best = max((survivor.highest_lsn for survivor in self.survivors if not survivor.stray), default=0)
+        """Return one row per survivor: its LSNs, its lag, and the managers that would choose it.
+
+        The lag is None if it would compare LSNs of different timelines.
+        """
+        newest = max((s.timeline or 0 for s in self.survivors if s.answers and not s.stray), default=0)
+        best = max((s.highest_lsn for s in self.survivors if _is_on_timeline(s, newest)), default=0)
         return [
             PromotionCandidateRecord(
                 node=s.name,
                 answers=s.answers,
                 received=s.received,
                 replayed=s.replayed,
-                behind_best_bytes=best - s.highest_lsn if s.answers and not s.stray else None,
+                behind_best_bytes=best - s.highest_lsn if s.answers and _is_on_timeline(s, newest) else None,
                 behind_primary_bytes=max(0, self.primary_lsn - s.highest_lsn)
-                if s.answers and self.primary_lsn
+                if s.answers and self.primary_lsn and _is_on_timeline(s, max(newest, self.primary_timeline or 0))
                 else None,
                 timeline=s.timeline,
                 replay_paused=s.replay_paused,
@@ -152,7 +157,9 @@ def choose_candidate(
         impossible, remedies = (
             _explain_no_candidate(survivors) if best is None else _explain_ineligible_replica(str(to), best)
         )
-        return PromotionDecision(None, tuple(survivors), choices, (), impossible, remedies, primary_lsn)
+        return PromotionDecision(
+            None, tuple(survivors), choices, (), impossible, remedies, primary_lsn, primary_timeline=primary.timeline
+        )
     sync_settings = primary.sync_settings or (replication,)
     lag_bytes = max(0, primary_lsn - chosen.highest_lsn) if primary_lsn is not None else 0
     timeline_problems = rules.find_timeline_refusals(chosen, survivors, primary.timeline)
@@ -181,7 +188,7 @@ def choose_candidate(
         refusals.append(FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason))
     elif elsewhere:
         refusals.append(FailoverSafetyRule.NO_DATA_LOSS.format_refusal(f"the quorum cannot be proven: {elsewhere}"))
-    if lag_bytes > max_lag_bytes:
+    if lag_bytes > max_lag_bytes and not timeline_problems:
         reason = f"{chosen.name} is {lag_bytes:,} bytes of WAL behind the last known position of the primary"
         reason += f"; the limit is {max_lag_bytes:,} (max_lag_bytes)"
         refusals.append(FailoverSafetyRule.NO_DATA_LOSS.format_refusal(reason))
@@ -201,9 +208,8 @@ def choose_candidate(
         for name in rules.list_replicas_with_unknown_wal(survivors, chosen)
         if refusals
     ]
-    suggestions += (
-        [make_text_remedy(f"choose {best.name}")] if refusals and best and best.highest_lsn > chosen.highest_lsn else []
-    )
+    if refusals and best and _rank_wal(best) > _rank_wal(chosen):
+        suggestions.append(make_text_remedy(f"choose {best.name}"))
     return PromotionDecision(
         chosen,
         tuple(survivors),
@@ -215,7 +221,16 @@ def choose_candidate(
         loss,
         unconfirmed,
         unproven or unverified,
+        primary.timeline,
     )
+
+
+def _is_on_timeline(replica: SurveyedReplica, timeline: int) -> bool:
+    return not replica.stray and replica.timeline in (None, timeline)
+
+
+def _rank_wal(replica: SurveyedReplica) -> tuple[bool, int, int]:
+    return not replica.stray, replica.timeline or 0, replica.highest_lsn
 
 
 def keep_earlier_choice(decision: PromotionDecision, name: str) -> PromotionDecision:

@@ -259,7 +259,8 @@ def _read_recorded_fingerprint(connection: psycopg.Connection[Any]) -> str | Non
 def _have_replicas_caught_up(cluster: Cluster, connection: psycopg.Connection[Any]) -> bool:
     """Return whether the primary reports zero replay lag for all replicas. This is cheaper than polling each node."""
     rows = replica_lag.match_replication_rows(cluster.member_nodes, sql.read_pg_stat_replication(connection))
-    return [row["replay_lag_bytes"] for row in rows.values()] == [0] * (len(cluster.member_nodes) - 1)
+    lags = [row["replay_lag_bytes"] for row in rows.values() if replica_lag.is_following(row)]
+    return lags == [0] * (len(cluster.member_nodes) - 1)
 
 
 def _read_relation_sizes(connection: psycopg.Connection[Any]) -> dict[str, int]:

@@ -7,22 +7,20 @@ import functools
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import psycopg
 
-from labkit._internal.lsn import parse_lsn
 from labkit.clusters import sql
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError
-from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
+from labkit.loadgen.routing.lsn_query import POSITION_SQL, DivergenceDetector
 
 POLL_INTERVAL_S, RESPONSE_TIMEOUT_S = 0.1, 1.0
 # The connect timeout is much longer than the poll interval, but a hung server's recovery is still noticed at once: the
 # server accepts the pending connection as soon as it resumes.
 _CONNECT_TIMEOUT_S = 2
 _FIRST_POLL_TIMEOUT_S = 25.0
-_ROLE_AND_LSN_SQL = f"SELECT pg_is_in_recovery() || ' ' || coalesce({CURRENT_LSN_SQL}, '0/0')".encode()
 
 
 def poll_node(
@@ -50,6 +48,7 @@ class NodeStatus:
     at_s: float
     is_replica: bool
     lsn: int
+    has_diverged: bool = False
 
 
 class NodePoller:
@@ -58,7 +57,7 @@ class NodePoller:
     Attributes:
         last_status: each node's last successful poll result, however old.
         is_responding: whether each node responded to its latest poll.
-        primary_lsn: the last LSN that a primary reported. It is kept while there is no primary.
+        primary_lsn: the last LSN that the newest primary reported. It is kept while there is no primary.
     """
 
     def __init__(self, nodes: Mapping[str, str]) -> None:
@@ -66,6 +65,7 @@ class NodePoller:
         self.is_responding: dict[str, bool] = {}
         self.primary_lsn = 0
         self._stop_event = threading.Event()
+        self._divergence, self._lock = DivergenceDetector(), threading.Lock()
         self._node_count = len(nodes)
         for node in nodes.items():
             threading.Thread(target=self._poll_role_and_lsn, args=node, daemon=True).start()
@@ -82,10 +82,16 @@ class NodePoller:
 
     def _poll_role_and_lsn(self, name: str, conninfo: str) -> None:
         connect = functools.partial(psycopg.connect, conninfo, autocommit=True)
-        for value in poll_node(connect, _ROLE_AND_LSN_SQL, self._stop_event):
+        for value in poll_node(connect, POSITION_SQL.encode(), self._stop_event):
             if value is not None:
-                in_recovery, lsn = value.split()
-                status = self.last_status[name] = NodeStatus(time.monotonic(), in_recovery == "true", parse_lsn(lsn))
-                if not status.is_replica:
-                    self.primary_lsn = status.lsn
+                self._record_poll(name, value)
             self.is_responding[name] = value is not None
+
+    def _record_poll(self, name: str, result: str) -> None:
+        with self._lock:
+            position = self._divergence.record_poll(name, result, now_s := time.monotonic())
+            statuses = self.last_status | {name: NodeStatus(now_s, not position.primary_timeline, position.lsn)}
+            for node, status in statuses.items():
+                self.last_status[node] = replace(status, has_diverged=self._divergence.has_diverged(node))
+            if position.primary_timeline and not self._divergence.has_diverged(name):
+                self.primary_lsn = position.lsn

@@ -25,14 +25,16 @@ def select_eligible_replicas(
     """Return the replicas that responded recently and are within `max_lag_bytes` of the highest known LSN.
 
     If all of them lag too far, ignore the lag. If no replica has responded recently, return every replica, because one
-    may have recovered since.
+    may have recovered since. A diverged replica counts as further behind than all others.
     """
     responsive = [
         name
         for name in replicas
         if (status := statuses.get(name)) is not None and status.is_replica and now_s - status.at_s <= silent_s
     ]
-    highest_lsn = max((status.lsn for status in statuses.values()), default=0)
+    if max_lag_bytes is not None:
+        responsive = [name for name in responsive if not statuses[name].has_diverged] or responsive
+    highest_lsn = max((status.lsn for status in statuses.values() if not status.has_diverged), default=0)
     caught_up = [
         name for name in responsive if max_lag_bytes is None or highest_lsn - statuses[name].lsn <= max_lag_bytes
     ]

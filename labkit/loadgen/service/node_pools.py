@@ -12,11 +12,10 @@ from typing import Any
 import asyncpg
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import ClusterError
-from labkit.loadgen.routing.lsn_query import CURRENT_LSN_SQL
+from labkit.loadgen.routing.lsn_query import POSITION_SQL, DivergenceDetector
 from labkit.loadgen.routing.policies import NodePicker, make_node_picker
 from labkit.loadgen.service.asyncpg_connect import connect
 from labkit.loadgen.service.metrics import ServiceMetrics
@@ -43,6 +42,7 @@ class NodePools:
         self.pools: list[AsyncpgNodePool] = []
         self._available: list[AsyncpgNodePool] = []
         self._lsns: dict[AsyncpgNodePool, int] = {}
+        self._divergence = DivergenceDetector()
         self._pick: NodePicker = int
         self._monitor_tasks: list[asyncio.Task[None]] = []
 
@@ -108,15 +108,18 @@ class NodePools:
             monitors.append(_poll_lsn(pool.dsn, partial(self._update_lag, pool)))
         await asyncio.gather(*monitors)
 
-    def _update_lag(self, pool: AsyncpgNodePool, current_lsn: int) -> None:
+    def _update_lag(self, pool: AsyncpgNodePool, position: str) -> None:
         """Record a node's LSN, and exclude the nodes that lag too far behind the most advanced available node."""
         assert self._spec.max_lag_bytes is not None
-        self._lsns[pool] = current_lsn
+        self._lsns[pool] = self._divergence.record_poll(pool.name, position, asyncio.get_running_loop().time()).lsn
         lsns = {other: lsn for other, lsn in self._lsns.items() if not other.down_reason}
-        highest, lagging_before = max(lsns.values(), default=0), [other for other in self.pools if other.lag_reason]
+        highest = max((lsn for other, lsn in lsns.items() if not self._divergence.has_diverged(other.name)), default=0)
+        lagging_before = [other for other in self.pools if other.lag_reason]
         for other, lsn in lsns.items():
             lag = highest - lsn
             other.lag_reason = f"{format_quantity(lag, 'byte')} behind" if lag > self._spec.max_lag_bytes else ""
+            if self._divergence.has_diverged(other.name):
+                other.lag_reason = "diverged"
         if lagging_before != [other for other in self.pools if other.lag_reason]:
             self._refresh_available_pools()
 
@@ -139,8 +142,8 @@ class NodePools:
             self._pick = make_node_picker(self._spec.policy, self._available)
 
 
-async def _poll_lsn(dsn: str, on_lsn: Callable[[int], None]) -> None:
-    """Poll a node's LSN over a dedicated connection and pass each value to `on_lsn`, until cancelled."""
+async def _poll_lsn(dsn: str, on_position: Callable[[str], None]) -> None:
+    """Poll a node's LSN over a dedicated connection and pass each result to `on_position`, until cancelled."""
     while True:
         with contextlib.suppress(*CONNECT_ERRORS):
             async with asyncio.timeout(_LSN_TIMEOUT_S):
@@ -148,8 +151,8 @@ async def _poll_lsn(dsn: str, on_lsn: Callable[[int], None]) -> None:
             try:
                 while True:
                     async with asyncio.timeout(_LSN_TIMEOUT_S):
-                        lsn = await connection.fetchval(f"SELECT {CURRENT_LSN_SQL}")
-                    on_lsn(parse_lsn(lsn) if lsn else 0)
+                        position = await connection.fetchval(POSITION_SQL)
+                    on_position(position)
                     await asyncio.sleep(_LSN_POLL_INTERVAL_S)
             finally:
                 connection.terminate()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import re
@@ -14,7 +15,13 @@ from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import fault_injection, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
+from labkit.clusters.waiting import wait_until
+from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import FailoverSteps, Refused, divergence, offline_state
+from labkit.loadgen.routing.node_polling import NodePoller
+from labkit.loadgen.routing.replica_watcher import select_eligible_replicas
+from labkit.metrics.lag_tracker import LagTracker
+from labkit.metrics.server_probe import ServerStatisticsProbe
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -147,3 +154,62 @@ def test_replica_started_without_standby_signal_rejoins_by_base_backup(make_clus
     pg2.control.stop("fast")
     back = run_json("rejoin", "pg2")
     assert (back["how"], back["discarded_commits"], rows(pg2)) == ("pg_basebackup", None, 1)
+
+
+async def sample_nodes_with_lag(nodes: list[Node]) -> set[str]:
+    tracker, readings = LagTracker(), []
+    for node in nodes:
+        with contextlib.closing(ServerStatisticsProbe(node, set(nodes) - {node}, lags=tracker)) as probe:
+            readings += await probe.read()
+    return {name for name, metric, _ in readings + tracker.finish_tick()[1] if metric == "lag_bytes"}
+
+
+def test_diverged_replica_has_no_lag_gets_no_reads_and_never_catches_up(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(replicas=3)
+    old, new, ahead, follower = cluster.nodes
+    old.sql("CREATE ROLE plain; CREATE ROLE monitor IN ROLE pg_monitor")
+    filler = "SELECT pg_logical_emit_message(true, 'filler', repeat('x', %s))"
+    for node in (follower, new):
+        cluster.wait_for_catchup(20)
+        node.disconnect()
+    old.sql(filler, [1_000_000])
+    cluster.wait_for_catchup(20)
+    old.kill()
+    new.promote()
+    follower.repoint(new)
+    with pytest.raises(ClusterError, match="never had"):
+        ahead.repoint(new)
+
+    def commit_on_new_timeline() -> bool:
+        insert(new)
+        query = "SELECT extract(epoch FROM pg_last_xact_replay_timestamp()) AS s"
+        return follower.sql(query).s[0] > ahead.sql(query).s[0] + 1
+
+    wait_until(commit_on_new_timeline, 30, "a clearly later commit", interval_s=0.3)
+    for polled in ([new, ahead], [follower, ahead]):
+        poller = NodePoller({node.name: node.own_conninfo("app") for node in polled})
+        try:
+            wait_until(lambda p=poller: any(s.has_diverged for s in p.last_status.copy().values()), 30, "divergence")
+        finally:
+            poller.stop()
+        assert [poller.last_status[node.name].has_diverged for node in polled] == [False, True]
+    assert select_eligible_replicas(poller.last_status, ["pg3", "pg4"], 0, 1, 1000) == ["pg4"]
+
+    for roles in (["labkit_admin", "monitor", "plain"], ["labkit_admin", "monitor"]):
+        for role in roles:
+            with new.session() as source, ahead.session() as diverged, follower.session() as healthy:
+                for connection in (source, diverged, healthy):
+                    connection.execute(f"SET SESSION AUTHORIZATION {role}")
+                assert timeline_history.has_diverged(diverged, source), role
+                assert not timeline_history.has_diverged(healthy, source), role
+                assert timeline_history.is_fresher(healthy, diverged), role
+                assert not timeline_history.is_fresher(diverged, healthy), role
+        lag = cluster.lag()[1]
+        assert (lag.name, lag.state, lag.lag_bytes, lag.lag_s) == ("pg3", "diverged", None, None)
+        assert asyncio.run(sample_nodes_with_lag([new, ahead, follower])) == {"pg4"}
+        with pytest.raises(WaitTimeout, match="diverged"):
+            cluster.wait_for_catchup()
+        new.sql(filler, [2_000_000])  # In the second pass, the primary has the higher LSN.
+    cluster.rejoin(ahead)
+    cluster.wait_for_catchup(20)
+    assert rows(ahead) == rows(new)

@@ -33,6 +33,7 @@ from labkit.clusters.providers.attach.node import AttachedNode as AttachedNode
 from labkit.clusters.providers.attach.node import refuse_operation
 from labkit.clusters.providers.interface import ClusterSpec
 from labkit.clusters.providers.provider_metadata import ATTACH
+from labkit.clusters.replica_lag import find_diverged_replicas
 from labkit.clusters.table_ownership import build_created_by_labkit_sql
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
@@ -254,10 +255,16 @@ def _find_privilege_problems(name: str, server: _ServerFacts, spec: ClusterSpec)
 
 def _find_lag_problems(cluster: Cluster) -> list[str]:
     """Return an error message for each replica that is not expected to catch up within _MAX_LAG_S seconds."""
-    target, problems = cluster.primary().lsn().flushed or 0, []
-    for node in cluster.replicas():
+    primary, replicas = cluster.primary(), cluster.replicas()
+    diverged = find_diverged_replicas(primary, replicas)
+    target, problems = primary.lsn().flushed or 0, []
+    for node in replicas:
         with node.own_session() as connection:
-            if reason := stall_diagnosis.explain_replica_lag(connection, target, _MAX_LAG_S, max_age_s=_MAX_LAG_S):
+            if node in diverged:
+                reason = f"it has replayed WAL that {primary.name} never had"
+            else:
+                reason = stall_diagnosis.explain_replica_lag(connection, target, _MAX_LAG_S, max_age_s=_MAX_LAG_S)
+            if reason:
                 problems.append(f"{node.name} ({node.host}:{node.port}): {reason}; leave it out of {ATTACH_VARIABLE}")
     return problems
 

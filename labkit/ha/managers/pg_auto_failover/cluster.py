@@ -91,7 +91,9 @@ class PgAutoFailoverCluster(ManagedCluster):
                 role="primary" if row is primary else "replica",
                 state=row["reported"] + ("" if row["goal"] == row["reported"] else f", to be {row['goal']}"),
                 timeline=row["timeline"],
-                lag_bytes=max(0, primary["lsn"] - row["lsn"]) if primary else None,
+                lag_bytes=max(0, primary["lsn"] - row["lsn"])
+                if primary and primary["timeline"] == row["timeline"]
+                else None,
             )
             for row in rows
         ]

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import get_args
 
 from labkit._internal import names
-from labkit.clusters import sql, timeline_history
+from labkit.clusters import replica_lag, sql, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import ROLE_NAMES, Node, query_role_or_none
 from labkit.clusters.relays.control import Relays
@@ -107,7 +107,8 @@ class RepmgrCluster(ManagedCluster):
             replicas = self.replicas()
             if not replicas:
                 raise ClusterError(f"cluster {self.name} has no replica that responds")
-            to = max(replicas, key=lambda node: node.lsn().highest_lsn).name
+            diverged = replica_lag.find_diverged_replicas(old, replicas)
+            to = max(replicas, key=lambda node: (node not in diverged, node.lsn().highest_lsn)).name
         if self.node(to) is not old:
             try:
                 self.controls[to].run_repmgr("standby", "switchover", "--siblings-follow", deadline_s=deadline_s)

@@ -2,7 +2,7 @@
 
     GET /primary             200 from the primary
     GET /replica             200 from a replica
-    GET /replica?lag=BYTES   200 from a replica whose replay lag is at most BYTES
+    GET /replica?lag=BYTES   200 from a replica whose replay lag is at most BYTES, and that has not diverged
 
 Every other case returns 503. A balancer therefore uses the same checks with and without Patroni. Each node is polled
 continuously over its own connection, and a check uses the latest result if that is at most one second old.
@@ -50,6 +50,8 @@ def _passes_health_check(poller: NodePoller, node: str, path: str) -> bool:
     if time.monotonic() - status.at_s > RESPONSE_TIMEOUT_S or url.path != role_path:
         return False
     max_lag = urllib.parse.parse_qs(url.query).get("lag")
+    if max_lag and status.has_diverged:
+        return False
     return max_lag is None or (max_lag[0].isdecimal() and poller.primary_lsn - status.lsn <= int(max_lag[0]))
 
 

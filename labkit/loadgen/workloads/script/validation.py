@@ -18,6 +18,7 @@ from psycopg import OperationalError, generators, pq
 
 from labkit._internal.number_formatting import format_quantity
 from labkit.clusters.node import Node
+from labkit.clusters.replica_lag import find_diverged_replicas
 from labkit.clusters.sql import Connection
 from labkit.errors import BadInput
 from labkit.loadgen.workloads.script import parameter_types
@@ -152,6 +153,8 @@ def _find_problems_by_reparsing(scripts: Sequence[Script], names: set[str]) -> l
 
 def _build_replica_lag_hint(replica: Node, primary: Node) -> list[str]:
     """Return a hint if the replica lags behind the primary, because a new table may not have reached it yet."""
+    if find_diverged_replicas(primary, [replica]):
+        return [f"{replica.name} has diverged from {primary.name}, and gets none of its new tables; leave it out"]
     lag_bytes = (primary.lsn().flushed or 0) - (replica.lsn().replayed or 0)
     message = f"{replica.name} is {format_quantity(lag_bytes, 'byte')} of WAL behind {primary.name}"
     return [f"{message}; if the replica lacks a new table, let it catch up, or leave it out"] if lag_bytes > 0 else []
