@@ -8,7 +8,9 @@ import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from unittest import mock
 
+from labkit._internal.progress import log
 from labkit.clusters import sync_replication
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
@@ -47,7 +49,7 @@ class Judge:
         self._see_who_is_counted()
         rules: list[Callable[[], str]] = [self.labkit_does_not_crash, self.one_primary, self.one_acknowledges]
         rules += [self.nothing_is_lost, self.commits_end, self.rejoined_streams, self.standalone_is_untouched]
-        return self._first(rules)
+        return self._first([*rules, self.lag_and_catchup_are_true])
 
     def when_whole(self) -> Broken | None:
         return self._first([self.promise_is_kept, self.all_have_the_same])
@@ -138,6 +140,36 @@ class Judge:
         """No command makes a replica of a standalone node."""
         standalone = [node for node in self.world.cluster.nodes if node.name == SUBSCRIBER]
         return next((f"{node.name} was fenced" for node in standalone if has_standby_signal(node)), "")
+
+    def lag_and_catchup_are_true(self) -> str:
+        """A replica that has caught up or has no lag has the primary's rows. One with rows of its own is `diverged`."""
+        world, primary = self.world, self.world.primary()
+        if primary is None or world.crowded:
+            return ""
+        cluster = world.cluster
+        for node in filter(world.hangs, world.cluster.member_nodes):  # Each query of such a node would take 2 s.
+            cluster = cluster.without(node.name)
+        with contextlib.suppress(ClusterError):  # A node may still be shutting down.
+            before = {node.name: _keys(node) for node in world.replicas()}
+            committed = _keys(primary)
+            lags = {lag.name: lag for lag in cluster.lag()}
+            for node in world.replicas():
+                lag = lags[node.name]
+                if (lag.lag_bytes or 0) < 0 or (lag.lag_bytes == 0 and committed - _keys(node)):
+                    return f"{node.name} is not level with {primary.name}, but has {lag}"
+                if lag.state != "diverged" and (before[node.name] - committed) & self._gone:
+                    return f"{node.name} has rows that {primary.name} has lost, but has {lag}"
+                if lag.state == "diverged" and before[node.name] & self._list_keys_since_promotion():
+                    return f"{node.name} has new rows of {primary.name}, but has {lag}"
+            with mock.patch.object(log, "warning") as warn:
+                cluster.wait_for_catchup(0.3)
+            for node in world.replicas():
+                if committed - _keys(node) and node.name not in str(warn.call_args_list):
+                    return f"wait_for_catchup returned without a warning, but {node.name} lacks rows"
+        return ""
+
+    def _list_keys_since_promotion(self) -> set[int]:
+        return {c.key for c in list(self.world.writers.acknowledged) if c.sent > self._since}
 
     def promise_is_kept(self) -> str:
         """Commits wait for as many replicas as were last configured, provided that all of them were eligible.

@@ -10,7 +10,7 @@ from functools import partial
 from fixtures.clusters import break_promotion
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import sql
+from labkit.clusters import fault_injection, sql
 from labkit.clusters.node import Node
 from walks import commands
 from walks.commands import Surprise
@@ -54,6 +54,7 @@ def _of_all(nodes: int) -> Iterator[Step]:
     yield Step("the primary hangs", _can_lose, lambda w: server(w.leader).pause(), "the primary hangs", 3)
     yield Step("the primary gets more connections", _can_lose, lambda w: w.enlarge(), "enlarge")
     yield Step("a commit is acknowledged by no replica", _has_primary, lambda w: w.commit_alone(), "unblock", 2)
+    yield Step("two failovers in a row", _is_healthy, _fail_over_twice, "second failover", 10)
     yield Step("the crowd leaves", lambda w: w.crowded, lambda w: w.disperse(), "disperse", 2)
     for promise in PROMISES:
         if promise.k < nodes:
@@ -104,6 +105,7 @@ def _of_each(names: Sequence[str]) -> Iterator[Step]:
     yield from each("{} cannot create a WAL segment", _is_replica, _break_segment_creation, 2)
     yield from each("{} is promoted by hand", _can_take_over, _promote_by_hand, 6)
     yield from each("{} takes over without labkit", _can_replace_primary, World.switch_over_by_hand, 3)
+    yield from each("{} is promoted behind the other replicas", _can_diverge, _promote_behind, 14)
     yield from each("{} has a recovery target ahead", _can_follow, World.set_recovery_target, 3)
     for zone in ("GMT", "Europe/Moscow", "Asia/Kathmandu", "America/Sao_Paulo"):
         yield from each(f"{{}} logs in {zone}", _is_primary, configured(log_timezone=zone))
@@ -253,6 +255,40 @@ def _promote_by_hand(world: World, node: Node) -> None:
     """Promote a replica whatever WAL it lacks. labkit then completes the failover and must report the loss."""
     node.promote(20.0)
     world.labkit("failover", "--accept-data-loss", "--old", world.leader.name)
+
+
+def _is_healthy(world: World) -> bool:
+    others = world.roles.keys() - {world.leader.name}
+    is_calm = not (world.crowded or world.unfinished() or _has_silent(world))
+    return _has_primary(world) and is_calm and world.following == others
+
+
+def _can_diverge(world: World, node: Node) -> bool:
+    return _is_healthy(world) and _is_replica(world, node) and len(world.replicas()) > 1
+
+
+def _promote_behind(world: World, node: Node) -> None:
+    """Promote a replica that lacks a megabyte of WAL, so that the others diverge with a higher LSN than it has."""
+    fault_injection.stop_wal_receiver(node)
+    with world.leader.session() as connection:
+        connection.execute("SELECT pg_logical_emit_message(false, 'filler', repeat('x', 1000000))")
+    world.left_behind(world.streaming_from(world.leader) - {node.name}, 2.0)
+    server(world.leader).kill("tree")
+    _promote_by_hand(world, node)
+
+
+def _fail_over_twice(world: World) -> Iterator[None]:
+    """Fail over, and then kill the new primary too. The rules are checked at each `yield`."""
+    for _ in range(2):
+        old = world.leader
+        server(old).kill("tree")
+        world.labkit("failover")
+        yield
+        if not _has_primary(world):
+            return
+        if not world.following:
+            world.labkit("rejoin", old.name)
+            yield
 
 
 def _hang_and_promote(_: World, node: Node) -> None:

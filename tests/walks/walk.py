@@ -90,11 +90,16 @@ def _take(world: World, chosen: Iterable[Step], *, whole: bool = True) -> Walk:
         world.say(f"--- {step.name}")
         world.last = None
         try:
-            step.do(world)
+            stages = step.do(world)
+            for _ in stages if isinstance(stages, Iterator) else ():
+                world.settle()
+                if broken := judge.after_step():
+                    break
+                world.last = None
         except LabkitError as error:  # the server's state does not allow this step
             world.say(f"not possible: {error.reason}")
         world.settle()
-        if broken := judge.after_step():
+        if broken := broken or judge.after_step():
             break
     if broken is None and whole:
         world.say("--- repair")
