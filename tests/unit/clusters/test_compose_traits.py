@@ -1,10 +1,47 @@
 """How labkit reads a stack's start-up scripts and pg_hba.conf."""
 
+import shlex
+from types import SimpleNamespace
+
 import pytest
 from fixtures.manual_pages import ROOT
 
-from labkit.clusters.providers.compose.entrypoints import CLONES, COMMAND, DEMOTES, EMPTIES, find_hazard_in_scripts
+from labkit.clusters.providers.compose import entrypoints, servers
+from labkit.clusters.providers.compose.entrypoints import CLONES, DEMOTES, EMPTIES, UNJUDGED
 from labkit.clusters.providers.compose.replication_access import select_replication_lines
+from labkit.clusters.providers.docker import engine
+
+FILES = {
+    "/pg/data/marker": "",
+    "/bin/wipe": '#!/usr/bin/env bash\nrm -rf "$1"/*',
+    "/bin/pass-on": '[ "${1:0:1}" != - ] || set -- postgres "$@"; [ $(id -u) = 0 ] && exec gosu pg $0 "$@"; exec "$@"',
+    "/lib.sh": "has_data() { [ -s $PGDATA/PG_VERSION ]; }; DIR=$PGDATA",
+    "/start.py": "#!/usr/bin/python3\n",
+    "/bin/launcher": "\0",
+}
+
+
+@pytest.fixture(autouse=True)
+def container_files(monkeypatch):
+    def read_stat(container, path):
+        return {"mode": 0o755, "size": len(container.files[path])} if path in container.files else {}
+
+    monkeypatch.setattr(engine, "read_stat", read_stat)
+    monkeypatch.setattr(servers, "read_small_file", lambda container, path: container.files[path].encode())
+
+
+def make_container(command, script="", variables=("PGDATA=/pg/data", "ROLE=replica")):
+    program, *arguments = shlex.split(command)
+    attrs = {"Path": program, "Args": arguments, "Config": {"Hostname": "db", "Env": ["PATH=/bin", *variables]}}
+    return SimpleNamespace(attrs=attrs, files=FILES | {"/start.sh": script})
+
+
+def judge(script):
+    """Return the action of a script, which must be the same in a file and on the command line."""
+    commands = ("sh /start.sh", f"pass-on bash -c {shlex.quote(script)}")
+    hazards = [entrypoints.find_hazard(make_container(command, script), "/pg/data") for command in commands]
+    (action,) = {hazard and hazard.action for hazard in hazards}
+    return action
 
 
 @pytest.mark.parametrize(
@@ -38,14 +75,137 @@ from labkit.clusters.providers.compose.replication_access import select_replicat
         ('t=$(mktemp -d); rm -rf "$t"; cd /tmp/x; rm -f *; echo "run pg_basebackup -R"', None),
         ("if [ -s $PGDATA/PG_VERSION ]; then exec postgres; fi; rm -rf $PGDATA", None),
         ("[ -s $PGDATA/PG_VERSION ] || { rm -rf $PGDATA/*; pg_basebackup -R; }; postgres", None),
+        ("set -e; pg_basebackup -R -D $PGDATA || true; exec postgres", None),
+        ("pg_basebackup -R -D $PGDATA; pass-on -c port=1", None),
+        ("set -e; if pg_basebackup -D $PGDATA; then touch $PGDATA/standby.signal; fi; postgres", None),
+        ("set -e; pg_basebackup -D /backup; postgres", None),
+        ("set -euo pipefail; [ -f $PGDATA/standby.signal ] || pg_basebackup -D $PGDATA; postgres", CLONES),
+        ("pg_basebackup -D $PGDATA && postgres", CLONES),
+        ("pg_basebackup -D $PGDATA; [ $? -eq 0 ] || exit 1; postgres", CLONES),
+        ("while ! pg_basebackup -D $PGDATA; do sleep 1; done; postgres", CLONES),
+        ("cp /conf/standby.signal $PGDATA/", DEMOTES),
+        ("cat <<E >/tmp/help\nrm -rf $PGDATA\nE\necho 'a; rm -rf /pg'", None),
+        ("find $PGDATA -name '*.pid' -delete; rm -rf /tmp/$$ $PGDATA/log/*; cp -r /conf/* $PGDATA", None),
+        ("unused() { rm -rf $PGDATA; }; case $ROLE in primary) unused;; esac", None),
+        ("python3 -c pass; postgres", UNJUDGED),
+        ("/start.py", UNJUDGED),
+        ("/missing.sh", UNJUDGED),
+        ("exec launcher", UNJUDGED),
+        ('eval "$(cat /command)"', UNJUDGED),
+        ("cat /command | sh", UNJUDGED),
+        ("tar -xf /backup.tar -C $PGDATA", UNJUDGED),
+        ("if true; then 'postgres", UNJUDGED),
+        ("su postgres\npostgres", None),
+        ("sh </command", UNJUDGED),
+        ("f() { f; }; f", UNJUDGED),
         pytest.param((ROOT / "examples/own_stack/db/start.sh").read_text(), None, id="the example stack"),
     ],
 )
 def test_only_commands_that_a_restart_can_reach_are_hazards(script, action):
-    scripts = {COMMAND: "sh\n/start.sh", "its script /start.sh": script}
-    variables, files = {"PGDATA": "/pg/data", "ROLE": "replica"}, {"/pg/data", "/pg/data/PG_VERSION"}
-    hazard = find_hazard_in_scripts(scripts, variables, "/pg/data", files.__contains__)
+    assert judge(script) == action
+
+
+@pytest.mark.parametrize(
+    "wipe",
+    [
+        'echo "replica #1" && rm -rf "$PGDATA"/*',
+        "echo ${#ROLE} $# a#b 'x # y'; /bin/rm -r -- $PGDATA/{*,.*}",
+        "A=/pg B=data; rm -rf $A/$B/*",
+        "rm 2>/dev/null -rf ${PGDATA%/}/base",
+        'su postgres -c "echo a\n rm -rf \\"$PGDATA\\""',
+        "sudo -u postgres env A=1 timeout 5 wipe $PGDATA",
+        '. "$(dirname "$0")/lib.sh"; rm -rf $DIR',
+        "bash <<E\nrm -rf $PGDATA\nE",
+        "cat <<'E' | sh\nrm -rf $PGDATA\nE",
+        "cat <<E >/tmp/x && rm -rf $PGDATA\ntext\nE",
+        "find $PGDATA -type f -print0 | xargs -0 rm -f",
+        "find $PGDATA ! -name '*.conf' -exec rm -rf {} +",
+        'for f in $PGDATA/*; do [ -e "$f" ] && rm -r "$f"; done',
+        'c=(rm -rf); c+=("$PGDATA"); "${c[@]}"',
+        'c="rm -rf $PGDATA"; x=$($c)',
+        "trap 'rm -rf $PGDATA' EXIT",
+        "pg_isready && touch /flag; [ -f /flag ] && rm -rf /flag $PGDATA",
+        "mv $PGDATA /old",
+        "pg_basebackup -D /tmp/copy && cp -a /tmp/copy/. $PGDATA",
+        "until pg_basebackup -D $PGDATA; do rm -rf $PGDATA; done",
+        "until [ -f /ready ]; do sleep 1; done; rm -rf $PGDATA",
+        "n=0; while true; do ((n++)); [ $n -gt 3 ] && rm -rf $PGDATA; done",
+        "(exit 0); exec >/log; rm -rf $PGDATA &",
+        "[ -s $PGDATA/marker ] || rm -rf $PGDATA",
+        "rm $PGDATA/marker; [ -e $PGDATA/marker ] || rm -rf $PGDATA",
+        "[ -s $PGDATA/PG_VERSION ] || echo empty && rm -rf $PGDATA",
+        "[ ! -s $PGDATA/PG_VERSION -o $ROLE = replica ] && rm -rf $PGDATA",
+        'rm -rf "$(cat /path)"',
+        "id | grep a | tr a b\nrm -rf $PGDATA 2>/dev/null || true",
+        "echo a\n\\rm -rf $PGDATA",
+        "echo `id` `id`\nrm -rf $PGDATA",
+    ],
+)
+def test_a_wipe_is_found_until_it_has_the_recommended_guard(wipe):
+    assert judge(wipe) == EMPTIES
+    advice = entrypoints.find_hazard(make_container("/start.sh", wipe), "/pg/data").describe_edit()
+    assert judge(advice.split("`")[1].replace("…", f"{wipe}\n")) is None
+
+
+@pytest.mark.parametrize(
+    "guard",
+    [
+        'export A=5 && if [ ! -s "$PGDATA/PG_VERSION" ]; then …; fi && postgres',
+        'if [[ ! -f "${PGDATA}"/PG_VERSION && -n $(hostname) ]]; then …; fi >/log',
+        "if ! test -e ${DIR:-/pg/data/}/PG_VERSION; then …; fi",
+        "if ! [ -s $PGDATA/PG_VERSION ] || [ ! -d $PGDATA ]; then …; fi",
+        "[ ! -s $PGDATA/PG_VERSION -a $ROLE = replica ] && …",
+        "cd $PGDATA; test -s PG_VERSION || (…)",
+        "[ -s $PGDATA/PG_VERSION ] && exec pass-on postgres; …",
+        "f() { local d=$1; [ -s $d/PG_VERSION ] && return; …; }; f $PGDATA",
+        "source /lib.sh; if ! has_data; then …; fi",
+        "new=true; [ -s $PGDATA/PG_VERSION ] && new=false; if $new; then …; fi",
+        "until [ -s $PGDATA/PG_VERSION ]; do …; done",
+        '[ "$(ls -A $PGDATA 2>/dev/null)" ] || { …; }',
+        "if [ $(ls $PGDATA | wc -l) -eq 0 ]; then …; fi",
+        'if [ -z "$(find $PGDATA -mindepth 1 -print -quit)" ]; then …; fi',
+    ],
+)
+def test_usual_guards_are_accepted_only_for_the_data_directory(guard):
+    script = guard.replace("…", "rm -rf /pg/* && pg_basebackup -R -D /pg/data")
+    assert judge(script) is None
+    assert judge(f"PGDATA=/other DIR=/other; {script}") == EMPTIES
+
+
+@pytest.mark.parametrize(
+    ("command", "variables", "action"),
+    [
+        ("rm -rf /data/x", [], EMPTIES),
+        ("rm -rf /data/y", [], None),
+        ("chown -R 999 /data/x", [], None),
+        ("launcher", [], UNJUDGED),
+        ("/opt/bitnami/scripts/entrypoint.sh /opt/bitnami/scripts/run.sh", ["BITNAMI_APP_NAME=pg"], None),
+        ("/opt/bitnami/scripts/entrypoint.sh wipe /data", ["BITNAMI_APP_NAME=pg"], EMPTIES),
+        ("/opt/bitnami/scripts/run.sh", ["BITNAMI_APP_NAME=pg", "POSTGRESQL_REPLICATION_MODE=slave"], DEMOTES),
+    ],
+)
+def test_commands_without_a_shell(command, variables, action):
+    hazard = entrypoints.find_hazard(make_container(command, variables=variables), "/data/x")
     assert (hazard and hazard.action) == action
+
+
+def test_the_advice_names_the_place_to_edit_and_works_without_pgdata():
+    def find(script):
+        return entrypoints.find_hazard(make_container(f"pass-on sh -c '{script}'", variables=[]), "/data")
+
+    assert find("wipe /data").script == "/bin/wipe"
+    hazard = find("rm -rf /data/*")
+    assert hazard.source == entrypoints.COMMAND
+    assert find(hazard.describe_edit().split("`")[1].replace("…", "rm -rf /data/*;")) is None
+
+
+def test_the_first_start_shows_a_replica_and_its_upstream():
+    script = "P=one; [ -d $PGDATA ] || pg_basebackup -h $P -PR -D $PGDATA; postgres -c primary_slot_name=a # -h two"
+    container = make_container("/start.sh", script)
+    assert entrypoints.sets_up_replica(container)
+    assert not entrypoints.sets_up_replica(make_container("/start.sh", "pg_basebackup -D /b; chown -R pg /b"))
+    assert entrypoints.list_mentioned_hosts(container) == {"one"}
+    assert "/start.sh" in entrypoints.describe_setting_source(container, "primary_slot_name")
 
 
 def test_copied_hba_lines_allow_no_more_than_the_original():

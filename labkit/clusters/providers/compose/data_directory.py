@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
+from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.compose import entrypoints, servers
 from labkit.clusters.providers.compose.containers import ServerControl
@@ -62,9 +63,12 @@ class ServerControlWithFiles(ServerControl):
         """Return what a start may do to this server as a primary.
 
         A server that was never promoted has started as a primary before, so it skips a shared script's replica part.
+        If such a server's entrypoint cannot be judged, `start` only warns.
         """
         hazard = self.find_start_hazard()
-        return hazard if hazard and (self.has_timeline(2) or not hazard.makes_replica) else None
+        if hazard and (hazard.makes_replica or hazard.action == entrypoints.UNJUDGED) and not self.has_timeline(2):
+            return None
+        return hazard
 
     def describe_recreation(self) -> str:
         """Return how the user applies an edit of this container's options without losing its data."""
@@ -92,6 +96,8 @@ class ServerControlWithFiles(ServerControl):
         """Start or unpause the container. Raises Declined if its entrypoint may harm a primary."""
         if not self.running():
             self.check_may_restart()
+            if (hazard := self.find_start_hazard()) and hazard.uncertainty:
+                log.warning("starting %s, although %s", self.name, hazard)
         super().start()
 
     def find_programs_folder(self) -> str:

@@ -36,7 +36,8 @@ class OperableNode(ComposeNode):
         if not control.running():
             self._check_may_restart()
         identifier, was_replica = self._read_identifier(), control.has_standby_signal()
-        clones = was_replica and control.find_start_hazard() is not None
+        hazard = control.find_start_hazard() if was_replica else None
+        clones = hazard is not None and hazard.action != entrypoints.UNJUDGED
         try:
             super().start(deadline_s, **options)
         finally:

@@ -23,7 +23,7 @@ _STARTER = re.compile(r"patroni|pg_autoctl|repmgrd|^\S*postgres( |$)")
 """The processes of a running container whose server may be down or starting."""
 _DATA_VARIABLES = ("PGDATA", "PATRONI_POSTGRESQL_DATA_DIR", "POSTGRESQL_DATA_DIR")
 _MAX_SCRIPT_BYTES = 2**17
-_DIRECTORY_BIT = 1 << 31  # Docker reports file modes as Go defines them
+DIRECTORY_BIT = 1 << 31  # Docker reports file modes as Go defines them
 _PORT_VARIABLES = ("PGPORT", "POSTGRESQL_PORT_NUMBER")
 # A server process works in the data directory, and pg_control begins with the system identifier. In a container, even
 # root cannot see the working directory of another user's process, so the script may print only the user's ID.
@@ -105,7 +105,7 @@ def read_file(container: Container, path: str) -> bytes:
 def read_small_file(container: Container, path: str) -> bytes:
     """Read a file as `read_file` does, unless it is a folder or is larger than any script."""
     stat = engine.read_stat(container, _make_absolute(container, path))
-    is_small_file = stat and stat["size"] <= _MAX_SCRIPT_BYTES and not stat["mode"] & _DIRECTORY_BIT
+    is_small_file = stat and stat["size"] <= _MAX_SCRIPT_BYTES and not stat["mode"] & DIRECTORY_BIT
     return read_file(container, path) if is_small_file else b""
 
 
