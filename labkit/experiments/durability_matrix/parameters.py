@@ -30,7 +30,7 @@ class DurabilityMatrix(PrimaryLossParameters):
     levels: OneOrMore[SyncCommitLevel] = param(join_list(LEVELS[1:]), "levels of synchronous_commit")
     faults: OneOrMore[AnyFault] = param("kill,kill-all-behind", "how the primary fails")
     kills: int = param(2, "number of trials per mode, level and fault", low=1, high=10_000)
-    before_s: float = param(0.7, "seconds of writing before the fault, plus up to 50 % at random", low=0.1)
+    before_s: float = param(0.7, "seconds of writing before the fault, plus up to 50 % at random", low=0.1, high=3600)
     behind_s: float = param_with_new_default(PrimaryLossParameters, "behind_s", 0.2)
     after_s: float = param_with_new_default(PrimaryLossParameters, "after_s", 0.3, low=0.05)
     timeout_s: float = param_with_new_default(PrimaryLossParameters, "timeout_s", 20.0)

@@ -36,7 +36,8 @@ from labkit.results.checkers import arm_comparisons
 ReadArm = Annotated[Arm, build_choice_conversion(PRIMARY_ONLY, REPLICAS, ALL_NODES, PRIMARY_ONLY_MORE, REPLICAS_MORE)]
 ReadWorkload = Annotated[str, build_choice_conversion(*READ_WORKLOADS)]
 HttpServiceWorkload = Annotated[str, build_choice_conversion(*SERVICE_ENDPOINTS)]
-UserCount = Annotated[int, Field(ge=1)]
+MAX_USERS = 100_000
+UserCount = Annotated[int, Field(ge=1, le=MAX_USERS)]
 
 SCRIPTS_HELP = "a pgbench script such as mine.sql, select-only, or a.sql@3,b.sql@1"
 UNLIMITED_RATE_DESCRIPTION = "as many requests as the servers can serve"

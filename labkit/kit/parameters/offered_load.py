@@ -8,6 +8,7 @@ from typing import Annotated
 
 from labkit.kit.parameters.base import DefaultAdjustment, param
 from labkit.kit.parameters.load_parameters import (
+    MAX_USERS,
     PROCESSES,
     UNLIMITED_RATE_DESCRIPTION,
     find_process_count_problems,
@@ -16,17 +17,19 @@ from labkit.kit.parameters.paired_rounds import InterleavingParameters
 from labkit.kit.parameters.parameter_types import CommaSeparatedTuple, Parsed, TextConversion, join_list
 from labkit.loadgen.generator.arrivals import ArrivalKind, Arrivals, ClosedLoop, OpenLoop, Stage, parse_stages
 
+_MAX_RATE = 1e6
+
 
 class OfferedLoadParameters(InterleavingParameters):
     """Parameters that set how much load is sent: a number of virtual users (closed loop), or a rate (open loop)."""
 
     processes: int = PROCESSES
     vus: int = param(
-        1000, "number of virtual users, each with one request in flight; 0 if rate is set", low=0, high=100_000
+        1000, "number of virtual users, each with one request in flight; 0 if rate is set", low=0, high=MAX_USERS
     )
     think_s: float = param(0.0, "think time: seconds between a user's response and the next request", low=0, high=600)
     rate: float = param(
-        0.0, "fixed request rate per second, independent of responses; 0 if vus is set", low=0, high=1e6
+        0.0, "fixed request rate per second, independent of responses; 0 if vus is set", low=0, high=_MAX_RATE
     )
     arrival: ArrivalKind = param("poisson", "distribution of request arrival times, if rate is set")
     max_in_flight: int = param(
@@ -63,6 +66,12 @@ class OfferedLoadParameters(InterleavingParameters):
             problems.append("vus: 0 users and rate: 0 requests per second generate no load; set one of them")
         if self.rate and self.think_s:
             problems.append(f"think_s: {self.think_s:g} s, but a load at a fixed rate has no think time; set it to 0")
+        limit, unit = (_MAX_RATE, "requests per second") if self.rate else (MAX_USERS, "users")
+        problems += [
+            f"stages: stage {i}: {stage.value:,.10g} is out of range, it must be at most {limit:,.0f} {unit}"
+            for i, stage in enumerate(self.stages, 1)
+            if stage.value > limit
+        ]
         divided = {"max_in_flight": self.max_in_flight} if self.rate else {"vus": self.vus}
         problems += find_process_count_problems(self.processes, **divided)
         if self._stages_after_warmup_s > self.block_s:

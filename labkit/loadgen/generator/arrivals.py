@@ -20,6 +20,7 @@ from labkit.errors import BadInput
 from labkit.loadgen.generator.targets import compute_even_share
 
 ArrivalKind = Literal["poisson", "constant"]
+_MAX_STAGES_S = 87_000  # the longest block with the longest warm-up
 _GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 
 
@@ -45,6 +46,8 @@ def parse_stages(text: str) -> tuple[Stage, ...]:
         else:
             stages.append(stage)
             problems += _validate_stage(i, stage)
+    if sum(stage.seconds for stage in stages) > _MAX_STAGES_S:
+        problems.append("the stages take more than 24 hours, which is the limit of duration_s")
     if problems:
         raise BadInput(problems, subject="stages")
     return tuple(stages)

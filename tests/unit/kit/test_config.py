@@ -86,6 +86,9 @@ def test_invalid_value_error_names_the_parameter(name: str | int, value: object)
         ({"vus": 0, "rate": 9, "max_in_flight": 1, "processes": 2}, ["cannot share max_in_flight: 1"]),
         ({"stages": "10:1,20:-2"}, ["stage 2: -2 s is a negative duration"]),
         ({"stages": "10:1,-20:2,x,5"}, ["stage 2: -20 is below 0", "stage 3: 'x'", "stage 4: '5'"]),
+        ({"stages": "100000:0,100001:0"}, ["stage 2: 100,001 is out of range"]),
+        ({"rate": 1, "stages": "1e6:0,2e6:0"}, ["stage 2: 2,000,000 is out of range"]),
+        ({"stages": "1:1e308,1:1e308"}, ["24 hours"]),
         ({"stages": "10:100", "rounds": 3, "duration_s": 9}, ["take 100 s", "raise duration_s to 299"]),
         (
             {"rate": 500, "vus": 9, "stages": "1:-1", "processes": 2000, "think_s": 2},

@@ -56,7 +56,7 @@ def scalars(kind: type[Parameters], name: str) -> st.SearchStrategy[Any]:
         amounts = st.floats(0, 1, allow_subnormal=False) | st.integers(0, 3)
         return listed(st.builds("{}:{}".format, amounts, amounts), max_size=4)
     if several:
-        return st.lists(st.integers(1, 10**6), min_size=4, unique=True).map(sorted).map(lambda n: ",".join(map(str, n)))
+        return st.lists(st.integers(1, 10**5), min_size=4, unique=True).map(sorted).map(lambda n: ",".join(map(str, n)))
     return WORDS
 
 
@@ -171,6 +171,7 @@ def test_async_mode_is_measured_only_with_synchronous_commit_off_and_local() -> 
             ["'x' is not a whole number", "levels: 0 is out of range", "'1.5'"],
         ),
         (ConcurrencySweep, {"levels": ""}, ["levels: '' is empty"]),
+        (ConcurrencySweep, {"levels": "1,2,3,100001"}, ["levels: 100001 is out of range"]),
         (ConcurrencySweep, {"levels": "1,2,3"}, ["levels: '1,2,3' must be at least four ascending numbers"]),
         (ReadScaling, {"arms": "nowhere,primary-only,there"}, ["'nowhere' is not among primary-only,", "'there'"]),
         (ReadScaling, {"users": "1e30"}, ["users: 1e30 is out of range, it must be between 100 and 100,000,000"]),
