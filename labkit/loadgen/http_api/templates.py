@@ -257,14 +257,17 @@ class TemplateCompiler:
     def _compile(self, text: str, encode_value: Encoder, encode_literal: Encoder = str) -> Template:
         parts, position = [], 0
         for match in _PLACEHOLDER.finditer(text) if self.read_column else ():
+            name, (start, end) = match[2], match.span()
             if match[1]:
                 part = _literal(encode_literal(match[1]))
-            elif self._is_placeholder(match[2]):
-                part = Template(b"%b", (self._encode_column(match[2], encode_value),))
-            else:
+            elif not self._is_placeholder(name):
                 continue
-            parts += [_literal(encode_literal(text[position : match.start()])), part]
-            position = match.end()
+            elif name != name.strip() and text[start - 1 : end + 1] == "{" + match[0] + "}":
+                part, start, end = _literal(encode_literal(match[0])), start - 1, end + 1
+            else:
+                part = Template(b"%b", (self._encode_column(name, encode_value),))
+            parts += [_literal(encode_literal(text[position:start])), part]
+            position = end
         return _join([*parts, _literal(encode_literal(text[position:]))])
 
     def _encode_column(self, name: str, encode: Encoder) -> list[bytes] | None:
@@ -276,6 +279,8 @@ class TemplateCompiler:
         column = name if name in self.column_names else name.removesuffix(_DATE_SUFFIX)
         if self.column_names.count(column) != 1:
             known = f"the columns are {', '.join(self.column_names)}" if self.column_names else "pass `rows`"
+            if column not in self.column_names:
+                known += "; to send the braces as text, as in GraphQL, write {{" + name + "}}"
             self.problems.append(f"{{{name}}}: there is no single column of that name; {known}")
             return None
         if (name, encode) not in self._encoded:

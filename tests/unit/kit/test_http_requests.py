@@ -157,6 +157,18 @@ def test_a_misspelt_placeholder_is_not_sent_as_text(placeholder: str) -> None:
         labkit.http("http://127.0.0.1").get(f"/user/{placeholder}", ROWS)
 
 
+@pytest.mark.parametrize("selection", ["{ id }", "{name}", "{\n  id\n}"])
+def test_a_graphql_selection_is_sent_with_the_doubled_braces_that_the_error_advises(
+    server: ApiServer, selection: str
+) -> None:
+    api, query, doubled = labkit.http(server.url), "{ user(id: {id}) %s} {{ other }}", "{" + selection + "}"
+    with pytest.raises(BadInput) as refusal:
+        api.post("/", ROWS[:1], json=query % selection)
+    assert doubled in refusal.value.problems[0]
+    api.post("/", ROWS[:1], json=query % doubled).send()
+    assert json.loads(server.received[-1].body) == query.replace("{id}", "1") % selection
+
+
 def test_nested_passwords_and_tokens_in_responses_are_masked() -> None:
     request = labkit.http("http://127.0.0.1").post("/", json={"password": {"first": "hunter22"}})
     body = b'{"echo": "hunter22", "jwt": "opaque-1", "sessionId": "opaque-2", "name": "Anna"}'
