@@ -13,7 +13,7 @@ import re
 import ssl
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from http.client import HTTPException, HTTPMessage, HTTPResponse
+from http.client import HTTPMessage
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 from urllib.parse import unquote, urlsplit
@@ -169,6 +169,7 @@ class HttpApi:
         template = api._compile(TemplateCompiler(), "POST", path, _validate_headers(headers), json, data)
         try:
             response = send_once(self.origin, template)
+            responses.decompress_body(response.body)  # Check its size before the token is read.
         except LoadError as error:
             raise BadInput(f"login: {error.reason}") from None
         cookies, location = logins.read_cookies(response.headers), response.headers.get("Location", "")
@@ -266,20 +267,23 @@ def send_once(
     expected_text: Template | None = None,
 ) -> ApiResponse:
     """Send one request with a random row, on a connection of its own. Raises BadInput and LoadError."""
+    from labkit.loadgen.generator.http import BlockingHttpConnection  # A slim installation may lack its packages.
+
     row, number = random.randrange(template.row_count), b"%d" % choose_first_unique_number()
     secrets = template.list_secrets([row], number)
-    with origin.connect() as connection, HTTPResponse(connection) as response:
-        try:
-            connection.settimeout(_SEND_TIMEOUT_S)
-            connection.sendall(template.render([row], [number])[0])
-            response.begin()
-            body = response.read()
-        except (OSError, HTTPException) as error:
-            reason = excerpt_body(f"{type(error).__name__}: {error}".encode(), secrets)
-            raise LoadError(f"{origin.url} sent no complete HTTP response: {reason}") from None
-    status, headers, lacks_text = response.status, response.headers, False
+    connection = BlockingHttpConnection(origin.connect())
+    try:
+        status, fields, body = connection.fetch_response(template.render([row], [number])[0], _SEND_TIMEOUT_S)
+    except OSError as error:
+        raise LoadError(f"{origin.url} sent no complete HTTP response: {error}") from None
+    finally:
+        connection.disconnect()
+    headers, lacks_text = HTTPMessage(), False
+    for name, value in fields:
+        headers.set_raw(name.decode("latin-1"), value.decode("latin-1"))
     if status in expected and expected_text is not None:
-        lacks_text = not responses.contains_text(body, expected_text.render([row], [number])[0])
+        text = expected_text.render([row], [number])[0]
+        lacks_text = not responses.contains_text(responses.decompress_body(body), text)
     secrets += list_cookie_secrets(logins.read_cookies(headers))
     excerpt = responses.excerpt_response(status, headers.get("Location", ""), body, secrets, lacks_text=lacks_text)
     unreadable = responses.describe_unreadable_encoding(headers.get("Content-Encoding", ""))
@@ -315,11 +319,11 @@ class ApiResponse:
 
     @property
     def text(self) -> str:
-        """The body, decompressed and decoded as UTF-8."""
+        """The body, decompressed and decoded as UTF-8. Raises LoadError if it decompresses to more than 64 MiB."""
         return responses.decompress_body(self.body).decode(errors="replace")
 
     def json(self) -> Any:
-        """Parse the body as JSON. Raises ValueError."""
+        """Parse the body as JSON. Raises ValueError, and LoadError as `text` does."""
         return json_module.loads(responses.decompress_body(self.body))
 
 
@@ -358,7 +362,8 @@ class ApiRequest:
     def send(self) -> ApiResponse:
         """Send the request once, with a random row, and return the response whatever its status.
 
-        Raises BadInput if the server cannot be reached, and LoadError if it sends no complete response.
+        Raises BadInput if the server cannot be reached, and LoadError if it sends no complete response within 30 s
+        and 256 MiB.
         """
         return send_once(self.api.origin, self._compile(), self.expect, self._expected_text)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import socket
 import ssl
 import threading
@@ -14,7 +13,15 @@ from typing import Any
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import RequestFailure, RequestNotSent
-from labkit.loadgen.generator.http import FAILED, IDLE_CHECK_NS, SUCCEEDED, BaseHttpConnection, KnownHeads
+from labkit.loadgen.generator.http import (
+    FAILED,
+    IDLE_CHECK_NS,
+    MIB,
+    SUCCEEDED,
+    BaseHttpConnection,
+    KnownHeads,
+    parse_headers,
+)
 from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.socket_polling import IN, OUT, Poller, create_poller
 from labkit.loadgen.generator.spec import LoadSpec, Target
@@ -27,9 +34,7 @@ from labkit.results.key_log import KeyLogFile
 _PROBE_TIMEOUT_S = 1.5
 _LOOKUP_INTERVAL_S = 0.25
 _REFUSING_ADDRESS = ("127.0.0.1", 0)
-_FINAL_HEAD = re.compile(rb"^HTTP/\d\.\d [2-9]\d\d.*?\r?\n\r?\n", re.DOTALL | re.MULTILINE)
-_LOCATION_HEADER = re.compile(rb"^location:([^\r\n]*)", re.IGNORECASE | re.MULTILINE)
-_BODY_LENGTH_HEADER = re.compile(rb"^(?:content-length:|transfer-encoding:.*chunked)", re.IGNORECASE | re.MULTILINE)
+_MAX_BUFFERED_MIB = 1024
 
 
 class ApiTransport:
@@ -40,6 +45,8 @@ class ApiTransport:
         self.workload, self.tls = workload, workload.origin.create_tls_context()
         self.key_log = KeyLogFile(spec.part.parents[1], spec.epoch_ns) if workload.logs_keys else None
         self.known_heads: KnownHeads = {}
+        self.buffering: set[ApiConnection] = set()
+        """The connections that have kept more than 1 MiB of a body."""
         self.follower: _ContainerFollower | None = None
         self.quoted_statuses: set[int] = set()
         """The failure statuses for which a response body has been quoted."""
@@ -215,22 +222,30 @@ class ApiConnection(BaseHttpConnection):
             return None
         request = self._request
         is_expected = response.code in request.expected_statuses
+        try:
+            body = decompress_body(response.body) if is_expected and (request.expected_text or request.key) else b""
+        except LoadError as error:
+            raise ConnectionError(error.reason) from None
+        finally:
+            response.body = response.body[:MIB]  # An idle connection must not hold a large body.
         if is_expected and request.expected_text is not None:
             _, _, row, number = self.parameters
-            is_expected = contains_text(response.body, request.expected_text.render([row], [number])[0])
+            is_expected = contains_text(body, request.expected_text.render([row], [number])[0])
         response.status = SUCCEEDED if is_expected else FAILED
         if self._write_number and (key_log := self._transport.key_log) is not None:
-            body = decompress_body(response.body)
             key_log.record_response(self._write_number, response.code, is_expected, body, request.key)
         return response
 
-    def _end_response_at_close(self) -> None:
-        """Complete a response whose body ends with the connection. Raise ConnectionResetError for any other."""
-        head = _FINAL_HEAD.search(self._head)
-        if head is None or _BODY_LENGTH_HEADER.search(head[0]):
-            super()._end_response_at_close()
-        self._on_message_complete()
-        self._server_closes = True
+    def _limit_response_size(self) -> None:
+        """Also limit the memory of all connections together. Only `expect_body` and `key` need a whole body."""
+        super()._limit_response_size()
+        if not (self._request.expected_text or self._request.key):
+            self._transport.buffering.discard(self)
+            del self._body_chunks[1:]
+            return
+        self._transport.buffering.add(self)
+        if sum(each._received_mib for each in self._transport.buffering) > _MAX_BUFFERED_MIB:
+            raise ConnectionError(f"the responses in flight exceed labkit's limit of {_MAX_BUFFERED_MIB} MiB in total")
 
     def classify_failure(self, result: HttpResponse, now: int) -> RequestFailure:  # noqa: ARG002
         """Report an unexpected status or body. A write may have committed, unless it got a 4xx status."""
@@ -239,8 +254,8 @@ class ApiConnection(BaseHttpConnection):
             self._transport.quoted_statuses.add(status)
             _, _, row, number = self.parameters
             secrets = request.template.list_secrets([row], number)
-            header = _LOCATION_HEADER.search(self._failure_head)
-            location = header[1].decode(errors="replace") if header else ""
+            headers = {name.lower(): value for name, value in parse_headers(self._last_head) or ()}
+            location = headers.get(b"location", b"").decode(errors="replace")
             lacks_text = status in request.expected_statuses
             body = excerpt_response(status, location, result.body, secrets, lacks_text=lacks_text)
             text = f"HTTP status {status}, first for {request.name}: {body or 'no body'}"

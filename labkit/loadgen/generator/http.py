@@ -8,6 +8,7 @@ an earlier one is not parsed again.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import os
@@ -18,6 +19,7 @@ import time
 from collections.abc import Callable, Container
 from errno import EINPROGRESS
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
@@ -41,7 +43,9 @@ RECV_BYTES = 1 << 16
 IDLE_CHECK_NS = 1_000_000_000
 SUCCEEDED, FAILED = int(pq.ExecStatus.TUPLES_OK), int(pq.ExecStatus.FATAL_ERROR)
 _SAMPLE_CYCLE_LENGTH = 1 << 16
-_MAX_HEAD_BYTES = 1 << 16
+MIB = 1 << 20
+_MAX_RESPONSE_MIB = 256
+_MAX_HEAD_BYTES = 1 << 18
 _MAX_KNOWN_HEADS = 4096
 _MAX_BODY_CHARS = 200  # At most this many characters of an error response's body are reported.
 
@@ -133,14 +137,36 @@ class TimingRecorder:
         self._writer.close()
 
 
-class _ParserCallbacks:
-    """Callbacks for httptools' parser, which calls only the ones that are set."""
+def _create_lenient_parser(**callbacks: Callable[..., None] | None) -> HttpResponseParser:
+    """Create a parser that tolerates common deviations, such as bare line feeds and folded headers."""
+    protocol: Any = SimpleNamespace(**callbacks)
+    parser = HttpResponseParser(protocol)
+    # These are dangerous only in a proxy, whose peer might split the messages differently.
+    parser.set_dangerous_leniencies(
+        lenient_headers=True,
+        lenient_chunked_length=True,
+        lenient_optional_cr_before_lf=True,
+        lenient_spaces_after_chunk_size=True,
+    )
+    return parser
 
-    __slots__ = ("on_body", "on_header", "on_message_complete")
 
-    on_body: Callable[[bytes], None]
-    on_header: Callable[[bytes, bytes], None]
-    on_message_complete: Callable[[], None]
+def parse_headers(head: bytes) -> list[tuple[bytes, bytes]] | None:
+    """Return the headers at the start of a response, or None if they are incomplete. Skip 1xx responses."""
+    headers: list[tuple[bytes, bytes]] = []
+    final: list[list[tuple[bytes, bytes]]] = []
+    parser: HttpResponseParser | None
+
+    def end_headers() -> None:
+        if parser and parser.get_status_code() >= 200:
+            final.append(headers.copy())
+        headers.clear()
+
+    parser = _create_lenient_parser(on_header=lambda *header: headers.append(header), on_headers_complete=end_headers)
+    with contextlib.suppress(HttpParserError, HttpParserUpgrade):
+        parser.feed_data(head)
+    parser = None  # Break the reference cycle, because a load runs without garbage collection.
+    return final[0] if final else None
 
 
 class BaseHttpConnection(ConnectionSlot):
@@ -155,15 +181,17 @@ class BaseHttpConnection(ConnectionSlot):
         "_body_chunks",
         "_body_parser",
         "_closing_statuses",
-        "_failure_head",
         "_family",
         "_feed",
         "_head",
         "_headers",
         "_known_heads",
+        "_last_head",
         "_last_used_ns",
         "_parser",
         "_receive",
+        "_received_bytes",
+        "_received_mib",
         "_repeated_request",
         "_response",
         "_server_closes",
@@ -180,7 +208,8 @@ class BaseHttpConnection(ConnectionSlot):
         self._socket: socket.socket | None = None
         self._response = HttpResponse()
         self._body_chunks: list[bytes] = []
-        self._failure_head = b""  # the start of the latest unsuccessful response, including its headers
+        self._last_head = b""  # the start of the latest response that failed, or whose headers were wanted
+        self._received_mib = 0  # the whole MiB of the incomplete response
         self._closing_statuses: Container[int] = ()  # After these statuses, the connection is not reused.
         self.busy, self.get = self._is_awaiting_response, self._get_no_further_result
         self.flush = self._send_unsent_bytes
@@ -188,9 +217,13 @@ class BaseHttpConnection(ConnectionSlot):
     # -- opening and closing ----------------------------------------------------------------------------------
 
     def start_connect(self) -> None:
-        self._socket = sock = socket.socket(self._family, socket.SOCK_STREAM)
+        self._adopt_socket(sock := socket.socket(self._family, socket.SOCK_STREAM))
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        _check_errno(sock.connect_ex(self._address))
+
+    def _adopt_socket(self, sock: socket.socket) -> None:
+        self._socket = sock
         self._bind_socket_calls()
         self._body_parser = self._parser = self._create_parser()
         self._feed = self._parser.feed_data
@@ -198,9 +231,9 @@ class BaseHttpConnection(ConnectionSlot):
         self._unsent = self._repeated_request = b""
         self._response.code = 0
         self._head = b""  # the start of a response that has not arrived in one piece
+        self._received_bytes = 0  # its size so far beyond `_received_mib`, or 0 until its body has begun
         self._server_closes = False  # This is set if the server will close the connection after the current response.
         self._last_used_ns = self.connect_started_ns
-        _check_errno(sock.connect_ex(self._address))
 
     def _bind_socket_calls(self) -> None:
         assert self._socket is not None
@@ -244,7 +277,8 @@ class BaseHttpConnection(ConnectionSlot):
     def disconnect(self) -> None:
         if self._socket is not None:
             self._socket.close()
-        self._socket = None
+        self._socket, self._received_mib = None, 0
+        self._body_chunks.clear()
 
     # -- libpq-style request interface ------------------------------------------------------------------------
 
@@ -345,15 +379,32 @@ class BaseHttpConnection(ConnectionSlot):
                 raise ConnectionError(f"the response is not HTTP: {error.__context__ or error}") from error
         response: HttpResponse | None = self.result
         if response is None:
-            if len(self._head) < _MAX_HEAD_BYTES:
+            if self._received_bytes:
+                self._received_bytes += len(data)
+                if self._received_bytes > MIB:
+                    self._limit_response_size()
+            else:
                 self._head += data
+                if self._body_chunks:
+                    self._received_bytes = len(self._head)
+                elif len(self._head) > _MAX_HEAD_BYTES:
+                    raise ConnectionError(f"the headers exceed labkit's limit of {_MAX_HEAD_BYTES >> 10} KiB")
             return None
         if response.status != SUCCEEDED:
-            self._failure_head = self._head + data
+            self._last_head = self._head + data
         elif not (self._head or self._server_closes):
             self._remember_head(data, response)
         self.result, self._head = None, b""
+        self._received_bytes = self._received_mib = 0
         return response
+
+    def _limit_response_size(self) -> None:
+        """Count another MiB of a response, and join its chunks, which may be tiny. Raises ConnectionError."""
+        self._body_chunks[self._received_mib :] = [b"".join(self._body_chunks[self._received_mib :])]
+        self._received_bytes -= MIB
+        self._received_mib += 1
+        if self._received_mib >= _MAX_RESPONSE_MIB:
+            raise ConnectionError(f"the response exceeds labkit's limit of {_MAX_RESPONSE_MIB} MiB")
 
     def _remember_head(self, data: bytes, response: HttpResponse) -> None:
         """Remember the headers of a successful response that arrived in one piece, if they alone give its length."""
@@ -364,17 +415,20 @@ class BaseHttpConnection(ConnectionSlot):
             self._known_heads[len(data)] = slice(size), data[:size], slice(size, None), response.code
 
     def _end_response_at_close(self) -> None:
-        """Handle the end of the connection while a response is awaited. Raises ConnectionResetError."""
-        detail = " in the middle of its response" if self._head else ""
-        raise ConnectionResetError(f"the server closed the connection{detail}")
+        """Complete a response whose body ends with the connection. Raise ConnectionResetError for any other."""
+        headers = parse_headers(self._head) if self._head else None
+        values = {name.lower(): value.lower() for name, value in headers or ()}
+        if headers is None or b"content-length" in values or b"chunked" in values.get(b"transfer-encoding", b""):
+            detail = " in the middle of its response" if self._head else ""
+            raise ConnectionResetError(f"the server closed the connection{detail}")
+        self._on_message_complete()
+        self._server_closes = True
 
     def _create_parser(self, on_header: Callable[[bytes, bytes], None] | None = None) -> HttpResponseParser:
-        callbacks = _ParserCallbacks()
-        callbacks.on_body, callbacks.on_message_complete = self._body_chunks.append, self._on_message_complete
-        if on_header is not None:
-            callbacks.on_header = on_header
         self._body_chunks.clear()
-        return HttpResponseParser(callbacks)
+        return _create_lenient_parser(
+            on_header=on_header, on_body=self._body_chunks.append, on_message_complete=self._on_message_complete
+        )
 
     def _on_message_complete(self) -> None:
         parser, chunks, response = self._parser, self._body_chunks, self._response
@@ -389,6 +443,33 @@ class BaseHttpConnection(ConnectionSlot):
         self._server_closes = not parser.should_keep_alive() or self._unsent != b"" or code in self._closing_statuses
         response.status = SUCCEEDED if code < 300 and self._headers is None else FAILED
         self.result = response
+
+
+class BlockingHttpConnection(BaseHttpConnection):
+    """An open connection for one request outside a load. It parses and limits the response as a load does."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        super().__init__(sock.family, None, {})
+        self._adopt_socket(sock)
+        self._headers = {}  # Keep the headers of a successful response too.
+
+    def fetch_response(self, request: bytes, timeout_s: float) -> tuple[int, list[tuple[bytes, bytes]], bytes]:
+        """Send a request, and return the status, the headers and the body. Raises OSError."""
+        assert self._socket is not None
+        deadline = time.monotonic() + timeout_s
+        self._socket.settimeout(timeout_s)
+        with contextlib.suppress(OSError):  # The server may respond, as with 413, and close before the request ends.
+            self._socket.sendall(request)
+        with contextlib.suppress(TimeoutError):
+            while (remaining_s := deadline - time.monotonic()) > 0:
+                self._socket.settimeout(remaining_s)
+                if response := self._read_response():
+                    body, response.body = response.body, b""  # Only the cycle collector frees this connection.
+                    return response.code, parse_headers(self._last_head) or [], body
+        raise TimeoutError(f"timed out after {timeout_s:g} s")
+
+    def classify_failure(self, result: HttpResponse, now: int) -> None:
+        """Report no failure, because the caller judges the response."""
 
 
 class HttpConnection(BaseHttpConnection):
