@@ -192,10 +192,11 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
     if "scale" not in variables and any("scale" in script.used_variables for script in mix.scripts):
         variables["scale"] = pgbench.read_scale_factor(primary) or 1
     timeout_s = server_limits.choose_statement_timeout_ms([primary, *replicas], p.timeout_s) / 1000
+    table_errors: list[str] = []
     try:
-        validated = validation.validate_scripts(mix.scripts, [primary, *replicas], variables, timeout_s)
+        validated = validation.validate_scripts(mix.scripts, [primary, *replicas], variables, timeout_s, table_errors)
     except BadInput as error:
-        remedy = _suggest_missing_table_remedy(error.problems, owned=owned) if not p.table_source else ()
+        remedy = _suggest_missing_table_remedy(table_errors, owned=owned) if not p.table_source else ()
         raise BadInput([f"workload: {problem}" for problem in error.problems], remedy=remedy) from error
     write_messages = [f"workload: {message}" for messages in validated.write_reasons for message in messages]
     if write_messages and not owned and not p.setup:
@@ -215,15 +216,11 @@ def _validate_scripts(p: ScriptParameters, primary: Node, replicas: Sequence[Nod
     return load, write_messages
 
 
-def _suggest_missing_table_remedy(problems: Sequence[str], *, owned: bool) -> Remedy | tuple[()]:
-    """Return advice on creating tables if any of the problems is a missing table."""
-    if any(", a replica, " in problem for problem in problems):  # only a replica failed, so the primary has the tables
-        return ()
-    if any('relation "pgbench_' in problem for problem in problems):
+def _suggest_missing_table_remedy(table_errors: Sequence[str], *, owned: bool) -> Remedy | tuple[()]:
+    """Return advice on creating the tables that the primary lacks. PostgreSQL names them only in its messages."""
+    if any("pgbench_" in message for message in table_errors):
         return make_text_remedy("to create pgbench's tables, set `setup` to a scale, such as 10")
-    # Match the colon before `relation` too, to exclude the error for a missing column:
-    # `column "c" of relation "t" does not exist`.
-    if owned and any(': relation "' in problem for problem in problems):
+    if owned and table_errors:
         return make_text_remedy("to create your tables, set `setup` to a file of SQL statements")
     return ()
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+import labkit
 from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.attach.provider import AttachedCluster, AttachedNode
@@ -104,6 +105,22 @@ def test_missing_table_on_a_replica_is_reported_with_the_replica_lag(cluster: Cl
     assert lacks.startswith(f"1.sql:1:7: {last.name}")
     assert lacks.endswith('relation "fresh" does not exist')
     assert f"behind {primary.name}" in why
+
+
+@pytest.mark.parametrize(
+    ("query", "advice"),
+    [
+        ('SELECT * FROM "a primary, a replica, a table"', "a file of SQL"),
+        ("SELECT * FROM pgbench_absent", "a scale"),
+        ("SELECT other.oid FROM pg_class", ""),
+        ("""SELECT ': relation "pgbench_'::int""", ""),
+    ],
+)
+def test_only_a_missing_table_gets_the_advice_to_create_tables(cluster, query, advice):
+    with pytest.raises(BadInput) as refused:
+        labkit.load_test(cluster, query, duration_s=1)
+    assert bool(refused.value.remedies) == bool(advice)
+    assert advice in str(refused.value)
 
 
 def test_setup_script_is_refused_if_no_synchronous_standby_can_acknowledge(cluster: Cluster, tmp_path: Path) -> None:

@@ -53,6 +53,7 @@ _SUBSTITUTE_VALUES: Final[dict[int, Value]] = {
 """Stand-in values by type OID. A \\gset variable gets one if its statement returns no row during validation."""
 _TYPE_SAMPLES: Final = 100
 """The number of values generated for each script variable in order to infer its type."""
+_UNDEFINED_TABLE: Final = b"42P01"
 _INVALID_COLUMN_REFERENCE: Final = b"42P10"
 _TEXT_ONLY_TYPES: Final = b"SELECT oid FROM pg_type WHERE typsend = 0"
 _SET_CONNECTION_CHECK: Final = "SET client_connection_check_interval = 500"
@@ -93,12 +94,17 @@ def build_session_settings(connection: Connection, timeout_s: float, *, writes: 
 
 
 def validate_scripts(
-    scripts: Sequence[Script], nodes: Sequence[Node], variables: Mapping[str, Value], timeout_s: float
+    scripts: Sequence[Script],
+    nodes: Sequence[Node],
+    variables: Mapping[str, Value],
+    timeout_s: float,
+    missing_table_errors: list[str] | None = None,
 ) -> ValidatedScripts:
     """Validate the scripts on each node. The first node must be the primary, which supplies values and types.
 
     Scripts that write on the primary are not tried on replicas. Ctrl-C also cancels the query on the server. Raises
-    BadInput with every error that a node reports, and ClusterError if a node cannot be reached.
+    BadInput with every error that a node reports, and ClusterError if a node cannot be reached. The primary's messages
+    about undefined tables are also appended to `missing_table_errors`.
     """
     write_reasons: list[dict[str, None]] = [{} for _ in scripts]
     current: Sequence[Script] = scripts
@@ -127,6 +133,8 @@ def validate_scripts(
                 except OperationalError:
                     if not (connection.broken and sessions_left):
                         raise
+        if i == 0 and missing_table_errors is not None:
+            missing_table_errors += validator.missing_table_errors
         variable_problems = [] if i else _find_problems_by_reparsing(scripts, validator.names)
         if problems := variable_problems + validator.problems:
             lag_hint = _build_replica_lag_hint(node, nodes[0]) if i else []
@@ -190,6 +198,7 @@ class _ScriptValidator:
         self._evaluator = ExpressionCompiler(Random(0), {})
         self.problems: list[str] = []
         self.writes: list[str] = []
+        self.missing_table_errors: list[str] = []
         settings = build_session_settings(connection, timeout_s, writes=False)
         for setting in (*settings, f"SET lock_timeout = {_LOCK_TIMEOUT_MS}"):
             connection.execute(setting.encode())
@@ -204,6 +213,10 @@ class _ScriptValidator:
     def _wait_for_result(self) -> pq.abc.PGresult:
         """Wait for the pending query's last result. Ctrl-C is raised at once, and cancels the query on the server."""
         results: list[pq.abc.PGresult] = self._connection.wait(generators.execute(self._pgconn))
+        # A misspelt alias has the same SQLSTATE.
+        is_alias = results[-1].error_field(pq.DiagnosticField.SOURCE_FUNCTION) == b"errorMissingRTE"
+        if _get_sqlstate(results[-1]) == _UNDEFINED_TABLE and not is_alias:
+            self.missing_table_errors.append(_format_error(results[-1]))
         return results[-1]
 
     def validate(self, script: Script) -> Script:
