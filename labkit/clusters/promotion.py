@@ -28,17 +28,14 @@ mv -f standby.signal.new standby.signal 2> /dev/null && exit 0
 rm -f standby.signal.new
 exit 43
 """
-UNDELETABLE_STANDBY_SIGNAL = (
-    "standby.signal cannot be deleted: the file is a mount point, is immutable, or belongs to another user in a "
-    "sticky directory. The promotion would end with a crash; "
-    "unmount it, or make it an ordinary file of the server's user"
-)
 _EXIT_CODE_PROBLEMS = {
     41: "standby.signal is gone: it was deleted by hand. The promotion would end with a crash; "
     "put an empty file of that name back into the data directory",
     42: "the data directory is not writable for the server: pg_promote would be refused; "
     "make the server's user its owner (mode 0700)",
-    43: UNDELETABLE_STANDBY_SIGNAL,
+    43: "standby.signal cannot be deleted: the file is a mount point, is immutable, or belongs to another user in a "
+    "sticky directory. The promotion would end with a crash; "
+    "unmount it, or make it an ordinary file of the server's user",
 }
 _DISK_FULL = re.compile(r"(?:FATAL|PANIC):  (.*: (?:No space left on device|Disk quota exceeded))")
 _SLOW_PROMOTION_S = 1.0
@@ -46,7 +43,7 @@ _SLOW_PROMOTION_S = 1.0
 _REPLAY_PAUSED = "its WAL replay is paused; SELECT pg_wal_replay_resume() resumes replay"
 
 
-def find_preflight_problems(connection: sql.Connection) -> list[str]:
+def find_preflight_problems(connection: sql.Connection, *, check_standby_signal: bool = True) -> list[str]:
     """Return the problems that would make this replica's promotion fail or stall, one sentence each.
 
     The check runs a shell script on the server's host, through COPY TO PROGRAM. Every provider's hosts have a shell.
@@ -54,7 +51,7 @@ def find_preflight_problems(connection: sql.Connection) -> list[str]:
     if sql.read_role(connection) == "primary":
         return ["the node is a primary already, so there is nothing to promote"]
     problems = [_REPLAY_PAUSED] if sql.is_replay_paused(connection) else []
-    return problems + _standby_signal_problems(connection)
+    return problems + (_standby_signal_problems(connection) if check_standby_signal else [])
 
 
 def _standby_signal_problems(connection: sql.Connection) -> list[str]:

@@ -12,7 +12,7 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
-from labkit.clusters import promotion, sql
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose import checks, managers, primaries, records, replication, replication_access
@@ -53,6 +53,8 @@ class ComposeFailoverSteps(FailoverSteps):
         new = replication.get_control(self._require_chosen_replica())
         if hazard := new.find_start_hazard():
             log.warning("do not restart %s while it is the primary: %s", new.name, hazard)
+        for problem in checks.find_job_problems(new, checks.list_other_containers(self.cluster.nodes)):
+            log.warning("%s", problem)
         return followers
 
     def _admit_replica(self, replica: Node, new: Node) -> None:
@@ -109,12 +111,12 @@ class ComposeFailoverSteps(FailoverSteps):
     def _order_sync_standby_names(self) -> list[str]:
         return replication.quote_standby_names([self._standby_names[n] for n in super()._order_sync_standby_names()])
 
-    def _run_preflight_checks(self, new: Node) -> tuple[list[str], list[Remedy]]:
+    def _run_preflight_checks(self, new: Node, *, check_standby_signal: bool = True) -> tuple[list[str], list[Remedy]]:
         """Also refuse a candidate whose commits would hang, because labkit cannot lower its synchronous setting."""
-        problems, remedies = super()._run_preflight_checks(new)
         control = replication.get_control(new)
-        if "standby.signal" in control.list_mounted_entries():  # The mount's own problem has a more exact remedy.
-            problems = [problem for problem in problems if promotion.UNDELETABLE_STANDBY_SIGNAL not in problem]
+        if "standby.signal" in control.list_mounted_entries():
+            check_standby_signal = False  # The mount's own problem has a more exact remedy.
+        problems, remedies = super()._run_preflight_checks(new, check_standby_signal=check_standby_signal)
         for mounted in checks.find_mount_problems(control):
             problems.append(f"{new.name}: {mounted.problem}")
             remedies.append(make_text_remedy(mounted.remedy))

@@ -578,14 +578,17 @@ class FailoverSteps(UserFacing):
             self._undo_and_refuse(list(decision.refusals), overridable=True, remedies=[restart, *decision.remedies])
         return decision
 
-    def _run_preflight_checks(self, new: Node) -> tuple[list[str], list[Remedy]]:
+    def _run_preflight_checks(self, new: Node, *, check_standby_signal: bool = True) -> tuple[list[str], list[Remedy]]:
         surveyed = next(s for s in self._survivors if s.name == new.name)
         others = {
             self.cluster.node(name): session
             for name, session in self._sessions.items()
             if name not in (new.name, self.old.name)
         }
-        return _find_promotion_problems(new, self._get_session(new), surveyed, self.old, others)
+        session = self._get_session(new)
+        own_problems = promotion.find_preflight_problems(session, check_standby_signal=check_standby_signal)
+        problems, remedies = _find_promotion_problems(new, session, surveyed, self.old, others)
+        return [*(f"{new.name}: {problem}" for problem in own_problems), *problems], remedies
 
     def _try_promote_replica(self, new: Node) -> ClusterError | None:
         """Promote a replica. If it dies while still in recovery, leave it a replica and return the error."""
@@ -689,7 +692,7 @@ def _find_promotion_problems(
 
     `surveyed` is the survey result for `new`. `others` holds the connections to the other replicas that respond.
     """
-    problems, remedies = [f"{new.name}: {problem}" for problem in promotion.find_preflight_problems(session)], []
+    problems, remedies = [], []
     if too_low := replay_blockers.find_settings_too_low_for_pending_wal(
         new.control, session, surveyed.highest_lsn, old.control
     ):

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import PurePosixPath
 from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
@@ -16,7 +17,7 @@ from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
 from labkit.clusters.providers.compose.containers import WITHOUT_RM
 from labkit.clusters.providers.compose.data_directory import AUTO_CONF, ServerControlWithFiles
-from labkit.clusters.providers.compose.project import find_mount, list_host_names, read_environment
+from labkit.clusters.providers.compose.project import LISTED_PROJECT, find_mount, list_host_names, read_environment
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.clusters.providers.docker.engine import Container
@@ -49,6 +50,7 @@ class Problem:
 def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list[Problem]:
     """Inspect all nodes at once, without changing them. `failover_only` selects the problems that stop a failover."""
     is_managed = bool(managers.find_manager(nodes))
+    others = {} if failover_only else list_other_containers(nodes)
 
     def inspect(node: Node) -> list[Problem]:
         control, found = get_control(node), list[Problem]()
@@ -61,6 +63,8 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
                 found += _inspect_server(node, roles)
             if not is_managed and not failover_only:
                 found += find_storage_problems(control)
+                found += _find_anonymous_volume(control)
+                found += find_job_problems(control, others)
                 found += _inspect_entrypoint(control, is_replica=control.has_standby_signal())
         except ClusterError as error:
             found.append(Problem(node.name, f"it could not be checked: {error.reason}", "call `check()` again"))
@@ -69,11 +73,36 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
     with ThreadPoolExecutor(8) as pool:
         roles = dict(zip(nodes, pool.map(query_role_or_none, nodes), strict=True))
         problems = [problem for found in pool.map(inspect, nodes) for problem in found]
+    if failover_only:  # its callers report the number of primaries and replicas themselves
+        return [problem for problem in problems if problem.stops_failover]
     if len(nodes) == 1:
-        problems.append(Problem(nodes[0].name, "it has no replica", "add one, and call `labkit.compose()` again"))
-    if len(primaries := [node.name for node in nodes if roles[node] == "primary"]) > 1:
-        problems += [Problem(name, "it is one of several primaries", "stop all but one") for name in primaries]
-    return [problem for problem in problems if problem.stops_failover or not failover_only]
+        remedy = "add one, and call `labkit.compose()` again"
+        problems.append(Problem(nodes[0].name, "it has no replica", remedy, stops_failover=True))
+    primaries = [node for node in nodes if roles[node] == "primary"]
+    return [*map(_describe_second_primary, primaries if len(primaries) > 1 else ()), *problems]
+
+
+def list_other_containers(nodes: Sequence[Node]) -> dict[str, Container]:
+    """Return the stack's containers that are not among `nodes`, including services that have run once and exited."""
+    control, names = get_control(nodes[0]), {node.name for node in nodes}
+    return {name: each for name, each in control._engine.containers(control.cluster).items() if name not in names}
+
+
+def find_job_problems(control: ServerControlWithFiles, others: Mapping[str, Container]) -> Iterator[Problem]:
+    """Yield a problem for each of `others` that mounts the node's data directory, and may harm it at every start."""
+    location = PurePosixPath(control.locate_data())
+    restart = "`docker start`" if control.cluster == LISTED_PROJECT else "`docker compose up`"
+    for name, container in others.items():
+        for mount in container.attrs["Mounts"]:
+            if not (mount["RW"] and mount["Source"] and location.is_relative_to(mount["Source"])):
+                continue
+            directory = mount["Destination"] / location.relative_to(mount["Source"])
+            if hazard := entrypoints.find_hazard(container, str(directory)):
+                problem = f"it mounts the data of {control.name}, and {hazard}, which every {restart} repeats"
+                remedy = hazard.describe_edit()
+                if read_environment(container).get("PGDATA") != str(directory):
+                    remedy += f", with {directory} in place of $PGDATA"
+                yield Problem(name, problem, remedy)
 
 
 def find_mount_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
@@ -109,6 +138,28 @@ def find_storage_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
             yield Problem(control.name, problem, "keep the whole data directory on one volume")
 
 
+def _find_anonymous_volume(control: ServerControlWithFiles) -> Iterator[Problem]:
+    """Yield a problem if the data is on a volume with a random name. Older engines give such a volume no label."""
+    container, is_listed = control.container(), control.cluster == LISTED_PROJECT
+    mount = find_mount(container, control.data_directory_path)
+    if mount is None or not re.fullmatch("[0-9a-f]{64}", mount.get("Name", "")):
+        return
+    volume, removal = f"{control.name}-data", "`docker rm`" if is_listed else "`docker compose down`"
+    copy = (
+        f"docker stop {container.name} && docker run --rm -u 0 --volumes-from {container.name} "
+        f"-v {volume if is_listed else f'{control.cluster}_{volume}'}:/copy "
+        f"--entrypoint cp {container.attrs['Config']['Image']} -a {mount['Destination']}/. /copy"
+    )
+    mounting = f"recreate the container with `-v {volume}:{mount['Destination']}`"
+    if not is_listed:
+        mounting = (
+            f"mount `{volume}:{mount['Destination']}`, declare {volume} in the top-level volumes, "
+            f"and {control.describe_recreation()}"
+        )
+    problem = f"its data is on an anonymous volume, so it starts with an empty data directory after {removal}"
+    yield Problem(control.name, problem, f"copy the data with `{copy}`; then {mounting}")
+
+
 def find_dropped_nodes(nodes: Sequence[Node], containers: Mapping[str, Container]) -> list[Problem]:
     """Return the containers that were members, or are set up as replicas, but do not have this cluster's data."""
     records, names = StackRecords.of(get_control(nodes[0])), {node.name for node in nodes}
@@ -119,11 +170,19 @@ def find_dropped_nodes(nodes: Sequence[Node], containers: Mapping[str, Container
             problem = "it was a node of this cluster, but is no longer among the containers"
             problems.append(Problem(name, problem, "add it again, unless that is intended"))
         elif name in earlier or _is_set_up_as_replica(containers[name], hosts):
-            problem = "it is not in the cluster: its data directory is empty, incomplete or that of another cluster"
-            remedy = f"`docker logs {containers[name].name}` shows why"
+            state, remedy = "is empty or incomplete", f"`docker logs {containers[name].name}` shows why"
+            moment = "once it runs"
+            if servers.find_servers({name: containers[name]}):
+                rebuild = replication.REBUILD_ADVICE.format(node=name)
+                state, moment = "holds another database, which the other nodes cannot follow", "afterwards"
+                remedy += (
+                    "; mount its earlier volume, if `docker volume ls -f dangling=true` still lists it; otherwise stop "
+                    f"it, `promote()` a replica if no primary is left, and {rebuild}"
+                )
             if (record := records.read_failover()) and name in record.nodes.keys() - {record.old}:
                 remedy += f"; {GO_BACK}, and refills this node"
-            problems.append(Problem(name, problem, f"{remedy}; call `labkit.compose()` again once it runs"))
+            problem = f"it is not in the cluster: its data directory {state}"
+            problems.append(Problem(name, problem, f"{remedy}; call `labkit.compose()` again {moment}"))
     return problems
 
 
@@ -145,12 +204,25 @@ def _is_set_up_as_replica(container: Container, hosts: set[str]) -> bool:
     return bool(makes_replica and hosts & entrypoints.list_mentioned_hosts(container))
 
 
+def _is_replaced_primary(control: ServerControlWithFiles) -> bool:
+    """Return whether the last failover has replaced this node, which has not followed the new primary since."""
+    record = StackRecords.of(control).read_failover()
+    return record is not None and record.old == control.name and not control.has_timeline(record.timeline + 1)
+
+
+def _describe_second_primary(node: Node) -> Problem:
+    remedy = "stop all but one"
+    if _is_replaced_primary(get_control(node)):
+        remedy = f"call `.node({node.name!r}).stop()`, because a failover has replaced it; then {GO_BACK}"
+    return Problem(node.name, "it is one of several primaries", remedy, stops_failover=True)
+
+
 def _describe_unresponsive(node: Node, *, has_primary: bool) -> Problem:
     control = get_control(node)
     if replaced := next(find_replaced_data(control), None):
         return replaced
-    record, rebuild = StackRecords.of(control).read_failover(), replication.REBUILD_ADVICE.format(node=node.name)
-    if record and record.old == node.name and not control.has_timeline(record.timeline + 1):
+    rebuild = replication.REBUILD_ADVICE.format(node=node.name)
+    if _is_replaced_primary(control):
         return Problem(node.name, "a failover has replaced this primary", f"{GO_BACK}; or {rebuild}")
     if has_primary and not control.has_standby_signal():
         return Problem(node.name, "it would come back as a second primary", f"keep it down, or {rebuild}")
@@ -223,7 +295,11 @@ def _inspect_replica(node: Node, connection: sql.Connection, *, has_primary: boo
         yield Problem(node.name, "it is disconnected", f"call `{call}.reconnect()`")
     elif has_primary and sql.read_upstream_address(connection) is None:
         remedy = f"call `{call}.repoint(stack.primary())`, which repairs that or names the cause"
-        yield Problem(node.name, "it does not stream", remedy)
+        if _is_replaced_primary(control):
+            problem = "a failover has replaced this primary, and it serves outdated rows"
+            yield Problem(node.name, problem, f"{GO_BACK}; to keep the new primary instead, {remedy}")
+        else:
+            yield Problem(node.name, "it does not stream", remedy)
 
 
 def _inspect_access(follower: Node, candidate: Node, primary: Node | None) -> Iterator[Problem]:
