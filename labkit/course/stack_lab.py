@@ -89,7 +89,7 @@ class StackLab:
         replicas = stack.replicas()
         is_healthy = 0 < len(replicas) == len(stack.nodes) - 1 and all(map(_is_streaming, replicas))
         if not is_healthy or "primary" not in stack.roles().values():
-            rows = "".join(f"\n  - {checks.Problem(*row)}" for row in stack.check().itertuples(index=False))
+            rows = "".join(f"\n  - {row.node}: {row.problem}; {row.remedy}" for row in stack.check().itertuples())
             raise Declined(f"the lab needs a primary from which all other nodes stream; restore `stack` first{rows}")
         if problems := checks.find_problems(stack.nodes, failover_only=True):
             rows = "".join(f"\n  - {problem}" for problem in problems)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import psycopg
@@ -15,16 +15,19 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.number_formatting import format_quantity, join_with_and
 from labkit._internal.progress import log
+from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import disconnection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, query_role_or_none
-from labkit.clusters.providers.compose import checks, replication
+from labkit.clusters.providers.compose import checks, entrypoints, replication
 from labkit.clusters.providers.compose.base_backup import BaseBackup
+from labkit.clusters.providers.compose.project import list_host_names
 from labkit.clusters.providers.compose.records import FailoverRecord, StackRecords
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, Declined, LabkitError
 from labkit.ha.failover import progress_journal
+from labkit.ha.failover.undo_scope import UndoScope
 
 _SLOT = "labkit_undo"
 _NOT_EMPTY = "exists but is not empty"
@@ -40,14 +43,22 @@ class FailoverUndo:
     def __init__(self, cluster: Cluster, record: FailoverRecord, deadline_s: float) -> None:
         self._cluster, self._record, self._deadline_s = cluster, record, deadline_s
         self._old = cluster.node(record.old)
-        self._replicas = [node for node in cluster.nodes if node is not self._old]
-        self._pending = [node for node in self._replicas if node.name not in record.restored]
+        self._kept: list[Node] = []
         self._records, self._backup = StackRecords.of(get_control(self._old)), BaseBackup(get_control(self._old))
         self._first_xid: int | None = None
+
+    @property
+    def _replicas(self) -> list[Node]:
+        return [node for node in self._cluster.nodes if node is not self._old and node not in self._kept]
+
+    @property
+    def _pending(self) -> list[Node]:
+        return [node for node in self._replicas if node.name not in self._record.restored]
 
     def run(self) -> Node:
         """Execute the undo, and return the primary. Raises Declined, ClusterError and WaitTimeout."""
         with progress_journal.hold_failover_lock(self._cluster):
+            self._check_scope()
             self._check_nodes()
             self._backup.remove()
             try:
@@ -61,12 +72,31 @@ class FailoverUndo:
             self._finish()
         return self._old
 
+    def _check_scope(self) -> None:
+        """Raise Declined unless the undo discards only the writes since one promotion."""
+        scope = UndoScope(self._cluster.nodes, self._record)
+        if scope.contradictions:
+            if self._record.connection:  # an interrupted undo that cannot be completed must not block failovers
+                self._record.connection = {}
+                self._records.write_failover(self._record)
+                self._backup.remove()
+            raise describe_refusal(scope.contradictions)
+        self._kept = scope.kept
+        log.info("%s", scope.describe())
+
     def _check_nodes(self) -> None:
         """Raise Declined with every reason why the undo cannot work, or could harm the old primary's data."""
         old = get_control(self._old)
-        problems = [str(problem) for problem in checks.find_replaced_data(old)]
-        if old.has_timeline(self._record.timeline + 1):
-            problems.append(f"{old.name} has followed the new primary, so there is no earlier state to go back to")
+        problems = [
+            f"{node.name} would remain as a second primary; call `.node({node.name!r}).stop()`"
+            for node in self._cluster.nodes
+            if node not in (self._old, *self._pending) and query_role_or_none(node) == "primary"
+        ]
+        kept_hosts = {host for node in self._kept for host in list_host_names(get_control(node).container())}
+        for control in map(get_control, self._pending):
+            names_kept_node = kept_hosts and kept_hosts & entrypoints.list_mentioned_hosts(control.container())
+            if names_kept_node and (hazard := control.find_start_hazard()):
+                problems.append(f"{control.name} may copy an earlier primary: {hazard}; {hazard.describe_edit()}")
         if query_role_or_none(self._old) != "primary" and (hazard := old.find_hazard_to_primary()):
             problems.append(f"{old.name}: {hazard}; {hazard.describe_edit()}")
         for control in map(get_control, (self._old, *self._pending)):
@@ -78,7 +108,7 @@ class FailoverUndo:
             if control.name not in self._record.nodes:
                 problems.append(f"{control.name} was added after the failover; remove its container first")
         if problems:
-            raise Declined("the failover cannot be undone:" + "".join(f"\n  - {problem}" for problem in problems))
+            raise Declined(describe_refusal(problems).reason)
 
     @contextlib.contextmanager
     def _handle_failure(self) -> Iterator[None]:
@@ -216,7 +246,9 @@ class FailoverUndo:
             node.reconnect()
             settings = node.settings(["primary_conninfo", "primary_slot_name"])
             upstream = replication.find_upstream(node, settings["primary_conninfo"]) or self._old
-            if settings["primary_slot_name"]:  # a base backup has no slots, so a refilled upstream lacks this one
+            if upstream in self._kept or not settings["primary_conninfo"]:  # it was rebuilt after the failover
+                node.repoint(self._old, self._deadline_s)
+            elif settings["primary_slot_name"]:  # a base backup has no slots, so a refilled upstream lacks this one
                 with upstream.own_session() as connection:
                     sql.create_slot(connection, settings["primary_slot_name"])
         for node in self._replicas:
@@ -242,6 +274,9 @@ class FailoverUndo:
             if before and set(before) != set(now):
                 change = f"{node.name} has moved from {join_with_and(before)} to {join_with_and(now)}"
                 log.warning("%s; restart any proxy that keeps the old address, as HAProxy does", change)
+        for node in self._kept:
+            advice = replication.REBUILD_ADVICE.format(node=node.name)
+            log.warning("%s is unchanged, because it may have rows that no other node has; %s", node.name, advice)
         self._records.remove_failover()
 
     def _roll_back(self, *, fence: bool) -> str:
@@ -265,6 +300,13 @@ class FailoverUndo:
         self._record.connection = {}
         self._records.write_failover(self._record)
         return f"the undo was rolled back, and no data was replaced{writes}"
+
+
+def describe_refusal(problems: Sequence[str]) -> Declined:
+    """Return, without raising it, the error for a failover that cannot be undone."""
+    advice = replication.REBUILD_ADVICE.format(node="each node that does not follow it")
+    reason = "the failover cannot be undone:" + "".join(f"\n  - {problem}" for problem in problems)
+    return Declined(reason, remedy=make_text_remedy(f"keep the primary that has your rows, and {advice}"))
 
 
 def _kill(node: Node) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import datetime as dt
+import json
 import os
 import re
 import shutil
@@ -63,6 +65,12 @@ def assert_problems(stack, *patterns):
     assert len(problems) == len(patterns), problems
     for pattern in patterns:
         assert any(re.match(pattern, problem) for problem in problems), (pattern, problems)
+
+
+def write_record_of_0_6_0(stack, record):
+    fields = dataclasses.asdict(record)
+    del fields["promoted_at"]
+    stack._records._get_path("failover").write_text(json.dumps(fields))
 
 
 def run_cycle(stack, after_failover=lambda: None):
@@ -240,12 +248,13 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
         new = stack.failover("db-replica-1")
         new.sql("CREATE TABLE promoted ()")
         failed_over = stack.roles()
+        write_record_of_0_6_0(stack, stack._records.read_failover())
 
         def write_and_fail(*_):
             old.sql("CREATE TABLE IF NOT EXISTS meanwhile ()")
             raise ClusterError("the backup failed")
 
-        with pytest.raises(Declined, match="discards"):
+        with pytest.raises(Declined, match=r"makes db-primary the primary.*discards.*:\d\d UTC"):
             stack.undo_failover()
         for owner, name, value, message in (
             (base_backup, "_MARGIN_KIB", 2**50, "MiB free"),
@@ -266,6 +275,7 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
             "FailoverUndo._finish = die",
         ):
             assert subprocess.call([sys.executable, "-c", KILLED_UNDO, project.name, kill_point]) == -signal.SIGKILL
+        assert list(stack.check().stops_failover) == [True]
         with pytest.raises(Declined, match="unfinished"):
             stack.failover()
         assert stack.undo_failover(discard_writes=True) is old
@@ -302,3 +312,113 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
             stack.node("db-replica-2").start(deadline_s=5)
         labkit.compose(project.name)
         assert "db-replica-2: it is not in the cluster" in "".join(capsys.readouterr())
+
+
+def assert_undo_is_refused(stack, reason):
+    roles = stack.roles()
+    with pytest.raises(Declined, match=reason):
+        stack.undo_failover(discard_writes=True)
+    assert stack.roles() == roles
+
+
+@pytest.mark.before_release
+def test_undo_goes_back_one_of_two_failovers_and_reports_two_primaries(tmp_path, caplog):
+    with running(UNPUBLISHED, tmp_path) as project:
+        stack = labkit.compose(project.name)
+        first = stack.primary()
+        stack.wait_for_catchup()
+        first.kill()
+        second = stack.failover()
+        first_record = stack._records.read_failover()
+        second.sql("CREATE TABLE notes AS SELECT generate_series(1, 1000)")
+        (third,) = stack.replicas()
+        wait_until(lambda: third.sql("SELECT to_regclass('notes') IS NOT NULL").iloc[0, 0], READY_S, "the rows")
+        killed_at = dt.datetime.now(dt.UTC).replace(microsecond=0)
+        second.kill()
+        stack.failover().sql("DELETE FROM notes")
+        written_at = dt.datetime.now(dt.UTC)
+        with pytest.raises(Declined, match=f"makes {second.name} the primary.*leaves {first.name}") as consent:
+            stack.undo_failover()
+        assert (
+            killed_at
+            <= dt.datetime.fromisoformat(re.search(r"(\S+ \S+) UTC", consent.value.reason)[1] + "Z")
+            <= written_at
+        )
+
+        second_record = stack._records.read_failover()
+        write_record_of_0_6_0(stack, first_record)  # that release kept the record of the first failover
+        assert_undo_is_refused(stack, "more than one promotion")
+        stack._records.write_failover(second_record)
+
+        kill_point = "FailoverUndo._take_backup = die"
+        assert subprocess.call([sys.executable, "-c", KILLED_UNDO, project.name, kill_point]) == -signal.SIGKILL
+        docker("unpause", project.container(third.name))
+        caplog.clear()
+        problems = labkit.compose(project.name).check()
+        assert "more than one primary" in caplog.messages[0]
+        assert set(problems.node[:2]) == {second.name, third.name}
+        with pytest.raises(ClusterError, match="more than one primary"):
+            stack.failover()
+
+        for _ in range(2):
+            assert stack.undo_failover(discard_writes=True) is second
+        assert stack.roles() == {first.name: None, second.name: "primary", third.name: "replica"}
+        assert {project.psql(node.name, "SELECT count(*) FROM notes") for node in (second, third)} == {"1000"}
+        assert not first.control.has_timeline(2)
+
+
+@pytest.mark.before_release
+def test_undo_after_a_failback_and_after_promotions_by_hand(tmp_path):
+    names = {"primary": "db-primary", "replicas": ("db-replica-1", "db-replica-2"), "application_names": {}}
+    with running(dataclasses.replace(UNPUBLISHED, user="postgres", slots=False, **names), tmp_path) as project:
+        stack = labkit.compose(project.name)
+        first, second, third = stack.nodes
+        first.stop()
+        stack.failover(second).sql("CREATE TABLE kept ()")
+        second.stop()
+        stack.failover(third)
+        # The first primary is rebuilt only after the second failover, so it has no saved primary_conninfo.
+        environment = os.environ | {"PGPASSWORD": UNPUBLISHED.password}
+        subprocess.check_call(["sh", "-c", REBUILD.replace(second.name, third.name)], cwd=tmp_path, env=environment)
+        project.wait_for_replicas(third.name, 1)
+        assert stack.undo_failover(discard_writes=True) is second
+        project.wait_for_replicas(second.name, 2)
+
+        second.stop()
+        stack.failover(first).sql("DROP TABLE kept")
+        assert stack.undo_failover(discard_writes=True) is second
+        assert {project.psql(node.name, "SELECT count(*) FROM kept") for node in stack.nodes} == {"0"}
+
+        second.stop()
+        first.promote()
+        third.repoint(first)
+        first.stop()
+        third.promote()
+        assert stack.undo_failover(discard_writes=True) is first
+
+        first.stop()
+        project.psql(third.name, "SELECT pg_promote()")
+        assert_undo_is_refused(stack, "no record")
+
+
+@pytest.mark.before_release
+def test_undo_is_refused_if_the_data_directories_contradict_the_record(tmp_path):
+    with running(UNPUBLISHED, tmp_path) as project:
+        stack = labkit.compose(project.name)
+        old, (new, other) = stack.primary(), stack.replicas()
+        other.disconnect()
+        old.sql("CREATE TABLE notes ()")
+        old.stop()
+        new.promote()
+        record = stack._records.read_failover()
+        stack._records.write_failover(dataclasses.replace(record, old=other.name))  # as if restored from a backup
+        assert_undo_is_refused(stack, "ends before the promotion")
+        stack._records.write_failover(record)
+
+        new.kill()
+        project.psql(other.name, "SELECT pg_promote()")  # a second timeline with the ID 2
+        assert_undo_is_refused(stack, "more than one promotion")
+        other.kill()
+        other.control.remove_file("global/pg_control")
+        new.control.write_file("standby.signal", "")
+        assert_undo_is_refused(stack, "more than one promotion")

@@ -9,9 +9,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn
 
 from labkit._internal.numpy_values import unwrap_numpy
-from labkit._internal.progress import print_notice
+from labkit._internal.progress import log, print_notice
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
+from labkit.clusters import sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import mark_effect
@@ -22,7 +23,7 @@ from labkit.clusters.providers.compose.data_directory import ServerControlWithFi
 from labkit.clusters.providers.compose.node import ComposeNode
 from labkit.clusters.providers.compose.operable_node import OperableNode
 from labkit.clusters.providers.compose.project import ProjectEngine
-from labkit.clusters.providers.compose.records import FailoverRecord, StackRecords
+from labkit.clusters.providers.compose.records import FailoverRecord, StackRecords, read_promotion_time
 from labkit.clusters.providers.compose.servers import Server
 from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.clusters.sql import Role
@@ -106,17 +107,24 @@ class ComposeCluster(Cluster):
 
             stack.check()
 
-        Returns a DataFrame with the columns node, problem and remedy, which is empty if all is well.
+        Returns a DataFrame with the columns node, problem, remedy and stops_failover, which is empty if all is well.
+        stops_failover is True if a failover would be refused or fail, or if a replica could not follow the new primary.
+        If several nodes are primaries, their rows come first.
         """
         from labkit._internal.full_text_frame import FullTextFrame  # imported late, because it loads pandas
 
-        problems = checks.find_dropped_nodes(self.nodes, self._engine.containers(self.name))
         if (record := self._records.read_failover()) and record.connection:
-            problems = [checks.Problem(record.old, "an undo is unfinished", f"call {checks.UNDO_CALL}")]
+            writable = [name for name, role in super().roles().items() if role == "primary"]
+            found = [(name, "it is one of several primaries") for name in writable if len(writable) > 1]
+            found.append((record.old, "an undo is unfinished"))
+            rows = [(name, problem, f"call {checks.UNDO_CALL}", True) for name, problem in found]
         else:
-            problems += checks.find_problems(self.nodes)
-        rows = [(problem.node, problem.problem, problem.remedy) for problem in problems]
-        return FullTextFrame(rows, columns=["node", "problem", "remedy"])
+            problems = checks.find_problems(self.nodes)
+            problems += checks.find_dropped_nodes(self.nodes, self._engine.containers(self.name))
+            rows = [(each.node, each.problem, each.remedy, each.stops_failover) for each in problems]
+        frame = FullTextFrame(rows, columns=["node", "problem", "remedy", "stops_failover"])
+        frame["stops_failover"] = frame["stops_failover"].astype(bool)  # also if there are no rows
+        return frame
 
     def close(self) -> None:
         """Release the project's networks, which labkit has joined if it runs in a container. The servers keep running.
@@ -199,9 +207,9 @@ class ComposeCluster(Cluster):
         If an HA manager such as Patroni runs the cluster, this only waits until the manager has promoted a node, and
         returns that node. `lost_commits` is then None, and `to` is refused.
         """
-        self._records.check_no_undo_is_unfinished()
         if error := primaries.describe_several_primaries(self.nodes):
             raise error
+        self._records.check_no_undo_is_unfinished()
         if manager := managers.find_manager(self.nodes):
             if to:
                 managers.check_unmanaged(self.nodes, "promotion")
@@ -215,39 +223,55 @@ class ComposeCluster(Cluster):
         return super().failover(to, accept_data_loss=accept_data_loss, old=old, fence=fence, on_promoted=on_promoted)
 
     def undo_failover(self, *, discard_writes: bool = False, deadline_s: float = 300.0) -> Node:
-        """Make the old primary the primary again, with all other nodes as its replicas, and return it.
+        """Go back one failover: make the primary that it replaced the primary again, and return that node.
 
             stack.undo_failover(discard_writes=True)
 
         This replaces the data of the other nodes with a base backup of the old primary, and so discards everything that
-        was written on the promoted node. The old primary's data is never replaced. If the undo is interrupted, a second
-        call completes it, also from another process. `deadline_s` limits each wait for a server.
+        was written on the promoted node. The old primary's data is never replaced, nor is that of a node that an
+        earlier failover left behind. If the undo is interrupted, a second call completes it, also from another process.
+        A call after a complete undo changes nothing. `deadline_s` limits each wait for a server.
 
-        Raises Declined without `discard_writes=True`, under an HA manager, or if labkit has not failed this stack over.
+        Without `discard_writes=True`, raises Declined, which names the future primary and the moment after which writes
+        are discarded. Also raises Declined under an HA manager, if labkit has not failed this stack over, or if the
+        nodes' timeline histories show that the undo would discard earlier writes.
         Raises ClusterError if a step fails; until the base backup is complete, the undo is then rolled back.
         """
-        from labkit.ha.failover.compose_undo import FailoverUndo
+        from labkit.ha.failover.compose_undo import FailoverUndo, describe_refusal
+        from labkit.ha.failover.undo_scope import UndoScope
 
         if not isinstance(unwrap_numpy(deadline_s), int | float) or not deadline_s > 0:
             raise BadInput(f"deadline_s: {deadline_s!r} is not a number of seconds")
+        several = primaries.describe_several_primaries(self.nodes)
+        if several:
+            log.warning("%s", several.reason)
         managers.check_unmanaged(self.nodes, "promotion")
         if (record := self._records.read_failover()) is None:
-            roles = list(self.roles().values())
-            if self._records.read_undo_time() and None not in roles and roles.count("primary") == 1:
+            if several:
+                raise Declined(f"{several.reason}, and labkit has no record of a failover", remedy=several.remedies)
+            if self._is_already_undone():
                 print_notice("The last failover is already undone.")
                 return self.primary()
             reason = f"{COMPOSE.root()} has no record of a `failover()` or `promote()` of this stack to undo"
             raise Declined(reason, remedy=make_text_remedy("`check()` says how to bring each node back"))
         if discard_writes is not True:
-            others = ", ".join(name for name in record.nodes if name != record.old)
-            raise Declined(
-                f"an undo replaces the data of {others} with that of {record.old}, and so discards everything that was "
-                "written since the failover",
-                remedy=make_text_remedy(f"call {checks.UNDO_CALL}"),
-            )
+            scope = UndoScope(self.nodes, record)
+            error = Declined(scope.describe(), remedy=make_text_remedy(f"call {checks.UNDO_CALL}"))
+            if scope.contradictions:
+                error = describe_refusal(scope.contradictions)
+            if several:
+                error.reason = f"{several.reason}; {error.reason}"
+            raise error
         self._add_recorded_nodes(record)
         with self._operation("undo failover"):
             return FailoverUndo(self, record, deadline_s).run()
+
+    def _is_already_undone(self) -> bool:
+        """Return whether the cluster has a primary, and its timeline began before the last undo."""
+        with contextlib.suppress(ClusterError), (primary := self.primary()).own_session() as connection:
+            promoted_at = read_promotion_time(replication.get_control(primary), sql.read_newest_timeline(connection))
+            return promoted_at < self._records.read_undo_time()
+        return False
 
     def _add_recorded_nodes(self, record: FailoverRecord) -> None:
         """Add the nodes that `labkit.compose` did not recognize, because their data is gone or partly replaced."""

@@ -89,12 +89,14 @@ def compose(
     controls = [ServerControlWithFiles(source, name, member, server, secrets) for member, server in servers.items()]
     records = StackRecords.of(controls[0])
     if (record := records.read_failover()) and (saved := record.connection):
-        print_notice(f"{name}: {UNFINISHED_UNDO}")
         login, database = Login(saved["user"], saved["password"]), database or saved["dbname"]
         found: list[ComposeNode] = [OperableNode(control, login, database) for control in controls]
+        primaries.warn_about_several_primaries(found)
+        print_notice(f"{name}: {UNFINISHED_UNDO}")
         image = members[0].attrs["Config"]["Image"]
         return ComposeCluster(source, name, found, database=database, image=image, version=saved["version"])
     control, login, first_database = _log_in(controls, _apply_arguments(mentioned, user, password), database)
+    primaries.warn_about_several_primaries(ComposeNode(each, login, first_database) for each in controls)
     with ComposeNode(control, login, first_database).own_session() as connection:
         version = _check_version(connection)
         query = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1"
@@ -118,7 +120,6 @@ def _print_problems(cluster: ComposeCluster, containers: Mapping[str, Container]
     problems = [*checks.find_dropped_nodes(nodes, containers), *checks.find_problems(nodes, failover_only=True)]
     for sentence in (*cluster.describe_hindered_containers(), *disconnection.describe_leftovers(nodes), *problems):
         print_notice(str(sentence))
-    primaries.warn_about_several_primaries(nodes)
 
 
 def _choose_cluster(project: str, containers: Mapping[str, Container], service: str | None) -> dict[str, Server]:

@@ -11,13 +11,14 @@ from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.node import Node
 from labkit.clusters.providers.compose.project import LISTED_PROJECT
+from labkit.clusters.providers.compose.records import UNFINISHED_UNDO, StackRecords
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.errors import ClusterError
 
 
 def describe_several_primaries(nodes: Iterable[Node]) -> ClusterError | None:
     """Return, without raising it, an error that names the primaries; None unless several nodes respond as one."""
-    timelines = {}
+    nodes, timelines = list(nodes), {}
     for node in nodes:
         with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
             if sql.read_role(connection) == "primary":
@@ -28,9 +29,12 @@ def describe_several_primaries(nodes: Iterable[Node]) -> ClusterError | None:
     listing = join_with_and(f"{name} (timeline {timeline})" for name, timeline in timelines.items())
     older = [name for name, timeline in timelines.items() if timeline < max(timelines.values())]
     remedy = f"stop {join_with_and(older)}, which a promotion has replaced" if older else "stop all but one of them"
+    remedy += f": `.node({(older or ['NODE'])[0]!r}).stop()`"
+    if (record := StackRecords.of(get_control(nodes[0])).read_failover()) and record.connection:
+        remedy = UNFINISHED_UNDO
     return ClusterError(
         f"the cluster has more than one primary: {listing} accept writes that the others never get",
-        remedy=make_text_remedy(f"{remedy}: `.node({(older or ['NODE'])[0]!r}).stop()`"),
+        remedy=make_text_remedy(remedy),
     )
 
 

@@ -6,6 +6,7 @@ The files are named after the cluster's system identifier, so a project with new
 from __future__ import annotations
 
 import contextlib
+import datetime as dt
 import json
 import time
 from collections.abc import Sequence
@@ -17,6 +18,7 @@ from labkit._internal import files
 from labkit.clusters import private_folders
 from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.data_directory import AUTO_CONF, ServerControlWithFiles
+from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.errors import ClusterError, Declined
 
@@ -44,6 +46,7 @@ class FailoverRecord:
             `labkit.compose` needs them then, because no server may respond.
         is_replacing: whether an undo has begun to replace data, after which it cannot be rolled back.
         restored: the replicas that stream from `old` again.
+        promoted_at: the Unix time of the promotion. If the file lacks this key, the time at which it was written.
     """
 
     old: str
@@ -52,6 +55,7 @@ class FailoverRecord:
     connection: dict[str, str] = field(default_factory=dict, repr=False)
     is_replacing: bool = False
     restored: list[str] = field(default_factory=list)
+    promoted_at: float = field(default_factory=time.time)
 
 
 @dataclass(frozen=True)
@@ -68,6 +72,8 @@ class StackRecords:
     def read_failover(self) -> FailoverRecord | None:
         if not (fields := self._read("failover")):
             return None
+        if "promoted_at" not in fields:
+            fields["promoted_at"] = self._get_path("failover").stat().st_mtime
         return FailoverRecord(**fields | {"nodes": {name: SavedNode(**node) for name, node in fields["nodes"].items()}})
 
     def write_failover(self, record: FailoverRecord) -> None:
@@ -108,19 +114,19 @@ class StackRecords:
         files.write_atomically(self._get_path(kind), json.dumps(content), mode=0o600)
 
 
+def read_promotion_time(control: ServerControlWithFiles, timeline: int) -> float:
+    """Return the Unix time at which a node wrote or received the history file of a timeline; 0 if it has none."""
+    stat = engine.read_stat(control.container(), f"{control.data_directory_path}/pg_wal/{timeline:08X}.history")
+    return dt.datetime.fromisoformat(stat["mtime"]).timestamp() if stat else 0
+
+
 def record_promotion(
     controls: Sequence[ServerControlWithFiles], old: str, timeline: int, *, is_resumed: bool = False
 ) -> None:
-    """Save what an undo needs, before a replica of `old` is promoted.
-
-    After several failovers in a row, the first record stays, unless its primary has become a replica since.
-    """
+    """Save what an undo needs, before a replica of `old` is promoted. This replaces an earlier failover's record."""
     records = StackRecords.of(controls[0])
-    if earlier := records.read_failover():
-        first = next((control for control in controls if control.name == earlier.old), None)
-        is_repeated = earlier.old == old and is_resumed
-        if is_repeated or (earlier.old != old and first and not first.has_timeline(earlier.timeline + 1)):
-            return
+    if is_resumed and (earlier := records.read_failover()) and (earlier.old, earlier.timeline) == (old, timeline):
+        return
     nodes = {}
     for control in controls:
         with contextlib.suppress(ClusterError):  # its container may have been removed
