@@ -119,10 +119,13 @@ def from_requests(
     run_writer.check_import_limits(len(order), len(workloads.categories), 1)
     if rounds is None:
         rounds = np.zeros(len(frame), np.int64) if inferred_rounds is None else inferred_rounds
+    # Each variant may come from another tool, with a clock of another resolution.
+    ticks_ns = {name: parsed_log.detect_coarse_clock_resolution_ns(time_ns[sides == name]) for name in sides.categories}
+    half_tick_ns = np.array(list(ticks_ns.values()), np.int64)[sides.codes] // 2
     # If the timestamps are whole seconds or coarser, assume that a request ended in the middle of its clock tick.
     # Do not add the latency, even to a start time: with such coarse timestamps, doing so would make the request rate
     # less accurate.
-    end_ns = time_ns + (tick_ns // 2 if tick_ns else latency_ns.clip(min=0) * (time_is == "start"))
+    end_ns = time_ns + np.where(half_tick_ns, half_tick_ns, latency_ns.clip(min=0) if time_is == "start" else 0)
     state = pd.Categorical.from_codes((~succeeded).astype(int), pd.Index(["", SQLSTATE_UNEXPLAINED]))
     groups = parsed_log.build_request_rows(end_ns, latency_ns, workload=workloads, state=state).groupby(
         [sides, rounds], observed=True
@@ -134,7 +137,7 @@ def from_requests(
     key: Any
     for key, rows in groups:
         recordings[key[0]][int(key[1])] = RequestRecording(
-            rows, tick_ns=tick_ns, errors_recorded="ok" in reader.by_role
+            rows, tick_ns=ticks_ns[key[0]], errors_recorded="ok" in reader.by_role
         )
     with run_labels.label_new_runs(label, note):
         return run_writer.store_run(recordings, "table", warmup_s)
