@@ -61,6 +61,7 @@ class ChangeChart(Chart):
     def compute_scale(self) -> Scale:
         """Return a scale that covers all confidence intervals and all rounds except far outliers."""
         limits = [limit for row in self.rows for limit in (row.low, row.high) if limit is not None]
+        limits += [row.change for row in self.rows if row.change is not None and not row.rounds]
         rounds = [change for row in self.rows for change in row.rounds]
         low, high = min([-0.05, *(limits or rounds)]), max([0.05, *(limits or rounds)])
         width = high - low

@@ -1,9 +1,10 @@
-"""Comparisons with confidence intervals: between the arms of one run in paired rounds, or between runs.
+"""Comparisons with confidence intervals: between the arms of one run, or between runs.
 
 A relative change is always the ratio of the two figures that are reported with it, minus one. For arms, each figure
 pools all requests of the paired rounds, as in `frames.headline`. The 95 % confidence interval comes from the ratios of
 the single rounds, or of batches of turns; see `intervals.pooled_ratio`. For runs, each figure is the geometric mean of
-the runs' figures, so that every run has the same weight.
+the runs' figures, so that every run has the same weight. Imported arms whose rounds do not match are compared over all
+their requests, without pairing; see `intervals.pooled_unpaired_ratio`.
 
 Runs are compared in two groups: A is the baseline, and B the candidate.
 
@@ -33,7 +34,7 @@ from labkit.errors import BadInput, RunUnreadable
 from labkit.results import run_selection
 from labkit.results.checkers.arm_comparisons import list_comparisons as of_blocks
 from labkit.results.run_labels import PREVIOUS
-from labkit.results.schema import ArmComparison, LoadBlock, ServerConfiguration
+from labkit.results.schema import ArmComparison, ImportedBlock, LoadBlock, ServerConfiguration
 from labkit.results.schema.run_record import BLOCK_CLASSES
 from labkit.results.store import Run, open_run
 from labkit.results.store import runs as recorded
@@ -154,8 +155,8 @@ class MetricChange(NamedTuple):
     relative: float  # other ÷ baseline − 1; NaN with too few observations for a confidence interval
     relative_low: float
     relative_high: float
-    n: int  # the number of observations: paired rounds, batches of turns, or runs
-    by_round: tuple[float, ...] = ()  # the relative change in each round or batch
+    n: int  # the number of observations: paired rounds, batches of turns, or the smaller group's rounds or runs
+    by_round: tuple[float, ...] = ()  # the relative change in each paired round or batch
     source: Literal["rounds", "turns", "separate turns"] = "rounds"
 
     def to_columns(self) -> dict[str, Any]:
@@ -209,13 +210,41 @@ def pair_by_round(before: Sequence[MeasuredBlock], after: Sequence[MeasuredBlock
     return list(a.values()), [b[number] for number in a]
 
 
+def is_unpaired(blocks: Sequence[MeasuredBlock]) -> bool:
+    """Return whether these are the blocks of an imported arm that is compared with its baseline without pairing."""
+    return any(isinstance(block.facts, ImportedBlock) and block.facts.unpaired for block in blocks)
+
+
+def estimate_unpaired_ratio(
+    both_arms: Sequence[Sequence[MeasuredBlock]], by_round: Sequence[Sequence[float]], pooled: Sequence[float]
+) -> intervals.Interval:
+    """Return `intervals.pooled_unpaired_ratio` for a metric's values in a baseline's and a candidate's blocks."""
+    facts = [blocks[0].facts for blocks in both_arms]
+    cut_from = [block.cut_from if isinstance(block, ImportedBlock) else 0 for block in facts]
+    return intervals.pooled_unpaired_ratio(by_round, pooled, [block.ci_widening_factor for block in facts], cut_from)
+
+
+def _compare_unpaired_blocks(both_arms: Sequence[Sequence[MeasuredBlock]]) -> dict[str, MetricChange]:
+    by_round = [[compute_request_stats([block]) for block in blocks] for blocks in both_arms]
+    pooled, changes = [compute_request_stats(blocks) for blocks in both_arms], {}
+    for metric in METRICS:
+        figures = [stats[metric] for stats in pooled]
+        ratio = estimate_unpaired_ratio(both_arms, [[stats[metric] for stats in arm] for arm in by_round], figures)
+        changes[metric] = _build_change(figures, ratio, min(map(len, both_arms)))
+        if metric in ("max_ms", "errors"):  # Both grow with the length of a test, even if the arms are equal.
+            changes[metric] = changes[metric]._replace(relative_low=np.nan, relative_high=np.nan)
+    return changes
+
+
 @cache_per_run
 def compare_arm_pair(run: Run, workload: str, arm: str, against: str) -> Mapping[str, MetricChange]:
-    """Compare an arm with the baseline arm `against` on one workload, by metric; empty if they share no round.
+    """Compare an arm with the baseline arm `against` on one workload, by metric; empty if nothing is comparable.
 
     Every summary, table and chart of a change between arms takes its figures from here.
     """
     blocks = {name: blocks for load, name, blocks in group_blocks_by_workload_and_arm(run) if load == workload}
+    if arm in blocks and against in blocks and is_unpaired([*blocks[against], *blocks[arm]]):
+        return _compare_unpaired_blocks([blocks[against], blocks[arm]])
     before, after = pair_by_round(blocks.get(against, []), blocks.get(arm, []))
     changes = _compare_paired_rounds(before, after, METRICS) if before else {}
     if turns := interleaved_time_slices.find_separate_turns(run, workload, arm, against):
@@ -246,6 +275,9 @@ def arms(run: Run | str, metrics: Sequence[str] = METRICS) -> pd.DataFrame:
 
     If throughput was compared in separate turns, the whole row of requests_per_s comes from those turns. A workload
     that was measured only in separate turns has no other metric.
+
+    Imported arms whose rounds differ in number or length are compared over all their requests, without pairing. Then n
+    is the smaller number of rounds, and max_ms and errors have no limits.
     """
     run, metrics = run_selection.open_run(run), [metrics] if isinstance(metrics, str) else metrics
     if unknown := [metric for metric in metrics if metric not in METRICS]:

@@ -256,6 +256,30 @@ def pooled_ratio(
     return move_estimate(widen_interval(paired_ratio(before, after), widened_by), ratio)
 
 
+def pooled_unpaired_ratio(
+    rounds: Sequence[npt.ArrayLike], pooled: Sequence[float], widened_by: Sequence[float], cut_from: Sequence[int]
+) -> Interval:
+    """Return the ratio of a candidate's figure to a baseline's, with a confidence interval from unpaired rounds.
+
+    Each argument has one entry for the baseline and one for the candidate; see `pooled_ratio`. `cut_from` is the number
+    of recordings whose time windows serve as rounds, or 0 if the rounds are separate tests.
+
+    The half-widths of the two t intervals on the log scale are added in quadrature (Banerjee's interval). Welch's
+    interval is narrower, but loses coverage if three rounds are compared with many.
+    """
+    samples = [_log_or_nan(values) for values in rounds]
+    half_widths = [_t_interval_half_width(sample) * factor for sample, factor in zip(samples, widened_by, strict=True)]
+    for arm, other in ((0, 1), (1, 0)):
+        # Time windows do not show the variance between tests. Assume that it is at least that of the other arm's tests.
+        if cut_from[arm] and not cut_from[other]:
+            between_tests = half_widths[other] * math.sqrt(len(samples[other]) / cut_from[arm])
+            half_widths[arm] = np.maximum(half_widths[arm], between_tests)
+    estimate = _mean_or_nan(samples[1]) - _mean_or_nan(samples[0])
+    half_width = _nan_if_zero(np.hypot(half_widths[0], half_widths[1]))
+    ratio = pooled[1] / pooled[0] if pooled[0] > 0 and pooled[1] > 0 else math.nan
+    return move_estimate((np.exp(estimate), np.exp(estimate - half_width), np.exp(estimate + half_width)), ratio)
+
+
 def bonferroni_factor(intervals: int, values: int) -> float:
     """Return the factor by which t intervals must widen to have 95 % coverage all together (Bonferroni).
 

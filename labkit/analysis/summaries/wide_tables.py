@@ -13,7 +13,7 @@ from labkit.analysis.summaries.line_wrapping import TERMINAL_WIDTH
 
 _GAP = "  "
 _MIN_WRAP_WIDTH = 24  # cells are never wrapped narrower than this, however wide the index is
-_DEPENDENT_PREFIXES = ("95 %", "of ", "paired ")
+_DEPENDENT_PREFIXES = ("95 %", "of ", "paired ", "unpaired ")
 """A column whose header starts like this, such as "95 % interval", is kept next to the column before it."""
 
 

@@ -125,7 +125,8 @@ def estimate_proportion(events: Sequence[int], counts: Sequence[int]) -> Estimat
     return _make_unbounded_estimate(value, high=1.0) if math.isnan(low) else Estimate(value, low, high)
 
 
-def _ratio_to_change(limits: intervals.Interval, has_enough_values: bool, unit: str) -> Estimate:
+def convert_ratio_to_change(limits: intervals.Interval, has_enough_values: bool, unit: str) -> Estimate:
+    """Convert a ratio and its confidence interval to a relative change, which is unbounded if the limits are NaN."""
     change, low, high = (float(limit) - 1 for limit in limits)
     if not has_enough_values:
         return _make_unbounded_estimate(change, unit, -1.0)
@@ -141,13 +142,13 @@ def estimate_paired_change(before: Values, after: Values, pooled: Values = (), w
     """
     pooled = pooled or [intervals.geometric_mean(before), intervals.geometric_mean(after)]
     limits = intervals.pooled_ratio(before, after, pooled, widened_by)
-    return _ratio_to_change(limits, len(before) >= MIN_ROUNDS, "rounds")
+    return convert_ratio_to_change(limits, len(before) >= MIN_ROUNDS, "rounds")
 
 
 def estimate_unpaired_change(before: Values, after: Values, unit: str) -> Estimate:
     """Estimate after ÷ before − 1 from unpaired runs or trials."""
     limits, count = intervals.unpaired_ratio(before, after), min(len(before), len(after))
-    return _ratio_to_change(limits, count >= MIN_ROUNDS, f"{unit} each of baseline and candidate")
+    return convert_ratio_to_change(limits, count >= MIN_ROUNDS, f"{unit} each of baseline and candidate")
 
 
 def estimate_change_from_few_runs(before: Sequence[Values], after: Sequence[Values]) -> Estimate:

@@ -153,7 +153,7 @@ def _measure_loads(threshold: Threshold, runs: RunGroup, against: RunGroup) -> I
         elif against and target in baseline_of:
             estimate = measurements.estimate_run_change(threshold, baselines[baseline_of[target]], blocks)
             yield title, _widen_if_data_missing(threshold, estimate, [*baselines[baseline_of[target]], *blocks]), ""
-        elif against:
+        elif against or (target not in baseline_of and compare.is_unpaired(blocks[0])):
             yield title, Estimate(math.nan, -1.0, math.inf, "the baseline has no such measurement"), ""
         elif target in baseline_of:
             baseline = candidates[baseline_of[target]]

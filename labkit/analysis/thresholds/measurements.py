@@ -143,7 +143,7 @@ def _compute_latency_percentiles(blocks: Blocks, percents: Sequence[float]) -> l
 
 
 def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run: Run | None = None) -> Estimate:
-    """Estimate a metric's change between two arms, from the rounds that both completed.
+    """Estimate a metric's change between two arms, from the rounds that both completed, or all if unpaired.
 
     If `run` compared throughput in separate turns, a change in throughput is estimated from those turns instead.
     """
@@ -151,6 +151,11 @@ def estimate_arm_change(threshold: Threshold, before: Blocks, after: Blocks, run
         baseline, candidate = before[0].facts, after[0].facts
         if turns := interleaved_time_slices.find_separate_turns(run, candidate.workload, candidate.arm, baseline.arm):
             return estimates.estimate_paired_change(turns[0].rates, turns[1].rates, [arm.rate for arm in turns])
+    if compare.is_unpaired(after):
+        by_round = [[compute_pooled_metric(threshold, [block]) for block in blocks] for blocks in (before, after)]
+        pooled = [compute_pooled_metric(threshold, blocks) for blocks in (before, after)]
+        limits = compare.estimate_unpaired_ratio((before, after), by_round, pooled)
+        return estimates.convert_ratio_to_change(limits, min(len(before), len(after)) >= MIN_ROUNDS, "rounds")
     arms = compare.pair_by_round(before, after)
     a, b = ([compute_pooled_metric(threshold, blocks) for blocks in rounds] for rounds in arms)
     pooled = [compute_pooled_metric(threshold, list(itertools.chain(*rounds))) for rounds in arms if rounds]

@@ -21,6 +21,13 @@ def list_imported_blocks(run: Run) -> list[ImportedBlock]:
     return run.blocks_of(ImportedBlock)
 
 
+def list_unpaired_variants(run: Run) -> list[str]:
+    """List the variants that are compared with the baseline without pairing their rounds."""
+    blocks = list_imported_blocks(run)
+    workloads = {block.workload for block in blocks if block.arm == blocks[0].arm}
+    return list(dict.fromkeys(block.arm for block in blocks if block.unpaired and block.workload in workloads))
+
+
 def tabulate_main_metrics(run: Run) -> pd.DataFrame:
     """Return the run's main results per workload and arm, without the metrics that the imported log lacks."""
     frame = frames.headline(run).drop(columns=_list_unrecorded_columns(run))
@@ -32,6 +39,8 @@ def tabulate_results(run: Run) -> pd.DataFrame:
     frame = tables.headline(run, compact=True)
     frame = frame.loc[:, [not str(name).startswith("original") for name in frame]]
     frame = frame.drop(index=_list_unrecorded_columns(run), level=1, errors="ignore")
+    if list_unpaired_variants(run):
+        frame = frame.rename(columns={"paired difference": "unpaired difference"})
     return UntruncatedTable(frame.rename_axis(columns="sides: all requests"))
 
 

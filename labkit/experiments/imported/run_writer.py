@@ -2,7 +2,7 @@
 
 A recording holds the requests of one continuous test. A side is one of the compared variants, such as "before". If a
 variant has too few rounds for a confidence interval, its recordings are split into equal time windows, which serve as
-rounds.
+rounds. How a variant is split does not depend on the other variants.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -22,6 +22,7 @@ from labkit._internal import files, paths
 from labkit._internal.distribution import __version__
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.numpy_values import unwrap_numpy
+from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.statistics.batch_means import SEGMENTS, SLICES_PER_SEGMENT, compute_interval_widening_factor
 from labkit.analysis.statistics.intervals import MIN_ROUNDS
 from labkit.errors import BadInput
@@ -43,9 +44,11 @@ _ROW_GROUP_SIZE = 250_000
 _MAX_DURATION_S = 400 * 86_400
 _MIN_PAUSE_SHARE = 0.1
 """A pause causes a warning only if it exceeds this fraction of the recording's duration."""
+_PAIRED_LENGTH_TOLERANCE = 0.1
+"""Two rounds are of equal length if their durations differ by at most this fraction."""
 
 RecordingsByRound = Mapping[int, RequestRecording]
-"""One variant's recordings by round number. Round n of one variant is compared with round n of another."""
+"""One variant's recordings by round number."""
 IntervalEdgesNs = npt.NDArray[np.int64]
 MIN_REQUESTS_PER_WINDOW = 20
 
@@ -63,23 +66,29 @@ class RecordingSegment:
     to_ns: int
     is_time_window: bool
     widening_factor: float = 1.0
+    cut_from: int = 0  # for a time window, the number of its variant's recordings
+    is_unpaired: bool = False
 
 
 def split_recordings_into_segments(sides: Mapping[str, RecordingsByRound]) -> list[RecordingSegment]:
     """Return the segments of all variants, ordered by variant, workload and round."""
-    unsplit_rounds = [sorted(rounds) for rounds in sides.values() if len(rounds) >= MIN_ROUNDS]
-    # A variant with too few rounds is split into time windows. Number the windows like the rounds of the variant that
-    # has the most rounds, so that window n can be paired with round n.
-    numbers = max(unsplit_rounds, key=len, default=list(range(SEGMENTS)))
-    return [
-        segment for side, rounds in sides.items() for segment in _split_variant_into_segments(side, rounds, numbers)
-    ]
+    segments = [segment for side, rounds in sides.items() for segment in _split_variant_into_segments(side, rounds)]
+    groups, baseline = group_by(segments, lambda segment: (segment.side, segment.workload)), next(iter(sides), "")
+    unpaired = {key for key, group in groups.items() if not _can_pair(groups.get((baseline, key[1]), []), group)}
+    return [replace(segment, is_unpaired=(segment.side, segment.workload) in unpaired) for segment in segments]
 
 
-def _split_variant_into_segments(
-    side: str, rounds: RecordingsByRound, numbers: list[int]
-) -> Iterator[RecordingSegment]:
-    recordings = [rounds[number] for number in sorted(rounds)]
+def _can_pair(baseline: Sequence[RecordingSegment], candidate: Sequence[RecordingSegment]) -> bool:
+    """Return whether two variants have the same number of recordings, and the same rounds with equal lengths."""
+    return len(baseline) == len(candidate) and all(
+        (a.round, a.cut_from) == (b.round, b.cut_from)
+        and math.isclose(a.to_ns - a.from_ns, b.to_ns - b.from_ns, rel_tol=_PAIRED_LENGTH_TOLERANCE)
+        for a, b in zip(baseline, candidate, strict=True)
+    )
+
+
+def _split_variant_into_segments(side: str, rounds: RecordingsByRound) -> Iterator[RecordingSegment]:
+    recordings, numbers = [rounds[number] for number in sorted(rounds)], list(range(SEGMENTS))
     shares = [len(part) for part in np.array_split(numbers, len(recordings))]
     edges = [
         _compute_interval_edges(recording, max(1, min(share, len(recording.rows) // MIN_REQUESTS_PER_WINDOW)))
@@ -105,7 +114,8 @@ def _split_variant_into_segments(
         factor = (
             max(compute_interval_widening_factor(figure, len(segments)) for figure in np.hstack(slices)) if cut else 1.0
         )
-        yield from (replace(segment, widening_factor=min(20.0, math.ceil(100 * factor) / 100)) for segment in segments)
+        factor, cut_from = min(20.0, math.ceil(100 * factor) / 100), len(recordings) if cut else 0
+        yield from (replace(segment, widening_factor=factor, cut_from=cut_from) for segment in segments)
 
 
 def _compute_interval_edges(recording: RequestRecording, parts: int) -> IntervalEdgesNs:
@@ -288,6 +298,8 @@ def build_block(number: int, segment: RecordingSegment, zero_ns: int, pause_warn
         problems={str(state): f"{source}: {message:.200}" for state, message in failed.first().items() if message},
         files=list(recording.files),
         cut=segment.is_time_window,
+        cut_from=segment.cut_from,
+        unpaired=segment.is_unpaired,
         widened_by=segment.widening_factor,
         one_in=recording.sampling_factor,
         paced=recording.is_fixed_rate,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from labkit._internal.number_formatting import (
     finite_or_none,
@@ -25,7 +25,7 @@ from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import caveats, client_bound_throughput, paired_changes, read_load_summary
 from labkit.analysis.summaries.caveats import LOG_WARNING_TAG
 from labkit.analysis.thresholds import measurements, parser
-from labkit.experiments.imported.findings import list_imported_blocks
+from labkit.experiments.imported.findings import list_imported_blocks, list_unpaired_variants
 from labkit.experiments.imported.parsed_log import DEFAULT_WORKLOAD
 from labkit.results.schema import ImportedBlock
 from labkit.results.schema.answer import Answer, BetterDirection, Caveat, FollowUp, KeyFigure
@@ -56,20 +56,20 @@ def _build_summary(run: Run) -> Answer:
     all_blocks = list_imported_blocks(run)
     baseline, *others = dict.fromkeys(block.arm for block in all_blocks)
     changes = list(_build_change_rows(run)) if others else []
-    rows = [row for _, row in changes] if others else list(_build_single_variant_rows(run))
-    sides = group_by(changes, lambda pair: pair[0]).values()
+    rows = [row for _, row, _ in changes] if others else list(_build_single_variant_rows(run))
+    round_counts = {(row.label, row.measure): rounds for _, row, rounds in changes}
+    sides = group_by(changes, lambda change: change[0]).values()
     offered = [
-        client_bound_throughput.find_client_bound_throughput_rows([row for _, row in side], all_blocks)
+        client_bound_throughput.find_client_bound_throughput_rows([row for _, row, _ in side], all_blocks)
         for side in sides
     ]
     offered_rate_rows = [row for side in offered for row in side.client_limited]
     different_load_rows = [row for side in offered for row in side.different_rates]
     says, adds, short = (
-        _describe_differences(rows, baseline, offered_rate_rows, different_load_rows)
+        _describe_differences(rows, round_counts, baseline, offered_rate_rows, different_load_rows)
         if others
         else _describe_single_variant(run)
     )
-    rounds = len({block.round for block in all_blocks})
     # The summary has room for only a few rows, so a stall and substantial changes come first. Among the other rows, the
     # median latency comes first and the mean latency last.
     stall = _find_stall_row(rows)
@@ -90,14 +90,27 @@ def _build_summary(run: Run) -> Answer:
         says=says,
         adds=adds,
         short=short,
-        setup=f"{run.parameter('tool', str)}, "
-        f"{format_quantity(rounds, 'piece' if all(b.cut for b in all_blocks) else 'round')}",
+        setup=f"{run.parameter('tool', str)}, {_describe_rounds(run)}",
         rows=tuple(row for row in rows if row in kept),
         sides=(baseline, others[0] if len(others) == 1 else "other") if others else ("", ""),
         doubts=tuple(_build_summary_warnings(run, different_load_rows)),
         next=(_build_precision_follow_up(all_blocks),),
         notes=tuple(_build_summary_notes(all_blocks)),
     )
+
+
+def _describe_rounds(run: Run) -> str:
+    """Describe the run's rounds, such as `3 rounds` or `6 pieces against 3 rounds, unpaired`."""
+
+    def count_rounds(blocks: Sequence[ImportedBlock]) -> str:
+        return format_quantity(len({b.round for b in blocks}), "piece" if all(b.cut for b in blocks) else "round")
+
+    all_blocks, unpaired = list_imported_blocks(run), list_unpaired_variants(run)
+    if not unpaired:
+        return count_rounds(all_blocks)
+    baseline, *others = map(count_rounds, group_by(all_blocks, lambda block: block.arm).values())
+    pairing = "unpaired" if len(unpaired) == len(others) else "partly unpaired"
+    return f"{' or '.join(dict.fromkeys(others))} against {baseline}, {pairing}"
 
 
 def build_summary_chart(run: Run) -> Chart | None:
@@ -131,8 +144,9 @@ def _build_load_label(run: Run, workload: str, side: str, *, min_sides: int = 2)
     )
 
 
-def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
-    """Yield each variant's change from the baseline, per metric and workload, as (variant name, summary row)."""
+def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure, int]]:
+    """Yield each variant's change from the baseline, per metric and workload, as (variant, summary row, rounds)."""
+    unpaired = list_unpaired_variants(run)
     for metric, (measure, better) in _MEASURES.items():
         for pair in iter_rows(compare.arms(run, [metric])):
             change = compare.compare_arm_pair(run, pair.workload, pair.arm, pair.against)[metric]
@@ -140,7 +154,8 @@ def _build_change_rows(run: Run) -> Iterator[tuple[str, KeyFigure]]:
             row = paired_changes.build_change_row(label, measure, better, change)
             # A CI from 0.1 to 10 times the baseline is too wide to be useful.
             is_useless = change.relative_low < -0.9 and change.relative_high > 9
-            yield pair.arm, row.with_changes(low=None, high=None) if is_useless else row
+            rounds = change.n if pair.arm in unpaired else len(row.rounds)
+            yield pair.arm, row.with_changes(low=None, high=None) if is_useless else row, rounds
 
 
 def _build_single_variant_rows(run: Run) -> Iterator[KeyFigure]:
@@ -173,6 +188,7 @@ def _describe_single_variant(run: Run) -> _SummaryTexts:
 
 def _describe_differences(
     rows: Sequence[KeyFigure],
+    round_counts: Mapping[tuple[str, str], int],
     baseline: str,
     offered_rate_rows: Sequence[KeyFigure],
     different_load_rows: Sequence[KeyFigure],
@@ -181,16 +197,17 @@ def _describe_differences(
 
     Only these two metrics are tested for significance, because also testing the mean and p99 latency would give too
     many false positives. A large change of p99 is also reported, so that a stall is not hidden.
+    `round_counts` holds the sample size of each row, by label and measure.
     """
     if not rows:
         return "Inconclusive.", "The inputs have no workload and round in common.", "nothing compared"
     stall = _find_stall_row(rows)
-    stall_text = _describe_stall(stall) if stall else ""
+    stall_text = _describe_stall(stall, round_counts[stall.label, _P99]) if stall else ""
     with_interval = [row for row in rows if row.low is not None and row not in offered_rate_rows]
     latency_measure = _P50 if any(row.measure == _P50 for row in with_interval) else _MEAN
     tested_rows = [row for row in with_interval if row.measure in (_RATE, latency_measure)]
     if not tested_rows:
-        rounds = min(len(row.rounds) for row in rows if row.measure == _RATE)
+        rounds = min(round_counts[row.label, _RATE] for row in rows if row.measure == _RATE)
         if rounds < intervals.MIN_ROUNDS:
             reason = paired_changes.explain_no_interval(rounds)
         else:
@@ -218,10 +235,12 @@ def _describe_differences(
             change = f"{other.verdict} {_NOUNS[other.measure]}{label}"
             return limited_claim, f"But it has {change} ({format_relative_change(other.change)}).", change
         return says, adds, short
-    best = next(
-        (row for row in substantial if _is_significant_after_correction(row, comparisons=len(tested_rows))), None
+    significant = (
+        row
+        for row in substantial
+        if _is_significant_after_correction(row, len(tested_rows), round_counts[row.label, row.measure])
     )
-    if best is None:
+    if (best := next(significant, None)) is None:
         change = _describe_change(substantial[0])
         chance = f"That may be chance, as {len(tested_rows)} figures were compared."
         return f"Perhaps: {change}.", f"{chance} {stall_text}".strip(), f"perhaps {change}"
@@ -249,10 +268,10 @@ def _find_stall_row(rows: Sequence[KeyFigure]) -> KeyFigure | None:
     return row if factor >= _STALL_FACTOR else None
 
 
-def _describe_stall(row: KeyFigure) -> str:
+def _describe_stall(row: KeyFigure, rounds: int) -> str:
     """Give both p99 latencies, and state whether the rounds support the difference."""
     label = "" if row.label == DEFAULT_WORKLOAD else f" for {row.label}"
-    is_uneven = len(row.rounds) >= intervals.MIN_ROUNDS and row.significant_direction == "nothing"
+    is_uneven = rounds >= intervals.MIN_ROUNDS and row.significant_direction == "nothing"
     remark = ", but the rounds disagree: look for a stall" if is_uneven else ""
     return f"The p99 latency{label} was {_format_both_latencies(row)}{remark}."
 
@@ -261,13 +280,11 @@ def _format_both_latencies(row: KeyFigure) -> str:
     return f"{format_duration(row.value)} instead of {format_duration(row.before)}"
 
 
-def _is_significant_after_correction(row: KeyFigure, comparisons: int) -> bool:
+def _is_significant_after_correction(row: KeyFigure, comparisons: int, rounds: int) -> bool:
     """Return whether the change stays significant after a Bonferroni correction for `comparisons` tests."""
     estimate = math.log1p(row.change or 0)
     limit_nearer_to_zero = math.log1p((row.low if estimate > 0 else row.high) or 0)
-    return abs(estimate) > abs(estimate - limit_nearer_to_zero) * intervals.bonferroni_factor(
-        comparisons, len(row.rounds)
-    )
+    return abs(estimate) > abs(estimate - limit_nearer_to_zero) * intervals.bonferroni_factor(comparisons, rounds)
 
 
 def _describe_change(row: KeyFigure, *, with_label: bool = True) -> str:
@@ -281,6 +298,7 @@ def _describe_change(row: KeyFigure, *, with_label: bool = True) -> str:
 
 def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) -> Iterator[Caveat]:
     all_blocks = list_imported_blocks(run)
+    yield from _warn_of_uncompared_requests(all_blocks)
     # A lower request rate can mean that a variant was offered less load. Warn of that only if the run is valid, because
     # in an invalid run, failed requests may be the cause instead.
     if different_load_rows and not frames.validity(run):
@@ -299,6 +317,19 @@ def _build_summary_warnings(run: Run, different_load_rows: Sequence[KeyFigure]) 
     elif fewest < intervals.MIN_ROUNDS:
         yield caveats.warn_about_too_few_rounds(fewest)
     yield from caveats.warn_about_failed_requests(run)
+
+
+def _warn_of_uncompared_requests(all_blocks: Sequence[ImportedBlock]) -> Iterator[Caveat]:
+    sides = group_by(all_blocks, lambda block: block.arm).values()
+    workloads = [{block.workload for block in side} for side in sides]
+    if names := sorted(set().union(*(workloads[0] ^ other for other in workloads[1:]))):
+        listed = ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
+        yield Caveat(phrase=f"Workloads that are not on both sides are not compared: {listed}", tag="not compared")
+    # Only runs of earlier releases pair variants whose rounds do not match.
+    numbers = [{block.round for block in side} for side in sides if not side[0].unpaired]
+    if omitted := set().union(*(numbers[0] ^ other for other in numbers[1:])):
+        rounds = format_quantity(len(omitted), "round is", "rounds are")
+        yield Caveat(phrase=f"{rounds} not compared: repeat the import to compare all requests", tag="not compared")
 
 
 def _build_precision_follow_up(all_blocks: Sequence[ImportedBlock]) -> FollowUp:
@@ -321,12 +352,3 @@ def _build_summary_notes(all_blocks: Sequence[ImportedBlock]) -> Iterator[str]:
         yield f"The log samples one in {one_in} transactions: requests/s is scaled up, but counts are not."
     if not all(block.errors_recorded for block in all_blocks):
         yield "Failures were not recorded: errors are unknown, and all requests count as successful."
-    sides = group_by(all_blocks, lambda block: block.arm).values()
-    workloads = [{block.workload for block in side} for side in sides]
-    if unpaired_workloads := sorted(set().union(*(workloads[0] ^ other for other in workloads[1:]))):
-        yield f"These workloads are not on both sides, so they are not compared: {', '.join(unpaired_workloads)}."
-    numbers = [{block.round for block in side} for side in sides]
-    if unpaired := set().union(*(numbers[0] ^ other for other in numbers[1:])):
-        yield (
-            f"{format_quantity(len(unpaired), 'round is', 'rounds are')} not on both sides, and therefore not compared."
-        )
