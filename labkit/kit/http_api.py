@@ -267,7 +267,7 @@ def send_once(
     expected_text: Template | None = None,
 ) -> ApiResponse:
     """Send one request with a random row, on a connection of its own. Raises BadInput and LoadError."""
-    from labkit.loadgen.generator.http import BlockingHttpConnection  # A slim installation may lack its packages.
+    from labkit.loadgen.generator.http import BlockingHttpConnection  # imported late, because it loads pyarrow
 
     row, number = random.randrange(template.row_count), b"%d" % choose_first_unique_number()
     secrets = template.list_secrets([row], number)

@@ -15,12 +15,15 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple
 
-from psycopg import OperationalError
-
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import LoadError
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.socket_polling import IN, OUT, Poller
+
+try:
+    from psycopg import OperationalError
+except ImportError:  # The slim distribution sends single HTTP requests without psycopg.
+    OperationalError = ConnectionError  # type: ignore[assignment,misc]
 
 OPENING, IDLE, BUSY, DOWN = range(4)
 CONNECT_TIMEOUT_NS = 5_000_000_000

@@ -20,28 +20,29 @@ from collections.abc import Callable, Container
 from errno import EINPROGRESS
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import urlsplit
 
 import numpy as np
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
-from psycopg import pq
 
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, LoadError
 from labkit.loadgen.generator import records
 from labkit.loadgen.generator.connections import ConnectionSlot, RequestFailure, RequestNotSent
-from labkit.loadgen.generator.postgres import HostSelector
 from labkit.loadgen.generator.records import RowBuffer
 from labkit.loadgen.generator.socket_polling import OUT, Poller, create_poller
 from labkit.loadgen.generator.spec import LoadSpec, Target
 from labkit.loadgen.workloads.base import HttpRequest, HttpResponse, HttpWorkload
 from labkit.results.parquet import ParquetFileWriter
 
+if TYPE_CHECKING:
+    from labkit.loadgen.generator.postgres import HostSelector
+
 RECV_BYTES = 1 << 16
 # Before reusing a connection that has been idle this long, do a cheap check that the server has not closed it.
 IDLE_CHECK_NS = 1_000_000_000
-SUCCEEDED, FAILED = int(pq.ExecStatus.TUPLES_OK), int(pq.ExecStatus.FATAL_ERROR)
+SUCCEEDED, FAILED = 2, 7  # libpq's PGRES_TUPLES_OK and PGRES_FATAL_ERROR
 _SAMPLE_CYCLE_LENGTH = 1 << 16
 MIB = 1 << 20
 _MAX_RESPONSE_MIB = 256
