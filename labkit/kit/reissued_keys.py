@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import psycopg
 
@@ -36,6 +37,14 @@ SELECT coalesce(extract(epoch FROM max(backend_start))::text, '') FROM pg_stat_a
 WHERE backend_type = CASE WHEN pg_is_in_recovery() THEN 'walreceiver' ELSE 'checkpointer' END"""
 
 
+class RowCheck(NamedTuple):
+    """Why the rows that an audit found may not be the acknowledged ones."""
+
+    may_be_reissued: bool  # a failover or a crash may have reissued ids
+    warnings: list[str]
+    has_older_rows: bool = False  # some rows precede the load, as those of a wrong table do
+
+
 def are_uuids(keys: Iterable[str]) -> bool:
     """Return whether all keys are UUIDs, which no server issues twice. Other text may come from a sequence."""
     return all(_UUID.fullmatch(key) for key in keys)
@@ -53,14 +62,16 @@ def check_rows(
     connection: sql.Connection,
     acknowledged: Sequence[LoggedWrite],
     rows: Mapping[str, FoundRows],
-) -> tuple[bool, list[str]]:
-    """Return whether a failover or a crash may have reissued ids, and why `rows` may not be the acknowledged rows."""
+) -> RowCheck:
+    """Check that `rows` are the acknowledged rows, and not others with the same keys."""
     if subscriptions.subscribes_to_cluster(node, connection):  # a subscriber has its own transaction IDs
         if primary := find_live_primary(node):
             with primary.own_session() as publisher:
                 if target.started.get(primary.name) == read_start_time(publisher):
-                    return False, []
-        return True, [f"the publisher of {node.name} has stopped or changed since the load began, {_CONSEQUENCE}"]
+                    return RowCheck(False, [])
+        return RowCheck(
+            True, [f"the publisher of {node.name} has stopped or changed since the load began, {_CONSEQUENCE}"]
+        )
 
     def count_xids_since_start(xid: int) -> int:
         return (xid - target.oldest_xid + 2**31) % 2**32 - 2**31  # transaction IDs wrap around
@@ -70,17 +81,19 @@ def check_rows(
     try:
         forks = {} if is_uninterrupted else timeline_history.read_server_history(connection).forks
     except psycopg.errors.InsufficientPrivilege:
-        return True, [f"only a superuser can read the timeline history of {node.name}, {_CONSEQUENCE}"]
+        return RowCheck(True, [f"only a superuser can read the timeline history of {node.name}, {_CONSEQUENCE}"])
     forks = {timeline: fork for timeline, fork in forks.items() if timeline > target.timeline}
     other_primaries, old_primary_gone_ns = _read_primary_changes(run, target.primary)
     promoted_after_load = bool(forks) and node.name not in other_primaries and sql.read_role(connection) == "primary"
     if len(other_primaries) > len(forks) - promoted_after_load:
         primaries = " and ".join(sorted(other_primaries - {node.name})) or node.name
-        return True, [f"{primaries} became a primary on a timeline that {node.name} does not follow, {_CONSEQUENCE}"]
+        return RowCheck(
+            True, [f"{primaries} became a primary on a timeline that {node.name} does not follow, {_CONSEQUENCE}"]
+        )
     # Without synchronous_commit, crash recovery loses commits and reissues ids too, and leaves no fork to compare with.
     is_loss_explained = bool(forks) and len(found) < len(acknowledged)
     if target.commits_asynchronously and not is_uninterrupted and not is_loss_explained:
-        return True, [f"synchronous_commit was off, and {target.primary} may have restarted, {_CONSEQUENCE}"]
+        return RowCheck(True, [f"synchronous_commit was off, and {target.primary} may have restarted, {_CONSEQUENCE}"])
 
     last_shared_xid = -math.inf if forks else math.inf
     for timeline, fork in forks.items():
@@ -98,7 +111,7 @@ def check_rows(
     if older := [write.key for write, xid in found if xid < 0 and xid <= last_shared_xid]:
         count = format_quantity(len(set(older)), "row")
         warnings.append(f"{count} existed before the load, such as {older[0]}; {WRONG_COLUMN_ADVICE}")
-    return bool(forks), warnings
+    return RowCheck(bool(forks), warnings, has_older_rows=bool(older))
 
 
 def were_sent_to_first_primary(run: Run, target: KeyedWritesTarget, writes: Iterable[LoggedWrite]) -> bool:

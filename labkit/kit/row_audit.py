@@ -130,9 +130,11 @@ def audit(
         if isinstance(target, KeyedWritesTarget):
             key_column = key_lookup.find_key_column(connection, str(table), str(column))
             request, column = request or target.requests[0], key_column.name
-            result, rows_verified = _audit_http_writes(run, target, request, node, connection, key_column)
+            result, rows_verified, is_misleading = _audit_http_writes(
+                run, target, request, node, connection, key_column
+            )
         else:
-            result, rows_verified = _audit_inserts(run, target, node, connection), True
+            result, rows_verified, is_misleading = _audit_inserts(run, target, node, connection), True, False
         role = _read_audited_role(run, node, connection, is_behind=bool(lag_warning))
     if result.lost and lag_warning:
         result = replace(result, reason=f"{result.reason}; {lag_warning}", warnings=(*result.warnings, lag_warning))
@@ -143,7 +145,9 @@ def audit(
     for warning in result.warnings:  # A program that reads only the counts must not miss these.
         log.warning("%s: %s", run.id, warning)
     has_several_requests = isinstance(target, KeyedWritesTarget) and len(target.requests) > 1
-    stored = _build_stored_audit(result, role, str(request) if has_several_requests else "", lag_warning)
+    # The other warnings mean that more rows may be lost than were counted, so they leave a loss proven.
+    is_misleading = is_misleading or bool(lag_warning) or role == "restored node"
+    stored = _build_stored_audit(result, role, str(request) if has_several_requests else "", is_misleading)
     if history:
         fork = history.forks.get(history.timeline)
         stored = stored.with_changes(timeline=history.timeline, fork_lsn=fork.lsn if fork else None)
@@ -191,13 +195,8 @@ def _read_audited_role(
 
 
 def _build_stored_audit(
-    result: RowAudit, role: stored_audits.AuditedRole, request: str, lag_warning: str
+    result: RowAudit, role: stored_audits.AuditedRole, request: str, is_misleading: bool
 ) -> stored_audits.StoredAudit:
-    # The other warnings mean that more rows may be lost than were counted, so they leave a loss proven.
-    is_misleading = any(
-        warning in (_UNDO_WARNING, lag_warning) or warning.endswith(reissued_keys.WRONG_COLUMN_ADVICE)
-        for warning in result.warnings
-    )
     return stored_audits.StoredAudit(
         node=result.node,
         time=dt.datetime.now(dt.UTC),
@@ -275,21 +274,24 @@ def _audit_http_writes(
     node: Node,
     connection: sql.Connection,
     column: key_lookup.KeyColumn,
-) -> tuple[RowAudit, bool]:
-    """Look up the keys in the run's key log. Also return whether the rows with those keys are the acknowledged ones."""
+) -> tuple[RowAudit, bool, bool]:
+    """Look up the keys in the run's key log.
+
+    Also return whether the rows with those keys are the acknowledged ones, and whether the column may be the wrong one.
+    """
     writes = [write for write in key_log.read_logged_writes(run.path) if write.request == request]
     successes = [write for write in writes if write.outcome == "ok"]
     acknowledged = Counter(write.key for write in successes if write.key is not None)
     unknown_keys = [write.key for write in writes if write.outcome == "unknown" and write.key is not None]
     rows = key_lookup.look_up_keys(connection, column, [*acknowledged, *unknown_keys])
     lost = [key for key in acknowledged if key not in rows]
-    warnings, problems = [], list[str]()
+    warnings, check, may_be_wrong_column = [], reissued_keys.RowCheck(False, []), False
     if without_key := len(successes) - acknowledged.total():
         responses = format_quantity(without_key, "successful response")
         warnings.append(f"{responses} had no key, so those writes were not looked up and count as unknown")
     if acknowledged and len(lost) == len(acknowledged) and not _had_keys_before(run, request, column):
         has_one_source = reissued_keys.were_sent_to_first_primary(run, target, successes)
-        if not (has_one_source and _has_missed_load(target, connection, column)):
+        if may_be_wrong_column := not (has_one_source and _has_missed_load(target, connection, column)):
             advice = reissued_keys.WRONG_COLUMN_ADVICE
             warnings.append(f"{column.name} has none of the keys, such as {lost[0]!r}; {advice}")
     if duplicated := [key for key, found in rows.items() if found.rows > max(1, acknowledged[key])]:
@@ -297,9 +299,9 @@ def _audit_http_writes(
         warnings.append(f"{column.name} has {keys} in several rows, such as {duplicated[0]!r}")
     repeated = [key for key, count in acknowledged.items() if count > 1]
     if request in target.response_keys and not reissued_keys.are_uuids(acknowledged):
-        may_be_reissued, problems = reissued_keys.check_rows(run, target, node, connection, successes, rows)
-        warnings += problems
-        if may_be_reissued:  # If two writes were given one id, only one of them can have the row.
+        check = reissued_keys.check_rows(run, target, node, connection, successes, rows)
+        warnings += check.warnings
+        if check.may_be_reissued:  # If two writes were given one id, only one of them can have the row.
             for key in repeated:
                 lost += [key] * (acknowledged[key] - (rows[key].rows if key in rows else 1))
     if repeated:
@@ -319,4 +321,5 @@ def _audit_http_writes(
     unknown = without_key + sum(write.outcome == "unknown" for write in writes)
     counts = (acknowledged.total(), len(lost), unknown, len(recovered))
     key_arrays = (sort_keys(acknowledged.elements()), sort_keys(lost), sort_keys(unknown_keys), sort_keys(recovered))
-    return RowAudit(node.name, *counts, not findings, reason, *key_arrays, warnings=tuple(warnings)), not problems
+    result = RowAudit(node.name, *counts, not findings, reason, *key_arrays, warnings=tuple(warnings))
+    return result, not check.warnings, may_be_wrong_column or check.has_older_rows

@@ -19,7 +19,7 @@ from labkit.clusters.providers.compose import checks, managers, primaries, recor
 from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.clusters.waiting import becomes_true_within
 from labkit.errors import ClusterError
-from labkit.ha.failover import progress_journal
+from labkit.ha.failover import progress_journal, rules
 from labkit.ha.failover.steps import FailoverSteps
 from labkit.results import failover_steps
 
@@ -84,11 +84,12 @@ class ComposeFailoverSteps(FailoverSteps):
         super()._prepare_nodes()
 
     def _describe_weakened_sync(self, quorum: SyncReplicationSetting) -> str:
-        warning, new = super()._describe_weakened_sync(quorum), self._get_session(self._require_chosen_replica())
+        warning = rules.describe_weakened_sync(self._require_sync_setting(), quorum, "`synchronous()` raises it again")
+        new = self._get_session(self._require_chosen_replica())
         # The command line overrides the lowered value.
         if not warning or replication.is_set_on_command_line(new, "synchronous_standby_names"):
             return ""
-        return f"{warning.partition(';')[0]}; `synchronous()` raises it again"
+        return warning
 
     def _survey_nodes(self) -> None:
         earlier_names = [node.application_name for node in self.cluster.nodes]

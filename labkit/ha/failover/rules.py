@@ -281,11 +281,13 @@ def cap_sync_setting(strictest: SyncReplicationSetting, followers: int) -> SyncR
     return replace(strictest, mode=strictest.mode if k else "off", k=k)
 
 
-def describe_weakened_sync(before: SyncReplicationSetting, after: SyncReplicationSetting) -> str:
+def describe_weakened_sync(
+    before: SyncReplicationSetting, after: SyncReplicationSetting, remedy: str = "a rejoin restores the setting"
+) -> str:
     """Return a warning if commits now wait for fewer replicas than before, otherwise ""."""
     if after.guaranteed_replicas >= before.guaranteed_replicas:
         return ""
-    return f"replication is now {after} instead of {before}, as too few replicas follow; a rejoin restores the setting"
+    return f"replication is now {after} instead of {before}, as too few replicas follow; {remedy}"
 
 
 def order_sync_standby_names(replicas: Iterable[str], followers: Sequence[str]) -> list[str]:
