@@ -307,7 +307,7 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
         assert "db-primary: it is down; call `.node('db-primary').start()`" in list_problems(stack)
         with pytest.raises(Declined, match="the primary that it copies is gone"):
             stack.node("db-replica-2").start()
-        monkeypatch.setattr(entrypoints, "read_scripts", lambda _: {})  # as if the entrypoint were not a shell script
+        monkeypatch.setattr(entrypoints, "find_hazard", lambda *_: None)  # as if labkit had missed the wipe
         with pytest.raises(ClusterError, match="its entrypoint has emptied"):
             stack.node("db-replica-2").start(deadline_s=5)
         labkit.compose(project.name)

@@ -31,7 +31,6 @@ _OVERRIDDEN_CALLS = {
     "synchronous_standby_names": "`synchronous()` and `failover()` cannot change it",
     "synchronous_commit": "`synchronous()` cannot change it",
 }
-_MAKES_REPLICA = re.compile(r"pg_basebackup(?:.|\\\n)*(?: -\w*R|--write-recovery-conf)|standby\.signal|_MODE=slave")
 
 
 @dataclass(frozen=True)
@@ -99,10 +98,7 @@ def find_job_problems(control: ServerControlWithFiles, others: Mapping[str, Cont
             directory = mount["Destination"] / location.relative_to(mount["Source"])
             if hazard := entrypoints.find_hazard(container, str(directory)):
                 problem = f"it mounts the data of {control.name}, and {hazard}, which every {restart} repeats"
-                remedy = hazard.describe_edit()
-                if read_environment(container).get("PGDATA") != str(directory):
-                    remedy += f", with {directory} in place of $PGDATA"
-                yield Problem(name, problem, remedy)
+                yield Problem(name, problem, hazard.describe_edit())
 
 
 def find_mount_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
@@ -200,8 +196,7 @@ def _is_set_up_as_replica(container: Container, hosts: set[str]) -> bool:
     is_finished_job = container.status == "exited" and container.attrs["State"]["ExitCode"] == 0
     if is_finished_job or environment.keys().isdisjoint(("PGDATA", "POSTGRESQL_REPLICATION_MODE")):
         return False
-    makes_replica = _MAKES_REPLICA.search(entrypoints.read_configuration_text(container))
-    return bool(makes_replica and hosts & entrypoints.list_mentioned_hosts(container))
+    return entrypoints.sets_up_replica(container) and bool(hosts & entrypoints.list_mentioned_hosts(container))
 
 
 def _is_replaced_primary(control: ServerControlWithFiles) -> bool:
@@ -235,8 +230,10 @@ def _describe_unresponsive(node: Node, *, has_primary: bool) -> Problem:
 
 
 def _inspect_entrypoint(control: ServerControlWithFiles, *, is_replica: bool) -> Iterator[Problem]:
-    hazard = control.find_start_hazard() if is_replica else control.find_hazard_to_primary()
-    if hazard:
+    hazard = control.find_start_hazard()
+    if hazard and hazard.action == entrypoints.UNJUDGED:
+        yield Problem(control.name, str(hazard), hazard.describe_edit())
+    elif hazard and (is_replica or control.find_hazard_to_primary()):
         problem = f"{hazard}, so it must not be restarted as a primary"
         yield Problem(control.name, problem, hazard.describe_edit())
 
@@ -257,8 +254,7 @@ def _inspect_server(node: Node, roles: Mapping[Node, sql.Role | None]) -> Iterat
         for name, consequence in _OVERRIDDEN_CALLS.items():
             is_relevant = node in replicas or not name.startswith("primary")
             if is_relevant and replication.is_set_on_command_line(connection, name):
-                scripts = entrypoints.read_scripts(control.container())
-                source = next((source for source, text in scripts.items() if name in text), entrypoints.COMMAND)
+                source = entrypoints.describe_setting_source(control.container(), name)
                 remedy = f"move {name} from {source} to postgresql.conf, and {control.describe_recreation()}"
                 stops_failover = node in replicas and name in ("primary_conninfo", "synchronous_standby_names")
                 yield Problem(node.name, f"its command line sets {name}, so {consequence}", remedy, stops_failover)

@@ -101,14 +101,3 @@ def _list_replica_modes(container: Container) -> list[str]:
 
 def _describe_source(script: str) -> str:
     return f"its script {script}" if script else COMMAND
-
-
-def read_scripts(container: Container) -> dict[str, str]:
-    """Return the commands that a start may run, by their source."""
-    commands = StartReader(container).commands
-    return {_describe_source(path): "\n".join(" ".join(w) for p, w in commands if p == path) for path in dict(commands)}
-
-
-def read_configuration_text(container: Container) -> str:
-    """Return a container's commands and variables as one text."""
-    return "\n".join([*read_scripts(container).values(), *map("=".join, read_environment(container).items())])
