@@ -83,7 +83,8 @@ class Cluster(UserFacing):
         nodes: all servers in order, pg1 first, whichever role they have now.
         version: the PostgreSQL version.
         binaries: the folder or Docker image that has PostgreSQL's programs.
-        lost_commits: how many commits the last `failover` lost; None if they could not be counted.
+        lost_commits: how many commits the last `failover` lost; None if they could not be counted. Under synchronous
+            replication, a number above 0 is an upper bound.
         unreplicated_commits: all commits of the old primary that the new one lacks, including those that should still
             have been waiting for a synchronous replica; None if they were not counted.
     """

@@ -80,7 +80,7 @@ class PromotionDecision:
         """Return the warning that goes with `unproven`."""
         if self.loss is None:
             return f"acknowledged commits may have been lost: the primary's WAL cannot be read, and {self.unproven}"
-        return f"the lost commits may have been acknowledged: {self.unproven}"
+        return f"the unreplicated commits may have been acknowledged: {self.unproven}"
 
     def tabulate_candidates(self) -> list[PromotionCandidateRecord]:
         """Return one row per survivor: its LSNs, its lag, and the managers that would choose it.

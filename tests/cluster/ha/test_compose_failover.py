@@ -79,12 +79,16 @@ def test_failover_without_application_names_fences_and_lowers_the_quorum(tmp_pat
         assert sorted(project.compose("ps", "--all", "--quiet").split()) == sorted(containers.split())
 
 
-def test_quorum_proof_depends_on_neither_password_nor_time_zone(tmp_path: Path) -> None:
+def test_quorum_proof_depends_on_no_password_time_zone_or_default_locale(tmp_path: Path) -> None:
     layout = dataclasses.replace(UNPUBLISHED, password="standby", replicas=("pgslave",))
     with running(layout, tmp_path) as project:
         stack = labkit.compose(project.name)
         old, replica = stack.primary(), stack.node("pgslave")
-        old.configure({"log_timezone": "Europe/Moscow"}, restart=True)
+        old.control.run_program("sed", "-i", "/^lc_messages/d", "postgresql.conf")
+        old.configure({"log_timezone": "Europe/Moscow", "log_min_messages": "fatal", "log_line_prefix": "%t "})
+        (remedy,) = [row.remedy for row in stack.check().itertuples() if "log_min_messages" in row.problem]
+        exec("stack" + remedy.split("`")[1], {"stack": stack})
+        assert old.settings(["lc_messages"]) == {"lc_messages": ""}
         project.wait_for_replicas(old.name, 1)
         stack.synchronous("ANY", 1)
         insert_row(project, old.name, "replicated")

@@ -12,7 +12,7 @@ from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit.clusters import disconnection, replay_blockers, sql
+from labkit.clusters import disconnection, node_log, replay_blockers, server_log, sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
 from labkit.clusters.providers.compose.containers import WITHOUT_RM
@@ -251,6 +251,7 @@ def _inspect_server(node: Node, roles: Mapping[Node, sql.Role | None]) -> Iterat
                 yield Problem(node.name, problem, remedy, stops_failover=bool(replicas))
             return
         yield from find_replaced_data(control)
+        yield from _inspect_logging(node, connection, is_replica=node in replicas)
         for name, consequence in _OVERRIDDEN_CALLS.items():
             is_relevant = node in replicas or not name.startswith("primary")
             if is_relevant and replication.is_set_on_command_line(connection, name):
@@ -266,6 +267,27 @@ def _inspect_server(node: Node, roles: Mapping[Node, sql.Role | None]) -> Iterat
     if node in replicas and len(replicas) > 1:
         primary = next((other for other, role in roles.items() if role == "primary"), None)
         yield from _inspect_access(replicas[replicas.index(node) - 1], node, primary)
+
+
+def _inspect_logging(node: Node, connection: sql.Connection, *, is_replica: bool) -> Iterator[Problem]:
+    """Yield the settings under which the node's log cannot prove that its commits waited for replicas."""
+    control, call, found = get_control(node), f".node({node.name!r})", []
+    if corrections := server_log.query_logging_corrections(connection):
+        remedy = f"call `{call}.configure({corrections}, restart=True)`"
+        if options := [name for name in corrections if replication.is_set_on_command_line(connection, name)]:
+            remedy = f"remove {', '.join(options)} from its command line, and {control.describe_recreation()}; {remedy}"
+        found.append((f"labkit cannot use its log because of {', '.join(corrections)}", remedy))
+    elif changed := server_log.find_changed_logging_setting(node_log.read_raw_tail(node, 2000)):
+        remedy = f"call `{call}.configure({sql.read_settings_fast(connection, [changed])}, restart=True)`"
+        found.append((f"{changed} was changed without a restart", remedy))
+    if control.container().attrs["HostConfig"].get("LogConfig", {}).get("Type") == "none":
+        found.append(("its logging driver is none", f"choose the driver local, and {control.describe_recreation()}"))
+    if not is_replica:
+        found += [
+            (cause, f"call `{call}.sql({reset!r})`") for cause, reset in server_log.find_role_overrides(connection)
+        ]
+    for cause, remedy in found:
+        yield Problem(node.name, f"{cause}, so a failover cannot prove that no synchronous commit is lost", remedy)
 
 
 def _inspect_replica(node: Node, connection: sql.Connection, *, has_primary: bool) -> Iterator[Problem]:
