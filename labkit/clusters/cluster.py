@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from labkit._internal.listed_members import UserFacing
 from labkit._internal.lsn import format_lsn, parse_lsn
+from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import log
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
@@ -299,7 +300,7 @@ class Cluster(UserFacing):
         if not PROVIDER_DECLARATIONS[self.provider].owns_servers:
             self.check_may_be_changed(Operation.CONFIGURE)
         cluster = self.without_standalone_nodes()
-        with self._operation(f"synchronous {wanted}"):
+        with self._operation("synchronous", mode=str(wanted)):
             if not wait:
                 changed = sync_replication.apply_sync_setting_without_waiting(cluster.nodes, wanted)
                 pending_sync_config.record_pending_setting(cluster, wanted, applied_on=changed)
@@ -569,7 +570,7 @@ class Cluster(UserFacing):
         """
         from labkit.clusters.providers.embedded import node_removal
 
-        with self._operation(f"remove {getattr(node, 'name', node)}"):
+        with self._operation("remove", str(getattr(node, "name", node))):
             node_removal.remove_node(self, node)
 
     def directory(self, name: str) -> Path:
@@ -599,7 +600,7 @@ class Cluster(UserFacing):
         if isinstance(delay_ms, bool) or not isinstance(delay_ms, numbers.Real) or not 0 <= float(delay_ms) <= 3.6e6:
             raise BadInput(f"delay_ms: {delay_ms!r} is out of range, it must be a number from 0 to 3,600,000")
         name = self.node(node).name
-        with self._operation(f"delay {name} {delay_ms:g} ms"):
+        with self._operation("delay", name, delay_ms=f"{delay_ms:g}"):
             self._require_network(Operation.DELAY).delay(name, float(delay_ms))
 
     def partition(self, node: Node | str) -> None:
@@ -610,7 +611,7 @@ class Cluster(UserFacing):
         Clients still reach an embedded server. A Docker container leaves its network, so clients cannot reach it.
         """
         name = self.node(node).name
-        with self._operation(f"partition {name}"):
+        with self._operation("partition", name):
             self._require_network(Operation.PARTITION).partition(name)
 
     def heal(self, node: Node | str | None = None) -> None:
@@ -619,7 +620,7 @@ class Cluster(UserFacing):
         For example, `cluster.heal("pg2")`.
         """
         name = self._resolve_node_name(node)
-        with self._operation(f"heal {name}".strip()):
+        with self._operation("heal", *([name] if name else [])):
             self._require_network(Operation.HEAL).heal(name)
 
     def partitioned(self) -> set[str]:
@@ -718,7 +719,7 @@ class Cluster(UserFacing):
 
         self.check_may_be_changed(Operation.REJOIN)
         target = self.node(node)
-        with self._operation(f"rejoin {target.name}"):
+        with self._operation("rejoin", target.name):
             mark_effect()
             return entry_points.rejoin(self, target)
 
@@ -736,9 +737,9 @@ class Cluster(UserFacing):
         return "" if node is None or node == "" else self.node(node).name
 
     @contextlib.contextmanager
-    def _operation(self, description: str) -> Iterator[None]:
-        log.info("cluster %s: %s", self.name, description)
-        with self._operation_context(), announce_operation(self.nodes[0], description):
+    def _operation(self, verb: str, *targets: str, **arguments: str | None) -> Iterator[None]:
+        log.info("cluster %s: %s", self.name, OperationFields(verb, targets, arguments).describe())
+        with self._operation_context(), announce_operation(self.nodes[0], verb, *targets, **arguments):
             yield
 
     def _operation_context(self) -> contextlib.AbstractContextManager[None]:

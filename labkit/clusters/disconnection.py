@@ -56,7 +56,7 @@ def disconnect(node: Node, deadline_s: float) -> None:
         missing_slot = topology.DISCONNECTED_PREFIX + own_slot
         with contextlib.ExitStack() as operation, contextlib.ExitStack() as on_failure:
             if not has_disconnect_setting(connection):
-                operation.enter_context(announce_operation(node, f"disconnect {node.name}"))
+                operation.enter_context(announce_operation(node, "disconnect", node.name))
                 node.configure({_SETTING: missing_slot})  # the first change, because a provider may refuse it
                 on_failure.callback(sql.reload_configuration, connection)
                 on_failure.callback(_write_slot_setting, connection, own_slot)
@@ -116,7 +116,7 @@ def reconnect(node: Node, deadline_s: float) -> None:
         if upstream and (own_slot := read_own_slot(connection)):
             with upstream.own_session() as source:
                 sql.create_slot(source, own_slot)
-        with announce_operation(node, f"reconnect {node.name}"):
+        with announce_operation(node, "reconnect", node.name):
             restore_slot_setting(connection)
             sql.reload_configuration(connection)
             wait_until(lambda: not has_disconnect_setting(connection), _CATCHUP_S, "the configuration reload", node)

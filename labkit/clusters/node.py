@@ -200,6 +200,8 @@ class Node(UserFacing):
 
         Columns are matched by name, as is a named index; the table's other columns get their defaults. None, NaN, NaT
         and NA become NULL. A dict becomes JSON, and a list becomes an array or JSON. `table` may include a schema.
+        Bytes are decoded as UTF-8, except for bytea. A whole float fits an integer column, and a column without a time
+        zone gets the local time. As in an INSERT, a type such as numeric(8, 2) or date keeps only its own precision.
 
         Raises BadInput for an unknown column or a value that cannot be sent, and ClusterError if the server rejects a
         value. The message names the row and the column.
@@ -236,14 +238,14 @@ class Node(UserFacing):
 
     def _inject(self, fault: str) -> None:
         self._check_not_removed()
-        with announce_operation(self, f"{NODE_FAULTS[fault].operation or fault} {self.name}"):
+        with announce_operation(self, NODE_FAULTS[fault].operation or fault, self.name):
             fault_injection.inject_unchecked(self, fault)
 
     def heal(self, fault: str) -> None:
         """Undo `inject(fault)`. After a failover, use `cluster.rejoin(node)` instead. Raises BadInput, ClusterError."""
         fault_injection.check_fault_supported(self, fault)
         self._check_not_removed()
-        with announce_operation(self, f"{NODE_FAULTS[fault].heal} {self.name}"):
+        with announce_operation(self, NODE_FAULTS[fault].heal, self.name):
             fault_injection.heal_fault(self, fault)
             self._drop_unused_slots()
 
@@ -285,7 +287,7 @@ class Node(UserFacing):
 
         _check_deadline(deadline_s)
         self._check_not_removed()
-        with announce_operation(self, f"start {self.name}"):
+        with announce_operation(self, "start", self.name):
             if self.is_standalone or signal is not None or settings is not None:
                 manual_start.start_node(self, deadline_s, signal, settings)
             else:
@@ -319,7 +321,7 @@ class Node(UserFacing):
     def resume(self) -> None:
         """Resume a frozen server. Raises ClusterError if the server is not running."""
         self._check_not_removed()
-        with announce_operation(self, f"resume {self.name}"):
+        with announce_operation(self, "resume", self.name):
             self.control.resume()
             self._drop_unused_slots()
 
@@ -340,8 +342,8 @@ class Node(UserFacing):
         if not isinstance(self.control, CpuLimitable):
             raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
         self._check_not_removed()
-        operation = f"limit {self.name} to {cpus:g} CPU" if cpus else f"lift the CPU limit of {self.name}"
-        with announce_operation(self, operation):
+        arguments = {"cpus": f"{cpus:g}"} if cpus else {}
+        with announce_operation(self, "limit" if cpus else "lift", self.name, **arguments):
             self.control.set_cpu_limit(unwrap_numpy(cpus))
             mark_effect()
 
@@ -525,7 +527,7 @@ class Node(UserFacing):
                 remedy = replay_blockers.make_resume_remedy(required, "lets it be promoted")
                 reason = replay_blockers.describe_replay_pause(required, yet=False)
                 raise ClusterError(reason, node=self.name, remedy=remedy)
-            with announce_operation(self, f"promote {self.name}"):
+            with announce_operation(self, "promote", self.name):
                 promotion.promote(self, connection, deadline_s)
                 if disconnection.has_disconnect_setting(connection):
                     self.reconnect()
@@ -567,7 +569,7 @@ class Node(UserFacing):
         """
         to = self._resolve_upstream(to)
         with (
-            announce_operation(self, f"repoint {self.name}"),
+            announce_operation(self, "repoint", self.name),
             to.own_session() as source,
             self.own_session() as connection,
         ):

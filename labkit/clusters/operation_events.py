@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from labkit._internal.operation_fields import OperationFields, parse_description
+from labkit._internal.operation_fields import OperationFields
 
 if TYPE_CHECKING:
     from labkit.clusters.node import Node
@@ -72,7 +72,7 @@ def announce_operation(node: Node, verb: str, /, *targets: str, **arguments: str
 
     An operation that is part of another one, such as the promotion within a failover, is not reported.
     """
-    operation = parse_description(verb) if " " in verb else OperationFields(verb, targets, arguments)
+    operation = OperationFields(verb, targets, arguments)
     token = _is_nested.set(True)
     try:
         with time_effect() as effect:

@@ -223,7 +223,7 @@ class ManagedCluster(Cluster):
         Raises ClusterError with the manager's message if it refuses, and WaitTimeout if it takes too long.
         """
         name = self.node(node).name
-        with self._operation(f"rejoin {name}"):
+        with self._operation("rejoin", name):
             self._rejoin(name, deadline_s)
         return f"the rejoin was left to {self.title}"
 

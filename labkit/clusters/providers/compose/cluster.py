@@ -183,7 +183,7 @@ class ComposeCluster(Cluster):
         """
         wanted = SyncReplicationSetting.from_arguments(mode, k, level)
         managers.check_unmanaged(self.nodes, "synchronous")
-        with self._operation(f"synchronous {wanted}"):
+        with self._operation("synchronous", mode=str(wanted)):
             return replication.apply_sync_setting(self.nodes, self.primary(), wanted, deadline_s, wait=wait)
 
     def failover(
@@ -263,7 +263,7 @@ class ComposeCluster(Cluster):
                 error.reason = f"{several.reason}; {error.reason}"
             raise error
         self._add_recorded_nodes(record)
-        with self._operation("undo failover"):
+        with self._operation("undo"):
             return FailoverUndo(self, record, deadline_s).run()
 
     def _is_already_undone(self) -> bool:
