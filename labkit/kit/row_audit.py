@@ -178,7 +178,7 @@ def _read_audited_role(
     position = sql.read_wal_position(connection)
     if (node.is_standalone and has_other_primary) or subscriptions.subscribes_to_cluster(node, connection):
         return "standalone node"
-    if has_other_primary and sql.has_wal_receiver(connection):
+    if has_other_primary and rows_in_transit.is_receiving_wal(node, connection):
         return "lagging replica" if is_behind else "streaming replica"
     if node.name in old_primaries:
         return "old primary" if has_other_primary or position.role == "replica" else "original primary"
@@ -189,7 +189,7 @@ def _read_audited_role(
     for other in node.cluster_nodes:
         if other.name not in (node.name, *old_primaries) and not other.is_standalone and not other.is_frozen():
             with contextlib.suppress(ClusterError), other.own_session(connect_timeout=2) as session:
-                if sql.read_wal_position(session).highest_lsn > position.highest_lsn:
+                if timeline_history.is_fresher(session, connection):
                     return "lagging replica"
     return "freshest replica"
 

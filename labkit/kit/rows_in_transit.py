@@ -6,7 +6,7 @@ import contextlib
 import time
 
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters import connection_reuse, sql, subscriptions
+from labkit.clusters import connection_reuse, replica_lag, sql, subscriptions
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.waiting import becomes_true_within, wait_until
 from labkit.errors import ClusterError, WaitTimeout
@@ -24,10 +24,16 @@ def find_live_primary(node: Node) -> Node | None:
     return next((other for other in others if not other.is_frozen() and query_role_or_none(other) == "primary"), None)
 
 
+def is_receiving_wal(node: Node, connection: sql.Connection) -> bool:
+    """Return whether a node has a WAL receiver, and a live primary from which it has not diverged."""
+    primary = find_live_primary(node) if sql.has_wal_receiver(connection) else None
+    return primary is not None and not replica_lag.find_diverged_replicas(primary, [node])
+
+
 def wait_for_arrival(node: Node, connection: sql.Connection) -> str:
     """Wait until a streaming replica or a subscriber has all commits of a live primary; if not, return a warning."""
     is_subscriber = subscriptions.subscribes_to_cluster(node, connection)
-    if not (is_subscriber or sql.has_wal_receiver(connection)) or (primary := find_live_primary(node)) is None:
+    if not (is_subscriber or is_receiving_wal(node, connection)) or (primary := find_live_primary(node)) is None:
         return ""
 
     def has_arrived(lsn: int) -> bool:

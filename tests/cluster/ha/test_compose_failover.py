@@ -109,7 +109,9 @@ def test_stale_replica_is_not_promoted_and_two_primaries_are_reported(tmp_path: 
     with running(UNPUBLISHED, tmp_path) as project:
         stack = labkit.compose(project.name)
         old, stale, current = map(stack.node, ("pgmaster", "pgasyncslave", "pgslave"))
+        old.configure({"synchronous_commit": "off"})
         assert stack.synchronous("ANY", 1) == {"pgslave": "quorum", "pgasyncslave": "quorum"}
+        assert any("level='off'" in line for line in logged)
         assert project.psql(old.name, "SHOW synchronous_standby_names") == 'ANY 1 ("replica 2", "Replica-1")'
         stale.stop()
         insert_row(project, old.name, "acknowledged")
