@@ -342,7 +342,7 @@ class Node(UserFacing):
         if not isinstance(self.control, CpuLimitable):
             raise ClusterError("labkit does not limit the CPU of an attached server", node=self.name)
         self._check_not_removed()
-        arguments = {"cpus": f"{cpus:g}"} if cpus else {}
+        arguments: dict[str, str] = {"cpus": f"{cpus:g}"} if cpus else {}
         with announce_operation(self, "limit" if cpus else "lift", self.name, **arguments):
             self.control.set_cpu_limit(unwrap_numpy(cpus))
             mark_effect()

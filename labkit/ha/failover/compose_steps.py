@@ -50,11 +50,7 @@ class ComposeFailoverSteps(FailoverSteps):
                 self._admit_replica(self.cluster.node(name), self._require_chosen_replica())
         followers = super().repoint()
         primaries.warn_about_return(self.old, is_fenced=replication.get_control(self.old).starts_as_replica())
-        new = replication.get_control(self._require_chosen_replica())
-        if hazard := new.find_start_hazard():
-            log.warning("do not restart %s while it is the primary: %s", new.name, hazard)
-        for problem in checks.find_job_problems(new, checks.list_other_containers(self.cluster.nodes)):
-            log.warning("%s", problem)
+        checks.warn_about_restarts(self._require_chosen_replica(), self.cluster.nodes)
         return followers
 
     def _admit_replica(self, replica: Node, new: Node) -> None:
@@ -73,9 +69,9 @@ class ComposeFailoverSteps(FailoverSteps):
             )
 
     def _prepare_nodes(self) -> None:
-        records.StackRecords.of(replication.get_control(self.cluster.nodes[0])).check_no_undo_is_unfinished()
         if error := primaries.describe_several_primaries(self.cluster.nodes):
             raise error
+        records.StackRecords.of(replication.get_control(self.cluster.nodes[0])).check_no_undo_is_unfinished()
         managers.check_unmanaged(self.cluster.nodes, "promotion")
         for node in self.cluster.nodes:
             node.conninfo()  # forgets a stopped container's address, which another server may have by now

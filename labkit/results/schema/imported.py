@@ -28,7 +28,7 @@ class ImportedBlock(LoadBlock):
     connections: dict[str, int] = {}
     files: list[str] = []  # the names of the source files
     cut: bool = False  # whether the block is a time window of a longer recording
-    cut_from: int = Field(0, ge=0)  # the number of recordings that the arm's time windows come from; 0 if not recorded
+    cut_from: int = Field(default=0, ge=0)  # how many recordings the arm's time windows come from; 0 if not recorded
     unpaired: bool = False  # whether the arm's rounds do not match the baseline's, and so are compared without pairing
     one_in: float = Field(1.0, ge=1)  # sampling ratio of the log: one in this many requests was recorded
     paced: bool = False  # whether the log shows that requests were sent at a target rate (open loop)

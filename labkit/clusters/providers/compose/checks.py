@@ -12,6 +12,7 @@ from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
+from labkit._internal.progress import log
 from labkit.clusters import disconnection, node_log, replay_blockers, server_log, sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
@@ -49,7 +50,7 @@ class Problem:
 def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list[Problem]:
     """Inspect all nodes at once, without changing them. `failover_only` selects the problems that stop a failover."""
     is_managed = bool(managers.find_manager(nodes))
-    others = {} if failover_only else list_other_containers(nodes)
+    others = {} if failover_only else _list_other_containers(nodes)
 
     def inspect(node: Node) -> list[Problem]:
         control, found = get_control(node), list[Problem]()
@@ -63,7 +64,7 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
             if not is_managed and not failover_only:
                 found += find_storage_problems(control)
                 found += _find_anonymous_volume(control)
-                found += find_job_problems(control, others)
+                found += _find_job_problems(control, others)
                 found += _inspect_entrypoint(control, is_replica=control.has_standby_signal())
         except ClusterError as error:
             found.append(Problem(node.name, f"it could not be checked: {error.reason}", "call `check()` again"))
@@ -81,13 +82,13 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
     return [*map(_describe_second_primary, primaries if len(primaries) > 1 else ()), *problems]
 
 
-def list_other_containers(nodes: Sequence[Node]) -> dict[str, Container]:
+def _list_other_containers(nodes: Sequence[Node]) -> dict[str, Container]:
     """Return the stack's containers that are not among `nodes`, including services that have run once and exited."""
     control, names = get_control(nodes[0]), {node.name for node in nodes}
     return {name: each for name, each in control._engine.containers(control.cluster).items() if name not in names}
 
 
-def find_job_problems(control: ServerControlWithFiles, others: Mapping[str, Container]) -> Iterator[Problem]:
+def _find_job_problems(control: ServerControlWithFiles, others: Mapping[str, Container]) -> Iterator[Problem]:
     """Yield a problem for each of `others` that mounts the node's data directory, and may harm it at every start."""
     location = PurePosixPath(control.locate_data())
     restart = "`docker start`" if control.cluster == LISTED_PROJECT else "`docker compose up`"
@@ -96,8 +97,10 @@ def find_job_problems(control: ServerControlWithFiles, others: Mapping[str, Cont
             if not (mount["RW"] and mount["Source"] and location.is_relative_to(mount["Source"])):
                 continue
             directory = mount["Destination"] / location.relative_to(mount["Source"])
-            if hazard := entrypoints.find_hazard(container, str(directory)):
-                problem = f"it mounts the data of {control.name}, and {hazard}, which every {restart} repeats"
+            hazard = entrypoints.find_hazard(container, str(directory))
+            # An unknown program that keeps running, such as a log shipper, is no set-up job.
+            if hazard and (hazard.action != entrypoints.UNJUDGED or container.status != "running"):
+                problem = f"it mounts the data of {control.name}, and {restart} runs it again: {hazard}"
                 yield Problem(name, problem, hazard.describe_edit())
 
 
@@ -132,6 +135,14 @@ def find_storage_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
         if name in ("base", "global", "pg_wal", "pg_tblspc"):
             problem = f"{name} is a separate mount, so labkit cannot undo a failover"
             yield Problem(control.name, problem, "keep the whole data directory on one volume")
+
+
+def warn_about_restarts(new: Node, nodes: Sequence[Node]) -> None:
+    """Warn if the entrypoint of the promoted node `new`, or another service, may harm its data at the next start."""
+    if hazard := get_control(new).find_start_hazard():
+        log.warning("do not restart %s while it is the primary: %s", new.name, hazard)
+    for problem in _find_job_problems(get_control(new), _list_other_containers(nodes)):
+        log.warning("%s", problem)
 
 
 def _find_anonymous_volume(control: ServerControlWithFiles) -> Iterator[Problem]:

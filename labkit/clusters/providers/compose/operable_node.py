@@ -11,7 +11,7 @@ from labkit._internal.progress import log
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import reconfiguration, sql
 from labkit.clusters.node import Node, query_role_or_none
-from labkit.clusters.providers.compose import entrypoints, managers, primaries, records, replication, servers
+from labkit.clusters.providers.compose import checks, entrypoints, managers, primaries, records, replication, servers
 from labkit.clusters.providers.compose.node import ComposeNode
 from labkit.clusters.providers.compose.project import list_host_names
 from labkit.errors import BadInput, ClusterError, Declined
@@ -130,10 +130,15 @@ class OperableNode(ComposeNode):
         """
         managers.check_unmanaged(self.cluster_nodes, "promotion")
         controls = [replication.get_control(node) for node in self.cluster_nodes]
+        primaries.warn_about_several_primaries(self.cluster_nodes)
         records.StackRecords.of(controls[0]).check_no_undo_is_unfinished()
-        former = [control.name for control in controls if not control.has_standby_signal()]
         with self.own_session() as connection:
             timeline = sql.read_newest_timeline(connection)
+        # A primary that an earlier `promote()` replaced lacks standby.signal too, but is on an older timeline.
+        unfenced = [control for control in controls if not control.has_standby_signal()]
+        if len(unfenced) > 1:
+            unfenced = [control for control in unfenced if control.has_timeline(timeline)]
+        former = [control.name for control in unfenced]
         Node.promote(self, deadline_s)
         if len(former) == 1:
             records.record_promotion(controls, former[0], timeline)
@@ -141,6 +146,7 @@ class OperableNode(ComposeNode):
         for node in self.cluster_nodes:
             if query_role_or_none(node) is None and not replication.get_control(node).has_standby_signal():
                 primaries.warn_about_return(node, is_fenced=False)
+        checks.warn_about_restarts(self, self.cluster_nodes)
 
     def repoint(self, to: Node | str, deadline_s: float = 30.0) -> None:
         """Make this replica stream from `to`, and wait until it does. Only the address in primary_conninfo changes.
