@@ -368,7 +368,9 @@ class ScriptReader(ABC):
             self.exported.add(name)
         if UNKNOWN in name:
             self.variables[_UNSET] = UNKNOWN
-        elif "=" in argument or builtin in ("local", "unset"):
+        elif builtin == "unset" and name.isidentifier() and name != "PWD":
+            self.variables.pop(name, None)
+        elif "=" in argument or builtin == "local":
             self._assign(argument)
 
     def _assign(self, assignment: str) -> None:
@@ -415,6 +417,8 @@ class ScriptReader(ABC):
                 return ("" if text.endswith(('$@"', '@}"', '[@]}"')) else QUOTED) + self._interpolate(node).strip()[
                     1:-1
                 ]
+            case "word" if text.startswith("~"):  # `su` and `gosu` change the home directory
+                return UNKNOWN + "".join(text.partition("/")[1:])
             case "herestring_redirect":
                 return self._expand(parts[-1])
             case "heredoc_redirect":

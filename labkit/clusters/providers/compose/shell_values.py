@@ -27,7 +27,8 @@ def join_fields(fields: Sequence[str]) -> str:
 
 
 def match_patterns(value: str, patterns: Sequence[str]) -> Status:
-    if "*" not in patterns and UNKNOWN in value + "".join(patterns):
+    has_extglob = any("(" in pattern for pattern in patterns)
+    if "*" not in patterns and (has_extglob or UNKNOWN in value + "".join(patterns)):
         return None
     return any(fnmatchcase(value, pattern) for pattern in patterns)
 

@@ -27,9 +27,9 @@ _SERVERS = _names("postgres postmaster pg_ctl pg_ctlcluster")
 _MANAGERS = _names("patroni pg_autoctl stolon-keeper")
 # These are not looked up in the container.
 _HARMLESS = _names(
-    "apk apt apt-get awk cat chgrp chmod chown createdb createuser date df du egrep getent grep gunzip head hostname "
-    "id initdb ls mountpoint pg_controldata pg_dump pg_dumpall pg_isready pg_restore ping printf psql readlink "
-    "realpath rmdir sed seq service shopt sleep stat sync tail tr umask wait wc which whoami zcat"
+    "apk apt apt-get awk cat chgrp chmod chown createdb createuser cut date df du egrep getent grep gunzip head "
+    "hostname id initdb ls mountpoint pg_controldata pg_dump pg_dumpall pg_isready pg_restore ping psql readlink "
+    "realpath rmdir sed seq service shopt stat sync tail tr umask wait wc which whoami zcat"
 )
 # These run code that is not shell, or change a data directory that their arguments need not name.
 _OPAQUE = _names("python perl ruby node php java make supervisord runsvdir repmgr pgbackrest pg_dropcluster")
@@ -38,12 +38,15 @@ _WRAPPERS: Mapping[str, tuple[int, str]] = {
     **dict.fromkeys(
         _names("exec command builtin busybox nohup setsid stdbuf time tini dumb-init docker-init"), (0, "")
     ),
-    **dict.fromkeys(_names("env sudo doas runuser chpst setpriv"), (0, "-u -g --user --reuid --regid --groups")),
+    **dict.fromkeys(
+        _names("env sudo doas runuser chpst setpriv"), (0, "-u -iu -Eu -Hu -g --user --reuid --regid --groups")
+    ),
     **dict.fromkeys(_names("gosu su-exec setuidgid chroot flock timeout"), (1, "-s -k -w")),
     **dict.fromkeys(_names("nice ionice xargs"), (0, "-n -c -I -P")),
 }
 _SYSTEM_FOLDERS = ("/bin/", "/sbin/", "/usr/bin/", "/usr/sbin/", "/usr/lib/")
 _ESSENTIAL = ("PG_VERSION", "base", "global", "global/pg_control", "pg_wal", f"pg_wal/{1:024}", "pg_xact")
+_MISSING, _AWAITED = "missing file ", "awaited "  # prefixes among the variables, so that each branch has its own
 _TRANSIENT = ("standby.signal", "recovery.signal", "recovery.conf", "recovery.done", "backup_label", "postmaster.pid")
 
 
@@ -71,7 +74,7 @@ class StartReader(ScriptReader):
         self._stat = cache(partial(engine.read_stat, container))
         self._read = cache(partial(servers.read_small_file, container))
         self._deleted: set[str] = set()
-        self._created: set[str] = set()
+        self._created: set[str] = set()  # paths that may exist by now
         self._backups: set[str] = set()
         self._active: list[tuple[str, Sequence[str]]] = []  # the calls of the running scripts, with their callers
         self._fatal_backups: list[str] = []  # the scripts of failing base backups after which no server has started
@@ -97,8 +100,15 @@ class StartReader(ScriptReader):
         elif (stat := self._stat(path)) and not stat.get("linkTarget"):
             is_folder, size = bool(stat["mode"] & servers.DIRECTORY_BIT), stat["size"]
         else:
-            return None if stat or path in self._created or option in ("-t", "-v", "-o") else False
+            self.variables[_MISSING + path] = "yes"
+            return None if stat or self._may_be_created(path) or option in ("-t", "-v", "-o") else False
         return {"-e": True, "-r": True, "-d": is_folder, "-f": not is_folder, "-s": is_folder or size > 0}.get(option)
+
+    def _may_be_created(self, path: str) -> bool:
+        if _AWAITED + _MISSING + path in self.variables:
+            return True
+        is_in_backup = any(f"{path}/".startswith(f"{backup}/") for backup in self._backups - {self._data})
+        return is_in_backup or any(f"{created}/".startswith(f"{path}/") for created in self._created)
 
     def follow_program(self, words: Sequence[str], *, is_main: bool = False) -> Status:
         if not words or [call for _, call in self._active].count(words) > 1:  # a script may start itself again
@@ -121,6 +131,7 @@ class StartReader(ScriptReader):
             case "test" | "[":
                 return evaluate_test(arguments[:-1] if name == "[" else arguments, self.test_file)
             case "su" | "runuser" | "flock" if name == "su" or ("-c" in arguments and "-u" not in arguments):
+                operands = [word for word in operands if word != _read_option(arguments, "-s", "--shell")]
                 text = _read_option(arguments, "-c", "-lc", "--command") or " ".join(operands[1:])
                 return self.follow_shell(text or self.variables[STDIN], self.script, ["sh"], [])
             case _ if name in _WRAPPERS:
@@ -144,6 +155,8 @@ class StartReader(ScriptReader):
             case _ if (output := self._predict_output(name, operands)) is not None:
                 self.print(f"{output}\n")
                 return True
+            case "sleep":  # Another container may create a missing file meanwhile, so a loop must test it again.
+                self.variables |= {_AWAITED + key: "yes" for key in self.variables if key.startswith(_MISSING)}
             case _ if name in _HARMLESS:
                 self.print(UNKNOWN)
             case _:
@@ -176,7 +189,9 @@ class StartReader(ScriptReader):
         while words and (words[0].startswith(("-", "+")) or (options and options[-1].endswith("o"))):
             options.append(words.pop(0))
         options = [option for option in options if not option.startswith("--")]
-        if words and not any(fnmatchcase(option, "-*c*") for option in options):
+        if any("s" in option for option in options if option.startswith("-")):
+            words = [self.variables[STDIN], "sh", *words]
+        elif words and not any(fnmatchcase(option, "-*c*") for option in options):
             return self._follow_file(words, options)
         return self.follow_shell(
             words[0] if words else self.variables[STDIN], self.script, words[1:] or ["sh"], options
@@ -218,7 +233,9 @@ class StartReader(ScriptReader):
             self._active.pop()
             return status
         is_utility = path.startswith(_SYSTEM_FOLDERS) if path else set(name).isdisjoint("/." + UNKNOWN)
-        gets_data = self._data in (self.resolve(word.rpartition("=")[2].removesuffix("/*")) for word in words[1:])
+        paths = {self.resolve(word.rpartition("=")[2].removesuffix("/*")) for word in words[1:]}
+        self._created |= paths
+        gets_data = self._data in paths or (name in ("tar", "unzip") and self.resolve(".") == self._data)
         if is_main or gets_data or not is_utility or posixpath.basename(name).rstrip("0123456789.") in _OPAQUE:
             self._report_program(name)
         self.print(UNKNOWN)
@@ -233,6 +250,8 @@ class StartReader(ScriptReader):
         match [name, *operands]:
             case ["echo", *_]:
                 return " ".join(operands)
+            case ["printf", *_]:
+                return UNKNOWN
             case ["mktemp", *_]:
                 return f"/tmp/tmp.{UNKNOWN}"
             case ["dirname", path]:
@@ -277,6 +296,8 @@ class StartReader(ScriptReader):
 
     def _change_files(self, name: str, words: Sequence[str], operands: Sequence[str]) -> None:
         paths = list(map(self.resolve, operands))
+        if name in ("mv", "cp") and (folder := _read_option(words, "-t", "--target-directory")):
+            paths = [*(path for path in paths if path != self.resolve(folder)), self.resolve(folder)]
         is_recursive = any(word.startswith("-") and "r" in word.lower() for word in words)
         for path in paths if name == "rm" else paths[:-1] if name == "mv" else ():
             if is_recursive or path != UNKNOWN:
