@@ -18,7 +18,7 @@ import psycopg
 from labkit._internal.number_formatting import format_quantity
 from labkit.clusters import sql, subscriptions, timeline_history
 from labkit.clusters.node import Node
-from labkit.kit.key_lookup import FoundRows
+from labkit.kit.key_lookup import FoundRows, KeyColumn, is_unlogged
 from labkit.kit.rows_in_transit import find_live_primary
 from labkit.results.key_log import LoggedWrite
 from labkit.results.schema.events import KeyedWritesTarget, UserOperation
@@ -60,6 +60,7 @@ def check_rows(
     target: KeyedWritesTarget,
     node: Node,
     connection: sql.Connection,
+    column: KeyColumn,
     acknowledged: Sequence[LoggedWrite],
     rows: Mapping[str, FoundRows],
 ) -> RowCheck:
@@ -94,6 +95,11 @@ def check_rows(
     is_loss_explained = bool(forks) and len(found) < len(acknowledged)
     if target.commits_asynchronously and not is_uninterrupted and not is_loss_explained:
         return RowCheck(True, [f"synchronous_commit was off, and {target.primary} may have restarted, {_CONSEQUENCE}"])
+    if found and not forks and not is_uninterrupted and sql.read_role(connection) == "primary":
+        if is_unlogged(connection, column):
+            return RowCheck(True, [f"the table is UNLOGGED, and {node.name} may have crashed, {_CONSEQUENCE}"])
+        if any(other.name == node.name and other.role == "replica" for other in run.record.nodes):
+            return RowCheck(True, [f"{node.name} became a primary without a promotion, {_CONSEQUENCE}"])
 
     last_shared_xid = -math.inf if forks else math.inf
     for timeline, fork in forks.items():

@@ -299,7 +299,7 @@ def _audit_http_writes(
         warnings.append(f"{column.name} has {keys} in several rows, such as {duplicated[0]!r}")
     repeated = [key for key, count in acknowledged.items() if count > 1]
     if request in target.response_keys and not reissued_keys.are_uuids(acknowledged):
-        check = reissued_keys.check_rows(run, target, node, connection, successes, rows)
+        check = reissued_keys.check_rows(run, target, node, connection, column, successes, rows)
         warnings += check.warnings
         if check.may_be_reissued:  # If two writes were given one id, only one of them can have the row.
             for key in repeated:

@@ -200,6 +200,31 @@ def test_a_total_loss_is_a_loss_and_reissued_ids_do_not_correct_it(make_cluster,
     assert run.answer.short.startswith(f"{lost} rows lost")
 
 
+@pytest.mark.parametrize("cause", ["UNLOGGED", "without a promotion"])
+def test_ids_reissued_on_the_same_timeline_do_not_correct_a_loss(make_cluster, cause):
+    cluster = make_cluster(replicas=0 if cause == "UNLOGGED" else 1)
+    old, node = cluster.nodes[0], cluster.nodes[-1]
+    old.configure({"synchronous_commit": "on"})
+    with serve(cluster) as backend:
+        if node is old:
+            old.sql(f"ALTER TABLE {TABLE} SET UNLOGGED")
+        else:
+            disconnect([node])
+        run = labkit.load_test(cluster, backend.register(key="data.id"), **BRIEF)
+    assert labkit.audit(run, on=old, **SERIAL).passed
+    old.kill()
+    if node is not old:
+        node.stop()
+        node.control.remove_file("standby.signal")
+    node.start()
+    lost = labkit.audit(run, on=node, **SERIAL).lost
+    node.sql(f"INSERT INTO {TABLE} (id) SELECT generate_series(1, {lost})")
+    audit = labkit.audit(run, on=node, **SERIAL)
+    assert run.answer.short.startswith(f"{len(backend.acknowledged)} rows lost")
+    assert not audit.passed
+    assert cause in audit.reason
+
+
 def test_rows_that_arrive_late_correct_the_summary(cluster, backend):
     run = labkit.load_test(cluster, backend.register(sent_key="name"), **BRIEF)
 
