@@ -34,7 +34,6 @@ _NOT_EMPTY = "exists but is not empty"
 _SLOT_EXISTS = re.compile(r'replication slot "(\w+)" already exists')
 # An entrypoint may need an empty directory, and then its slot dropped.
 _MAX_STARTS = 3
-_CONNINFO_SETTING = re.compile(r"(?m)^\s*primary_conninfo\s*=?\s*'((?:[^']|'')*)'")
 
 
 class FailoverUndo:
@@ -164,9 +163,8 @@ class FailoverUndo:
         for control in map(get_control, self._pending):
             keywords: dict[str, Any] = {}
             with contextlib.suppress(ClusterError, psycopg.ProgrammingError):
-                saved = _CONNINFO_SETTING.findall(self._get_auto_conf(control.name).decode(errors="replace"))
-                unescaped = [re.sub(r"['\\](.)", r"\1", value) for value in saved]
-                keywords = conninfo_to_dict(unescaped[-1] if saved else control.read_setting("primary_conninfo"))
+                saved = self._record.nodes[control.name].primary_conninfo
+                keywords = conninfo_to_dict(control.read_setting("primary_conninfo") if saved is None else saved)
             if keywords:
                 keywords.pop("hostaddr", None)
                 attempts.append(

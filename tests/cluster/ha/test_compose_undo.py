@@ -366,6 +366,12 @@ def test_undo_goes_back_one_of_two_failovers_and_reports_two_primaries(tmp_path,
         assert {project.psql(node.name, "SELECT count(*) FROM notes") for node in (second, third)} == {"1000"}
         assert not first.control.has_timeline(2)
 
+        second.stop()
+        stack.failover()
+        second.start()
+        second.repoint(third)  # only the record of the failover still has the replication login
+        project.wait_for_replicas(third.name, 1)
+
 
 @pytest.mark.before_release
 def test_undo_after_a_failback_and_after_promotions_by_hand(tmp_path):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 import json
+import re
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
@@ -23,6 +24,7 @@ from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.errors import ClusterError, Declined
 
 UNFINISHED_UNDO = "an undo of the failover is unfinished; `undo_failover(discard_writes=True)` completes it"
+_CONNINFO_SETTING = re.compile(r"(?m)^\s*primary_conninfo\s*=?\s*'((?:[^']|'')*)'")
 
 
 @dataclass
@@ -33,6 +35,12 @@ class SavedNode:
     port: int
     addresses: list[str]
     auto_conf: str = field(repr=False)
+
+    @property
+    def primary_conninfo(self) -> str | None:
+        """The value in `auto_conf`; None if that file does not set it."""
+        values = _CONNINFO_SETTING.findall(self.auto_conf.encode("latin-1").decode(errors="replace"))
+        return re.sub(r"['\\](.)", r"\1", values[-1]) if values else None
 
 
 @dataclass

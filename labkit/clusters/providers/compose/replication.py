@@ -18,6 +18,7 @@ from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import replication_access
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.project import list_host_names, read_environment
+from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL
 from labkit.clusters.streaming_check import StreamingCheck, describe_divergence
 from labkit.clusters.waiting import wait_until
@@ -202,6 +203,10 @@ def _borrow_conninfo(node: Node) -> dict[str, str | int | None]:
         with contextlib.suppress(ClusterError):
             if keywords := conninfo_to_dict(other.settings(["primary_conninfo"])["primary_conninfo"]):
                 return keywords | {"application_name": node.name}
+    if record := StackRecords.of(get_control(node)).read_failover():  # The last replica may have been promoted.
+        for saved in record.nodes.values():
+            if saved.primary_conninfo:
+                return conninfo_to_dict(saved.primary_conninfo) | {"application_name": node.name}
     remedy = make_text_remedy("set primary_conninfo with its `configure()`")
     raise ClusterError("no node has a primary_conninfo with the replication login", node=node.name, remedy=remedy)
 
