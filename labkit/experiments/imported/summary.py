@@ -20,6 +20,7 @@ from labkit.analysis import frames
 from labkit.analysis.charts import Bar, BarChart, ChangeChart, Chart
 from labkit.analysis.formatting import capitalize_first
 from labkit.analysis.frames.measured_blocks import group_blocks_by_workload_and_arm
+from labkit.analysis.frames.request_stats import compute_request_stats
 from labkit.analysis.frames.row_helpers import group_by, iter_rows
 from labkit.analysis.statistics import compare, intervals
 from labkit.analysis.summaries import caveats, client_bound_throughput, paired_changes, read_load_summary
@@ -41,6 +42,8 @@ _MEASURES: dict[str, tuple[str, BetterDirection]] = {
 _NOUNS = {_RATE: "throughput", _MEAN: "mean latency", _P50: "median latency", _P99: "p99 latency"}
 _STALL_FACTOR = 2
 """The conclusion gives the two p99 latencies if they differ by this factor, even if that is not significant."""
+_UNSTEADY_FACTOR = 2
+"""A variant is unsteady if the median latencies of its rounds differ by this factor."""
 _SummaryTexts = tuple[str, str, str]
 """The texts of a run's summary: its main sentence, a second sentence, and a short form for lists of runs."""
 
@@ -66,7 +69,8 @@ def _build_summary(run: Run) -> Answer:
     offered_rate_rows = [row for side in offered for row in side.client_limited]
     different_load_rows = [row for side in offered for row in side.different_rates]
     says, adds, short = (
-        _describe_differences(rows, round_counts, baseline, offered_rate_rows, different_load_rows)
+        _describe_unsteady_variant(run, [row for row in rows if row not in offered_rate_rows])
+        or _describe_differences(rows, round_counts, baseline, offered_rate_rows, different_load_rows)
         if others
         else _describe_single_variant(run)
     )
@@ -186,6 +190,23 @@ def _describe_single_variant(run: Run) -> _SummaryTexts:
     return f"{rate}.", adds, f"{rate}, p99 {p99}"
 
 
+def _describe_unsteady_variant(run: Run, rows: Sequence[KeyFigure]) -> _SummaryTexts | None:
+    """If every row is inconclusive and a variant is unsteady, name it, and give the largest observed change."""
+    observed = [row for row in rows if row.change and row.measure in (_RATE, _P50)]
+    if not observed or any(row.verdict != "inconclusive" for row in rows):
+        return None
+    for workload, side, blocks in group_blocks_by_workload_and_arm(run):
+        medians = sorted(ms for block in blocks if (ms := compute_request_stats([block])["p50_ms"]) > 0)
+        if medians and medians[-1] >= _UNSTEADY_FACTOR * medians[0]:
+            change = _describe_change(max(observed, key=lambda row: abs(math.log1p(row.change or 0))))
+            span = f"from {format_duration(medians[0])} to {format_duration(medians[-1])}"
+            adds = f"The median latency of {_build_load_label(run, workload, side)} ranged {span} between rounds."
+            if stall := _find_stall_row(rows):
+                adds += f" {_describe_stall(stall, is_uneven=False)}"
+            return f"Inconclusive: {change} overall, but the rounds disagree.", adds, "inconclusive"
+    return None
+
+
 def _describe_differences(
     rows: Sequence[KeyFigure],
     round_counts: Mapping[tuple[str, str], int],
@@ -202,7 +223,7 @@ def _describe_differences(
     if not rows:
         return "Inconclusive.", "The inputs have no workload and round in common.", "nothing compared"
     stall = _find_stall_row(rows)
-    stall_text = _describe_stall(stall, round_counts[stall.label, _P99]) if stall else ""
+    stall_text = _describe_stall(stall, _is_uneven(stall, rows, round_counts[stall.label, _P99])) if stall else ""
     with_interval = [row for row in rows if row.low is not None and row not in offered_rate_rows]
     latency_measure = _P50 if any(row.measure == _P50 for row in with_interval) else _MEAN
     tested_rows = [row for row in with_interval if row.measure in (_RATE, latency_measure)]
@@ -268,10 +289,15 @@ def _find_stall_row(rows: Sequence[KeyFigure]) -> KeyFigure | None:
     return row if factor >= _STALL_FACTOR else None
 
 
-def _describe_stall(row: KeyFigure, rounds: int) -> str:
+def _is_uneven(p99: KeyFigure, rows: Sequence[KeyFigure], rounds: int) -> bool:
+    """Return whether the rounds disagree on a p99. If only the p99 lacks a CI, they agree to the log's last digit."""
+    is_constant = p99.change is None and any(row.change is not None for row in rows if row.label == p99.label)
+    return rounds >= intervals.MIN_ROUNDS and p99.significant_direction == "nothing" and not is_constant
+
+
+def _describe_stall(row: KeyFigure, is_uneven: bool) -> str:
     """Give both p99 latencies, and state whether the rounds support the difference."""
     label = "" if row.label == DEFAULT_WORKLOAD else f" for {row.label}"
-    is_uneven = rounds >= intervals.MIN_ROUNDS and row.significant_direction == "nothing"
     remark = ", but the rounds disagree: look for a stall" if is_uneven else ""
     return f"The p99 latency{label} was {_format_both_latencies(row)}{remark}."
 

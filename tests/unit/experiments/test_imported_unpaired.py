@@ -96,6 +96,9 @@ def test_log_with_few_requests_does_not_shorten_the_other() -> None:
     shown = {row.measure: row["value"] for row in run.answer.rows}
     assert round(shown["requests/s"]) == 26
     assert shown["p99, ms"] > 400
+    assert run.answer.says.startswith("Inconclusive: 98 % lower median latency overall")
+    assert "of new ranged from 20 ms to 4" in run.answer.adds
+    assert "stall" not in run.answer.heading
     assert ChangeChart(run.answer.rows, run.answer.sides).compute_scale().high > 22
 
 
@@ -103,7 +106,7 @@ def test_log_with_few_requests_does_not_shorten_the_other() -> None:
     ("latencies_ms", "verdict", "exit_code", "says"),
     [
         ([50] * 6, "held", 0, "About the same"),
-        ([50] * 3 + [250] * 3, "cannot tell", 0, "The p99 latency was"),
+        ([50] * 3 + [250] * 3, "cannot tell", 0, "Inconclusive: 40 % lower throughput overall"),
         ([250] * 6, "broken", 1, "Yes: "),
     ],
 )
@@ -120,6 +123,11 @@ def test_all_six_logs_decide_against_three(latencies_ms: list[int], verdict: str
     assert run.answer.says.startswith(says)
     assert "unpaired" in run.answer.setup
     assert labkit.compare.arms(run, ["max_ms"])["relative_low"].isna().all()
+
+
+def test_rounds_with_equal_p99_are_not_said_to_disagree() -> None:
+    run = import_requests("table", record("old", [[20] * 200] * 3), record("new", [[50] * 200] * 4))
+    assert run.answer.heading.endswith("The p99 latency was 55 ms instead of 22 ms.")
 
 
 def test_only_variants_with_matching_rounds_are_paired() -> None:
