@@ -21,6 +21,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from psycopg import abc, sql
 from psycopg.adapt import PyFormat, Transformer
+from psycopg.types.json import Json, Jsonb
 
 from labkit.clusters.sql import Connection
 from labkit.errors import BadInput, ClusterError
@@ -178,7 +179,7 @@ def _format_zoned_times(column: pd.Series[Any], sql_type: _SqlType) -> pa.Array:
     if isinstance(column.dtype, pd.ArrowDtype):
         column = pa.array(column).to_pandas()
     in_utc = column.dt.tz_convert(None)
-    if sql_type.name == "timestamptz":
+    if sql_type.name == "timestamptz" or str(column.dt.tz) == "UTC":
         return pc.binary_join_element_wise(_format_with_arrow(in_utc, sql_type), "Z", "")
     local = column.dt.tz_localize(None)
     texts = _format_with_arrow(local, sql_type)
@@ -223,7 +224,7 @@ def _format_value(value: Any, sql_type: _SqlType, adapters: abc.Transformer) -> 
         return str.__str__(value)  # `str` returns the name of an Enum's member
     if pd.api.types.is_scalar(value) and pd.isna(value):  # inside an array or a composite, where a number can be NaN
         return "NaN" if isinstance(value, float | Decimal) and sql_type.name in (*_FLOAT_TYPES, "numeric") else None
-    if isinstance(value, dict | bool) or sql_type.name in ("json", "jsonb"):
+    if isinstance(value, dict | bool) or (sql_type.name in ("json", "jsonb") and not isinstance(value, Json | Jsonb)):
         return json.dumps(_prepare_json(value), ensure_ascii=False)
     if isinstance(value, uuid.UUID) and sql_type.name == "bytea":
         raise ValueError("a UUID is ambiguous for bytea; pass its `.bytes`, or its text")

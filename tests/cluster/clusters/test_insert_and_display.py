@@ -13,6 +13,7 @@ import pytest
 from bs4 import BeautifulSoup
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from psycopg.types.json import Jsonb
 
 import labkit
 from labkit._internal.full_text_frame import FullTextFrame
@@ -133,6 +134,8 @@ def test_values_whose_default_text_is_another_value(node):
         ("float8", [-0.0], "-0"),
         ("float8", pd.arrays.ArrowExtensionArray(pa.array([np.nan])), None),
         ("document", [[]], "[]"),
+        ("jsonb[]", [[Jsonb([1]), Jsonb(None)]], '{[1],"null"}'),
+        ("text", pd.Series(["2020-01-01"], dtype="datetime64[s, UTC]"), "2020-01-01 00:00:00Z"),
         ("point", [(1, 2.5)], "(1,2.5)"),
         ("pair", [(b"a", b"\xff")], r'(a,"\\xff")'),
     ]
