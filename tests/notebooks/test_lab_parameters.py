@@ -58,7 +58,7 @@ def test_near_miss_is_refused_with_the_right_name(number, given, meant):
 @pytest.mark.parametrize("number", LAB_PARAMETERS)
 def test_tags_only_warn_and_a_students_own_parameter_is_known(number, capsys):
     tags = dict.fromkeys(("tag", "run", "run_id", "iteration", "commit", "note", "label", "host"), "night")
-    tags |= dict.fromkeys(("date", "cores", "nodes", "node", "model", "tags", "name"), 2)
+    tags |= dict.fromkeys(("date", "cores", "nodes", "node", "model", "tags", "name", "build_url", "ci_project_id"), 2)
     check(number, tags | {"think_s": 1}, "think_s = 0")
     assert [line.split("`")[1] for line in capsys.readouterr().err.splitlines()] == list(tags)
     with pytest.raises(labkit.BadInput, match="did you mean 'think_s'"):

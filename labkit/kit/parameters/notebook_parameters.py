@@ -19,6 +19,7 @@ from labkit.errors import BadInput
 _PAPERMILL_HEADER = "# Parameters"
 _NEAR_MISS_RATIO = 0.8
 _USUAL_TAGS = ("date", "model", "node")  # each is one letter away from `rate` or `mode`
+_TAG_PREFIXES = ("build_", "ci_", "commit_", "git_", "job_", "pipeline_")  # `build_url` is no misspelt `url`
 _V03_PARAMETER_CELL = re.compile(r"(?m)^quick = .*# (the short version|record six short runs now), about")
 
 
@@ -108,7 +109,7 @@ def check_parameter_names(namespace: Mapping[str, Any], known: Sequence[str]) ->
 
 def _is_near_miss(name: str, known: str) -> bool:
     """Return whether a name is `known` with a typing error, with a word more, or without its last word."""
-    if name in _USUAL_TAGS:
+    if name in _USUAL_TAGS or name.startswith(_TAG_PREFIXES):
         return False
     is_mistyped = len(name) == len(known) and (sorted(name) == sorted(known) or sum(map(operator.ne, name, known)) == 1)
     differs_by_word = known.startswith(f"{name}_") or f"_{known}_" in f"_{name}_"
