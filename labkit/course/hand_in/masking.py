@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import re
-from collections.abc import Iterable
+from typing import Any
 
 from labkit._internal import secret_masking
 
@@ -31,11 +31,23 @@ _ORDINARY_WORD = re.compile(
 class SecretMasker:
     """Masks the values that a notebook's code assigns to names such as `password`, and text that looks secret."""
 
-    def __init__(self, sources: Iterable[str]) -> None:
+    def __init__(self, notebook: Any, enabled: bool = True) -> None:
+        self.cell, self._enabled = 0, enabled
+        self.masked: dict[int, list[str]] = {}
+        sources = [cell.source for cell in notebook.cells if cell.cell_type == "code"]
         values = {_read_literal(match) for code in sources for match in _LITERAL.finditer(code) if _is_secret(match)}
         self._known = {value for value in values if not _ORDINARY_WORD.fullmatch(value)}
 
+    def mask_markdown(self, source: str) -> str:
+        return "`".join(map(self.mask_text, source.split("`")))
+
+    def mask_table(self, header: list[str], body: list[list[str]]) -> tuple[list[str], list[list[str]]]:
+        hidden = [self._enabled and SECRET_LABEL.fullmatch(label) for label in header]
+        return header, [[MASK if hidden[x] else self.mask_text(text) for x, text in enumerate(row)] for row in body]
+
     def mask_text(self, text: str) -> str:
+        if not self._enabled:
+            return text
         return secret_masking.redact_passwords(
             secret_masking.mask_tokens(_YAML_VALUE.sub(rf"\1{MASK}", text)), self._known
         )
@@ -52,7 +64,7 @@ class SecretMasker:
                 text = secret_masking.mask_secrets(text)
             return f"{match['label'] or ''}{quote}{self.mask_text(text)}{quote}"
 
-        return _LITERAL.sub(mask, source)
+        return _LITERAL.sub(mask, source) if self._enabled else source
 
 
 def _is_secret(match: re.Match[str]) -> bool:
