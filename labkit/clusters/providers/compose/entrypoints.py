@@ -55,7 +55,7 @@ class StartHazard:
 
 
 def find_hazard(container: Container, data_directory: str) -> StartHazard | None:
-    """Return the worst action that a start may take on a promoted server's data; None if an HA manager starts."""
+    """Return the worst action that a start may take on a promoted server's data; None if there is none."""
     start = StartReader(container, data_directory)
     clones = any(words[0].endswith("pg_basebackup") for _, words in start.commands)
     makes_replica = clones or any(action == DEMOTES for action, _, _ in start.findings)
@@ -64,9 +64,9 @@ def find_hazard(container: Container, data_directory: str) -> StartHazard | None
     hazards = [StartHazard(*each, makes_replica=makes_replica, data_directory=folder) for each in start.findings]
     if "BITNAMI_APP_NAME" in environment:
         hazards += [StartHazard(DEMOTES, variable=name) for name in _list_replica_modes(container)]
-    if not hazards or start.starts_manager:
-        return None
-    return min(hazards, key=lambda hazard: (hazard.action.value, bool(hazard.uncertainty)))
+    if start.starts_manager:
+        hazards = [hazard for hazard in hazards if hazard.action == EMPTIES]
+    return min(hazards, key=lambda hazard: (hazard.action.value, bool(hazard.uncertainty)), default=None)
 
 
 def sets_up_replica(container: Container) -> bool:

@@ -48,6 +48,7 @@ class ScriptReader(ABC):
         self.exported = {*self.variables, FAILURE, _UNSET}
         self.script = ""  # the path of the current script; empty for the command line
         self._functions: dict[str, tuple[Node, str]] = {}
+        self._traps: set[str] = set()
         self._shadowed: dict[str, str] = {}
         self._jumps: list[tuple[str, Status, dict[str, str]]] = []
         self._is_tested = False
@@ -188,6 +189,8 @@ class ScriptReader(ABC):
                 return None if b"$(" in (node.text or b"") or b"`" in (node.text or b"") else True
             case "function_definition":
                 self._functions[_text(parts[0])] = field("body")[0], self.script
+                if _text(parts[0]) in self._traps:
+                    self._fork(partial(self._call_function, _text(parts[0]), []))
                 return True
             case _ if node.children and node.children[0].type == "((":
                 self._expand(node)
@@ -323,12 +326,13 @@ class ScriptReader(ABC):
                 return self._call_function(name, arguments)
             case "exit" | "return" | "break" | "continue":
                 code = arguments[0] if arguments else self.variables.get("?", UNKNOWN)
-                return self._jump(name, shell_values.match_patterns(code, ["0"]))
+                return self._jump(name, {"0": True, "1": False}.get(code))  # $? can hold no other code
             case "exec" if arguments:
                 return self._jump("exit", self.follow_program(words))
             case "eval":
                 return self.follow_text(" ".join(arguments), self.script)
             case "trap" if arguments:
+                self._traps.add(arguments[0])  # The function may be defined later.
                 self._fork(partial(self.follow_text, arguments[0], self.script))
             case "cd" | "pushd" | "popd":
                 self.variables["PWD"] = self.resolve(arguments[-1] if arguments and arguments != ["-"] else UNKNOWN)
@@ -429,7 +433,8 @@ class ScriptReader(ABC):
                 return UNKNOWN
             case _:
                 return re.sub(r"\\\n|\\(.)", r"\1", text.lstrip())
-        return re.sub(r"\s", SEPARATOR, value) if is_split else value
+        separators = re.escape("".join(set(self.variables.get("IFS", "")) & set(",:;|=")))
+        return re.sub(rf"[\s{separators}]", SEPARATOR, value) if is_split else value
 
     def _expand_parameter(self, node: Node) -> str:
         if not node.named_children or node.children[1] != node.named_children[0]:  # such as ${#name}

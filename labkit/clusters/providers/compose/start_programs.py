@@ -147,7 +147,8 @@ class StartReader(ScriptReader):
             case "pg_basebackup" if {"--version", "-V", "--help"}.isdisjoint(arguments):
                 return self._follow_base_backup(self.resolve(_read_option(arguments, "-D", "--pgdata") or self._data))
             case _ if name in _SERVERS | _MANAGERS or self._is_bitnami_script(words[0]):
-                self.starts_manager |= name in _MANAGERS
+                if name in _MANAGERS:  # A manager rebuilds a node that was emptied before it started.
+                    self.starts_manager, self.findings = True, []
                 if self.variables.get(FAILURE):
                     self._fatal_backups.clear()
                 self.print(UNKNOWN)
@@ -232,6 +233,10 @@ class StartReader(ScriptReader):
             status = self.follow_shell(text, path, [path, *words[1:]], options)
             self._active.pop()
             return status
+        for index, word in enumerate(words[1:-1], 1):  # An unknown program may run its last arguments.
+            if word in ("rm", *_SHELLS) or (word.removeprefix("/bin/") in _SHELLS and words[index + 1] == "-c"):
+                self.follow_program(words[index:])
+                break
         is_utility = path.startswith(_SYSTEM_FOLDERS) if path else set(name).isdisjoint("/." + UNKNOWN)
         paths = {self.resolve(word.rpartition("=")[2].removesuffix("/*")) for word in words[1:]}
         self._created |= paths
