@@ -30,6 +30,7 @@ def test_rows_survive_down_and_up_after_the_edits_that_check_names(tmp_path):
         stack.node("pgslave").control.write_file("only-here", "")
         remedies = stack.check().set_index("node").remedy
         assert list(remedies.index) == ["pgmaster", "clean"]
+        assert stack.check(blocking_only=True).empty
 
         copy, mount, _ = re.findall("`(.*?)`", remedies["pgmaster"])
         subprocess.run(copy, shell=True, check=True, timeout=READY_S)

@@ -275,7 +275,7 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
             "FailoverUndo._finish = die",
         ):
             assert subprocess.call([sys.executable, "-c", KILLED_UNDO, project.name, kill_point]) == -signal.SIGKILL
-        assert list(stack.check().stops_failover) == [True]
+        assert list(stack.check(blocking_only=True).problem) == ["an undo is unfinished (blocks a failover)"]
         with pytest.raises(Declined, match="unfinished"):
             stack.failover()
         assert stack.undo_failover(discard_writes=True) is old
@@ -321,7 +321,6 @@ def assert_undo_is_refused(stack, reason):
     assert stack.roles() == roles
 
 
-@pytest.mark.before_release
 def test_undo_goes_back_one_of_two_failovers_and_reports_two_primaries(tmp_path, caplog):
     with running(UNPUBLISHED, tmp_path) as project:
         stack = labkit.compose(project.name)

@@ -102,13 +102,14 @@ class ComposeCluster(Cluster):
         frozen = [name for name, container in self.containers.items() if container.is_paused()]
         return [*sentences, *(f"{name} is frozen; `.containers[{name!r}].start()` resumes it." for name in frozen)]
 
-    def check(self) -> pd.DataFrame:
+    def check(self, *, blocking_only: bool = False) -> pd.DataFrame:
         """Find what would stop a failover, a loss experiment or an undo. Nothing is changed.
 
             stack.check()
 
-        Returns a DataFrame with the columns node, problem, remedy and stops_failover, which is empty if all is well.
-        stops_failover is True if a failover would be refused or fail, or if a replica could not follow the new primary.
+        Returns a DataFrame with the columns node, problem and remedy, which is empty if all is well. A problem is
+        marked "blocks a failover" if the failover would be refused or fail, or if a replica could not follow the new
+        primary; `blocking_only=True` returns only those.
         If several nodes are primaries, their rows come first.
         """
         from labkit._internal.full_text_frame import FullTextFrame  # imported late, because it loads pandas
@@ -117,14 +118,16 @@ class ComposeCluster(Cluster):
             writable = [name for name, role in super().roles().items() if role == "primary"]
             found = [(name, "it is one of several primaries") for name in writable if len(writable) > 1]
             found.append((record.old, "an undo is unfinished"))
-            rows = [(name, problem, f"call {checks.UNDO_CALL}", True) for name, problem in found]
+            problems = [checks.Problem(*each, f"call {checks.UNDO_CALL}", stops_failover=True) for each in found]
         else:
             problems = checks.find_problems(self.nodes)
             problems += checks.find_dropped_nodes(self.nodes, self._engine.containers(self.name))
-            rows = [(each.node, each.problem, each.remedy, each.stops_failover) for each in problems]
-        frame = FullTextFrame(rows, columns=["node", "problem", "remedy", "stops_failover"])
-        frame["stops_failover"] = frame["stops_failover"].astype(bool)  # also if there are no rows
-        return frame
+        rows = [
+            (each.node, f"{each.problem} (blocks a failover)" if each.stops_failover else each.problem, each.remedy)
+            for each in problems
+            if each.stops_failover or not blocking_only
+        ]
+        return FullTextFrame(rows, columns=["node", "problem", "remedy"])
 
     def close(self) -> None:
         """Release the project's networks, which labkit has joined if it runs in a container. The servers keep running.
