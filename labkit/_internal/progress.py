@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, Self
 
+from labkit._internal.notice_records import NOTICE_MIME, print_and_record, record_notice
+
 log = logging.getLogger("labkit")
 """labkit's logger. Progress messages go to it at level INFO, which Python hides by default."""
 
@@ -28,20 +30,39 @@ _active_displays: list[_TerminalBar | _ProgressLogLines | _NotebookBar] = []
 """The active progress display. If tasks are nested, only the outermost one is shown."""
 
 
-def print_notice(text: str, *, stderr: bool = False) -> None:
-    """Print a message to stdout or stderr immediately, clearing any progress bar first."""
+def print_notice(text: str, *, stderr: bool = False, in_hand_in: bool = False) -> None:
+    """Print a message to stdout or stderr immediately, clearing any progress bar first.
+
+    A hand-in leaves the message out. Set `in_hand_in` for a result, or for a warning about the measurement.
+    """
     for bar in _active_displays:
         bar.clear()
     _write_to_job_log(text)
-    print(text, file=sys.stderr if stderr else sys.stdout, flush=True)
+    print_and_record(text, sys.stderr if stderr else sys.stdout, in_hand_in=in_hand_in)
 
 
-def print_to_stderr(text: str) -> None:
-    """Print a message that must stay out of reports. It goes to stderr, and reports capture only stdout."""
+def print_to_stderr(text: str, *, in_hand_in: bool = False) -> None:
+    """Print a message that must stay out of a run's report, which captures only stdout. See `print_notice`."""
     for bar in _active_displays:
         bar.clear()
     if not _write_to_job_log(text):
-        print(text, file=sys.stderr, flush=True)
+        print_and_record(text, sys.stderr, in_hand_in=in_hand_in)
+
+
+def log_notice(message: str, *arguments: object) -> None:
+    """Log a warning that a hand-in leaves out. For a warning about the measurement, use `log.warning`."""
+    log.warning(message, *arguments, stacklevel=2)
+    configured = [*log.handlers, *(logging.root.handlers if log.propagate else ())]
+    for handler in configured or [logging.lastResort]:
+        if handler and handler.level <= logging.WARNING and log.isEnabledFor(logging.WARNING):
+            text = message % arguments if arguments else message
+            record_notice(text, getattr(handler, "stream", None), whole_line=bool(configured))
+
+
+def wait_for_enter(prompt: str) -> None:
+    """Wait for the user with `input()`. A hand-in leaves out the prompt and the reply."""
+    input(prompt)
+    record_notice(prompt, sys.stdout, whole_line=True)
 
 
 def is_interactive_notebook() -> bool:
@@ -195,7 +216,7 @@ class _NotebookBar:
     def _update_cell_output(self, plain: str, markup: str) -> None:
         from IPython.display import display
 
-        self._rendered_at, data = time.monotonic(), {"text/plain": plain, "text/html": markup}
+        self._rendered_at, data = time.monotonic(), {"text/plain": plain, "text/html": markup, NOTICE_MIME: {}}
         if self._handle is None:
             self._handle = display(data, raw=True, display_id=True)
         else:
@@ -277,7 +298,7 @@ class _ProgressLogLines:
 
     def _print_line(self, text: str) -> None:
         if not _write_to_job_log(line := f"{self._label}: {text}"):
-            print(line, file=sys.stderr, flush=True)
+            print_and_record(line, sys.stderr)
 
 
 def _write_to_job_log(line: str) -> bool:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from labkit._internal.listed_members import UserFacing
 from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.operation_fields import OperationFields
-from labkit._internal.progress import log
+from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import Remedy, RemedyArgument, RemedyVerb, make_text_remedy
 from labkit._internal.sync_replication_setting import StandbySelectionMode, SyncCommitLevel, SyncReplicationSetting
 from labkit.clusters import (
@@ -533,7 +533,7 @@ class Cluster(UserFacing):
                 raise WaitTimeout(
                     f"gave up waiting for {awaited}: {cause.reason}", node=node.name, remedy=cause.remedies
                 )
-            log.warning("waiting up to %.0f s for %s", deadline_s, cause)
+            log_notice("waiting up to %.0f s for %s", deadline_s, cause)
             return False
 
         try:

@@ -58,7 +58,7 @@ def read_configurations(nodes: Iterable[Node]) -> dict[str, ServerConfiguration]
             with node.own_session() as connection:
                 configurations[node.name] = _read_configuration(connection)
         except ClusterError as error:
-            print_notice(f"{node.name}: its settings are not recorded: {error.reason}")
+            print_notice(f"{node.name}: its settings are not recorded: {error.reason}", in_hand_in=True)
     return configurations
 
 

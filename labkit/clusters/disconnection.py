@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.progress import log
+from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql, timeline_history, topology
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
@@ -244,7 +244,7 @@ def release_held_slots(holders: Iterable[Node], replicas: Collection[Node]) -> N
                 try:
                     _drop_slot_after_catchup(holder, slot, by_slot[slot])
                 except ClusterError:
-                    log.warning("%s", _describe_held_slot(holder, slot))
+                    log_notice("%s", _describe_held_slot(holder, slot))
 
 
 def _drop_slot_after_catchup(holder: Node, slot: str, replica: Node) -> None:

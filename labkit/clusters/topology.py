@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit._internal.progress import log
+from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.clusters import sql
@@ -157,7 +157,7 @@ def drop_custom_slot_on_exit(replica: Node, connection: sql.Connection) -> Itera
         with former.own_session(connect_timeout=2) as source:
             sql.drop_slot(source, slot)
     except ClusterError as error:
-        log.warning("%s: the unused slot %s retains WAL until you drop it: %s", former.name, slot, error.reason)
+        log_notice("%s: the unused slot %s retains WAL until you drop it: %s", former.name, slot, error.reason)
 
 
 def _streams_from_another_node(replica: Node, holder: Node) -> bool:

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import pandas as pd
 
 from labkit._internal import paths
-from labkit._internal.progress import print_notice
+from labkit._internal.progress import print_notice, wait_for_enter
 from labkit._internal.remedies import make_text_remedy
 from labkit.analysis import frames
 from labkit.clusters import disconnection, sql
@@ -80,7 +80,7 @@ class StackLab:
             self._compose_example("up --no-build --detach --wait --no-deps backend", target)
         else:
             try:
-                input(f"Make your backend read from the {target}, restart it if necessary, and press Enter. ")
+                wait_for_enter(f"Make your backend read from the {target}, restart it if necessary, and press Enter. ")
             except (NotImplementedError, EOFError):
                 raise BadInput("move_reads: papermill cannot wait for you; give a command to move the reads") from None
 

@@ -13,11 +13,11 @@ from urllib.parse import quote
 import pandas as pd
 
 from labkit._internal.names import LOAD_TEST
+from labkit._internal.notice_records import RUNS_MIME
 from labkit._internal.secret_masking import SECRET_COLUMN, mask_secrets
 from labkit.analysis.report import notebook_json, run_summary
 from labkit.errors import BadInput
 from labkit.experiments.notebook_figures import NUMBER_COLUMNS, TEXT_COLUMNS, build_figure_records, join_names
-from labkit.kit.measuring.notebook_runs import RUNS_MIME
 from labkit.kit.parameters.notebook_parameters import read_literal_assignments
 from labkit.results.schema import Scalar
 from labkit.results.schema.answer import Answer

@@ -22,10 +22,10 @@ from jupyter_client.kernelspec import KernelSpec, KernelSpecManager
 from jupyter_client.manager import KernelManager
 
 import labkit
+from labkit._internal.notice_records import NOTICE_MIME, RUNS_MIME
 from labkit.clusters.cluster import Cluster
 from labkit.errors import BadInput
 from labkit.kit.measuring.live_display import read_cluster_activity
-from labkit.kit.measuring.notebook_runs import RUNS_MIME
 from labkit.loadgen.generator.live_stats import LiveStatsReader, LiveStatsWriter
 from labkit.loadgen.generator.records import FAIL, OK, RequestRecorder
 from labkit.metrics.sampler import Sampler
@@ -142,7 +142,8 @@ with labkit.record(cluster, live=live), labkit.background_load(cluster, "SELECT 
 """
     papermill = notebook.run("live = True" + every_call, interactive=False)  # as if started from a notebook
     assert "comm_open" not in {m["msg_type"] for m in papermill}
-    (record,) = (m["content"]["data"] for m in papermill if m["msg_type"] == "display_data")
+    displayed = [m["content"]["data"] for m in papermill if m["msg_type"] == "display_data"]
+    (record,) = (data for data in displayed if not data.get(NOTICE_MIME))
     assert record == {RUNS_MIME: record[RUNS_MIME], "text/plain": ""}
     assert len(record[RUNS_MIME]["runs"]) == 3
     assert "comm_open" not in {m["msg_type"] for m in notebook.run("live = False" + every_call)}

@@ -97,7 +97,9 @@ def check_files(settings: Mapping[str, str], replicas: int) -> None:
         _read_lines(get_file(role, "pg_hba.conf"))
         file, configured = get_file(role, "postgresql.conf"), read_settings(role)
         if ignored := [name for name, value in configured.items() if _is_ignored(name, value)]:
-            print_notice(f"{file}: ignoring {', '.join(ignored)}, which labkit sets for each node", stderr=True)
+            print_notice(
+                f"{file}: ignoring {', '.join(ignored)}, which labkit sets for each node", stderr=True, in_hand_in=True
+            )
         for name, problem in _find_problems(role, configured | overrides, replicas).items():
             if name not in overrides:
                 problems.append(f"{file}: {problem}")

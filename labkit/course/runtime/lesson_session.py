@@ -182,7 +182,9 @@ class LessonSession:
         except ProviderUnavailable as error:
             if not self.live or (sample := self._sample_run) is None:
                 raise
-            progress.print_notice(f"{error}\n\nSo this lesson continues with a sample run, {sample.id}.")
+            progress.print_notice(
+                f"{error}\n\nSo this lesson continues with a sample run, {sample.id}.", in_hand_in=True
+            )
             run = sample
         if self.live:
             with progress.show_step_in_notebook("reading the recorded run", about_s=2):
@@ -329,7 +331,8 @@ def read_parameters(lesson: Lesson, namespace: Mapping[str, Any]) -> ServerParam
     validated.warn_about_ignored_edits(values.keys(), given.injected)
     if not progress.is_executing_report():
         progress.print_notice(
-            _RECORDED_RUN_NOTICE if recorded else _describe_short_or_full_version(validated, values["quick"], given)
+            _RECORDED_RUN_NOTICE if recorded else _describe_short_or_full_version(validated, values["quick"], given),
+            in_hand_in=True,
         )
     return validated
 

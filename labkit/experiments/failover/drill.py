@@ -227,7 +227,10 @@ class FailoverDrill(UserFacing):
         if not choices or choices[-1].chosen == to:
             return
         if self._steps is None or failover_steps.FENCE in self._completed:
-            print_notice(f"It is too late to choose {to}: this failover has continued with {choices[-1].chosen}.")
+            print_notice(
+                f"It is too late to choose {to}: this failover has continued with {choices[-1].chosen}.",
+                in_hand_in=True,
+            )
         else:
             self._completed = [
                 step for step in self._completed if step not in (failover_steps.DECIDE, failover_steps.PREFLIGHT)

@@ -66,7 +66,7 @@ def run_attached_trials(p: ManagedFailover) -> Run:
     check_free_connections(cluster, p.writers)
     stall_diagnosis.check_enough_sync_replicas(cluster.primary())
     for warning in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
-        print_notice(warning)
+        print_notice(warning, in_hand_in=True)
     with cluster.primary().session() as connection:
         replication = sync_replication.read_sync_setting(connection)
     fault = _COMMAND_FAULT if p.fault_command else _MANUAL_FAULT
@@ -138,7 +138,9 @@ def _run_command_trial(observer: TrialObserver, cluster: Cluster, bar: Progress)
         block = block.with_changes(back_ns=trial.back_ns, by_itself=by_itself)
     observer.run.record_blocks(block)
     outage = "writes did not resume" if block.rto_ms is None else f"no writes for {block.rto_ms / 1e3:.2f} s"
-    print_notice(f"trial {observer.block}: {outage}; {block.new or 'no server'} is primary; {block.reason}")
+    print_notice(
+        f"trial {observer.block}: {outage}; {block.new or 'no server'} is primary; {block.reason}", in_hand_in=True
+    )
     bar.update(observer.block + 1)
     if not trial.awaits_recovery:
         print_notice(

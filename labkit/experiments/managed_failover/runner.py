@@ -175,7 +175,7 @@ def _record_schedule(
     """Record the planned trials and the skipped combinations in the run, and print the skipped ones."""
     left_out = [*missing, *p.skipped_cases]
     for skipped in left_out:
-        print_notice(f"not tried: {skipped.what} ({skipped.reason})")
+        print_notice(f"not tried: {skipped.what} ({skipped.reason})", in_hand_in=True)
     arms = dict.fromkeys(combination.arm for _, combination in schedule)
     run.update(
         planned=Counter(str(combination) for _, combination in schedule),

@@ -36,7 +36,7 @@ def find_usable_routes(routes: Sequence[ReadRoutingMethod]) -> tuple[dict[ReadRo
         try:
             versions[route] = balancer(route.balancer).check_installed_version(route.mode) if route.balancer else ""
         except ProviderUnavailable as error:
-            print_notice(f"not tried: {route} ({error.reason})")
+            print_notice(f"not tried: {route} ({error.reason})", in_hand_in=True)
             missing.append(SkippedCase(what=str(route), reason=error.reason))
     return versions, missing
 

@@ -54,7 +54,7 @@ def check_patroni_requirements(p: Routing) -> list[SkippedCase]:
         reason = error.reason
     if not reason:
         return []
-    print_notice(f"not tried: failover by Patroni ({reason})")
+    print_notice(f"not tried: failover by Patroni ({reason})", in_hand_in=True)
     return [SkippedCase(what="failover by Patroni", reason=reason)]
 
 

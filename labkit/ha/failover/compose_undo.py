@@ -14,7 +14,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal.number_formatting import format_quantity, join_with_and
-from labkit._internal.progress import log
+from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import disconnection, sql
 from labkit.clusters.cluster import Cluster
@@ -271,10 +271,10 @@ class FailoverUndo:
             before, now = self._record.nodes[node.name].addresses, get_control(node).list_ip_addresses()
             if before and set(before) != set(now):
                 change = f"{node.name} has moved from {join_with_and(before)} to {join_with_and(now)}"
-                log.warning("%s; restart any proxy that keeps the old address, as HAProxy does", change)
+                log_notice("%s; restart any proxy that keeps the old address, as HAProxy does", change)
         for node in self._kept:
             advice = replication.REBUILD_ADVICE.format(node=node.name)
-            log.warning("%s is unchanged, because it may have rows that no other node has; %s", node.name, advice)
+            log_notice("%s is unchanged, because it may have rows that no other node has; %s", node.name, advice)
         self._records.remove_failover()
 
     def _roll_back(self, *, fence: bool) -> str:

@@ -10,7 +10,7 @@ import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
-from labkit._internal.progress import log
+from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import Remedy
 from labkit.clusters import disconnection, replay_blockers, sql, timeline_history
 from labkit.clusters.cluster import Cluster
@@ -146,7 +146,7 @@ class FollowingReplicas:
             with enforce_timeout(2 * STATEMENT_TIMEOUT_S, self._sessions):
                 cascades.drop_former_slot(self._cluster.node(upstream), self._sessions.get(upstream), slot)
         except ClusterError as error:
-            log.warning("%s: the unused slot %s retains WAL until you drop it: %s", upstream, slot, error.reason)
+            log_notice("%s: the unused slot %s retains WAL until you drop it: %s", upstream, slot, error.reason)
 
     @contextlib.contextmanager
     def _exclude_replica_on_error(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.progress import log
+from labkit._internal.progress import log_notice
 from labkit.clusters.capabilities import SupportsOfflineFileAccess
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError
@@ -32,7 +32,7 @@ def warn_about_lost_slots(slots: list[str], old: Node, new: Node) -> list[str]:
     """Warn about the old primary's logical `slots` that the new primary lacks, and return their names."""
     lost = sorted(set(slots) - set(read_logical_slot_names(new))) if slots else []
     if lost:
-        log.warning(
+        log_notice(
             "%s does not have the logical replication slots of %s: %s. Create them there; their consumers miss the "
             "changes that they had not yet read",
             *(new.name, old.name, join_with_and(lost)),

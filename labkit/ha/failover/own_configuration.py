@@ -72,7 +72,10 @@ def restore_files(node: Node, primary: Node, saved: Mapping[str, str], deadline_
             if not missing:
                 raise
             _restart_with_files(node, {_AUTO_CONF: copied[_AUTO_CONF]}, deadline_s)
-            print_notice(f"{node.name} does not start with its ALTER SYSTEM settings; dropped {', '.join(missing)}")
+            print_notice(
+                f"{node.name} does not start with its ALTER SYSTEM settings; dropped {', '.join(missing)}",
+                in_hand_in=True,
+            )
         with node.own_session() as connection:
             node.wait_following(primary, connection, deadline_s)
     if saved.get(_AUTO_CONF):

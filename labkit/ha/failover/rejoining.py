@@ -254,7 +254,9 @@ def restore_sync_replication(
         warning = (
             f"warning: replication stays {capped} instead of {wanted}, as too few replicas can acknowledge commits"
         )
-        print_to_stderr("\n".join([warning, *(str(obstacle) for obstacle in obstacles.values() if obstacle)]))
+        print_to_stderr(
+            "\n".join([warning, *(str(obstacle) for obstacle in obstacles.values() if obstacle)]), in_hand_in=True
+        )
 
 
 @contextlib.contextmanager
@@ -287,7 +289,8 @@ def restore_sync_if_lowered(cluster: Cluster, rejoined: Node, new: Node) -> None
             if upstream := cascades.find_healthy_upstream(cluster, rejoined, new):
                 print_to_stderr(
                     f"warning: {rejoined.name} now streams from {new.name} instead of {upstream.name}: "
-                    "commits need it as a synchronous standby"
+                    "commits need it as a synchronous standby",
+                    in_hand_in=True,
                 )
                 with new.own_session() as source:
                     rejoined.repoint_without_waiting(new, session, source)

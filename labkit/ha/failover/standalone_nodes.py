@@ -7,7 +7,7 @@ import contextlib
 import psycopg
 
 from labkit._internal import paths
-from labkit._internal.progress import log
+from labkit._internal.progress import log_notice
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.providers.embedded import added_nodes, state
@@ -46,7 +46,7 @@ def warn_about_subscriptions(cluster: Cluster, old: Node, new: Node) -> None:
     """Warn about each subscription of a running standalone node whose publisher is the old primary."""
     for node in cluster.nodes:
         for name in _list_subscriptions_to(old, node) if node.is_standalone else ():
-            log.warning(
+            log_notice(
                 "%s: subscription %s still connects to %s, whose rejoin may drop its slot, and it may have rows that "
                 "%s lacks. To get further changes, point it at %s with ALTER SUBSCRIPTION; its slot must exist there",
                 *(node.name, name, old.name, new.name, new.name),

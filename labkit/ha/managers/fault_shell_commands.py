@@ -100,7 +100,7 @@ class UserShellCommand:
         # If only the end of the output was read, skip the partial first line. It could begin just after `password=`,
         # and `mask_secrets` would then not recognize the password.
         for line in tail.splitlines()[size > _TAIL_BYTES :][-_TAIL_LINES:]:
-            print_to_stderr(f"{self.name} said: {mask_secrets(line)[:500]}")
+            print_to_stderr(f"{self.name} said: {mask_secrets(line)[:500]}", in_hand_in=True)
         raise ClusterError(f"{self.name} {outcome}", remedy=make_text_remedy(hint))
 
 

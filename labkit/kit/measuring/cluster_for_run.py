@@ -71,7 +71,9 @@ def _print_kept_settings(cluster: Cluster) -> None:
     query = "SELECT name || ' = ' || current_setting(name) FROM pg_settings WHERE sourcefile LIKE %s ORDER BY name"
     with contextlib.suppress(ClusterError), cluster.primary().session() as connection:  # the run reports a failure
         if settings := [setting for (setting,) in connection.execute(query, [f"%/{EXPERIMENT_FILE}"])]:
-            print_notice(f"Cluster {cluster.name} keeps its settings for this run: {', '.join(settings)}.")
+            print_notice(
+                f"Cluster {cluster.name} keeps its settings for this run: {', '.join(settings)}.", in_hand_in=True
+            )
 
 
 def _start_or_recreate_cluster(provider: ProviderName, spec: ClusterSpec, run: str) -> Cluster:
@@ -85,7 +87,9 @@ def _start_or_recreate_cluster(provider: ProviderName, spec: ClusterSpec, run: s
             print_notice(f"Run {last_run} did not finish. Cluster {name} is recreated: only labkit runs have used it.")
             cluster_provider.down(name, purge=True)
         else:
-            print_notice(f"Run {last_run} did not finish. You have used cluster {name}, so it is not recreated.")
+            print_notice(
+                f"Run {last_run} did not finish. You have used cluster {name}, so it is not recreated.", in_hand_in=True
+            )
     existing = up_down.find_cluster(name, provider=provider)
     if isinstance(existing, ManagedCluster):
         return up_down.up(name, spec.replicas, provider=provider)

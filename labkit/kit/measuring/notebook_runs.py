@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from weakref import WeakValueDictionary
 
+from labkit._internal.notice_records import RUNS_MIME
 from labkit.errors import LabkitError
 from labkit.results.store import Run, read_run
 
-RUNS_MIME = "application/vnd.labkit.runs+json"
 SERIES_NAMES: dict[str, str] = {}
 """The names to use in the column `series` for those run labels that differ between the jobs of a sweep."""
 _FINISHED: list[Path] = []

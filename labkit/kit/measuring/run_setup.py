@@ -65,7 +65,7 @@ _RECORDED_SETTINGS = (
 
 def _create_run(p: ServerParameters) -> Run:
     for message in p.list_adjustment_notices():
-        print_notice(message)
+        print_notice(message, in_hand_in=True)
     private_folders.create_private_folder(paths.runs_folder())
     return RunStore(paths.runs_folder()).create(p.experiment, p.as_dict(), **host_info.collect_run_environment())
 

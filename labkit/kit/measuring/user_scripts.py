@@ -101,7 +101,7 @@ def _announce_load(p: ScriptParameters, cluster: Cluster) -> None:
         servers = f"the servers of {cluster.name}" if cluster.provider == COMPOSE.name else "the attached servers"
         print_notice(f"load on {servers}: {p.rate_description}; Ctrl-C stops all load from this machine within 1 s")
         for message in server_limits.list_timeout_warnings(cluster.nodes, p.timeout_s):
-            print_notice(message)
+            print_notice(message, in_hand_in=True)
 
 
 def _announce_writes(p: ScriptParameters, load: ScriptWorkload, cluster: Cluster) -> None:

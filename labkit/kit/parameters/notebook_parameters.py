@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from labkit._internal import tracebacks
+from labkit._internal.notice_records import print_and_record
 from labkit._internal.progress import print_notice
 from labkit.errors import BadInput
 
@@ -143,7 +144,7 @@ def _find_misspelt_parameters(source: str, namespace: Mapping[str, Any], known: 
             misspelt.append(name)
         elif is_unused or (close_matches and (name, close_matches[0]) not in dependencies):
             hint = f" Did you mean `{close_matches[0]}`?" if close_matches else ""
-            print_warning(f"`{name}` is not a parameter of this notebook: labkit does not use it.{hint}")
+            print_and_record(f"`{name}` is not a parameter of this notebook: labkit does not use it.{hint}", sys.stderr)
     return misspelt
 
 

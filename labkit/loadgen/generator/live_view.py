@@ -18,6 +18,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
+from labkit._internal.notice_records import NOTICE_MIME
 from labkit._internal.number_formatting import format_quantity
 from labkit._internal.progress import is_interactive_notebook
 from labkit.loadgen.generator import records
@@ -232,7 +233,8 @@ class _WidgetDisplayHandle:
         from ipywidgets import HTML
 
         self._widget = HTML(output._repr_html_())
-        self._handle = display(self._widget._repr_mimebundle_() | {"text/plain": ""}, raw=True, display_id=display_id)
+        data = self._widget._repr_mimebundle_() | {"text/plain": "", NOTICE_MIME: {}}
+        self._handle = display(data, raw=True, display_id=display_id)
 
     def update(self, output: Any, *, raw: bool = False) -> None:
         """Show an `_HtmlOutput` in the widget, or replace the widget with a `raw` MIME bundle."""

@@ -111,7 +111,8 @@ class AttachProvider:
         if lowered := [n.name for n in cluster.nodes if isinstance(n, AttachedNode) and n.is_isolation_lowered]:
             print_notice(
                 f"{_join_with_is_or_are(lowered)} queried at repeatable read: "
-                "replicas do not support the default, serializable"
+                "replicas do not support the default, serializable",
+                in_hand_in=True,
             )
         return cluster
 

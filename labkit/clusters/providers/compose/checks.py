@@ -12,7 +12,7 @@ from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
-from labkit._internal.progress import log
+from labkit._internal.progress import log_notice
 from labkit.clusters import disconnection, node_log, replay_blockers, server_log, sql
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
@@ -140,9 +140,9 @@ def find_storage_problems(control: ServerControlWithFiles) -> Iterator[Problem]:
 def warn_about_restarts(new: Node, nodes: Sequence[Node]) -> None:
     """Warn if the entrypoint of the promoted node `new`, or another service, may harm its data at the next start."""
     if hazard := get_control(new).find_start_hazard():
-        log.warning("do not restart %s while it is the primary: %s", new.name, hazard)
+        log_notice("do not restart %s while it is the primary: %s", new.name, hazard)
     for problem in _find_job_problems(get_control(new), _list_other_containers(nodes)):
-        log.warning("%s", problem)
+        log_notice("%s", problem)
 
 
 def _find_anonymous_volume(control: ServerControlWithFiles) -> Iterator[Problem]:

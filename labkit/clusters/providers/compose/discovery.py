@@ -117,9 +117,11 @@ def compose(
 def _print_problems(cluster: ComposeCluster, containers: Mapping[str, Container]) -> None:
     """Print what an earlier process has left behind, the nodes that have dropped out, and what stops a failover."""
     nodes = cluster.nodes
-    problems = [*checks.find_dropped_nodes(nodes, containers), *checks.find_problems(nodes, failover_only=True)]
-    for sentence in (*cluster.describe_hindered_containers(), *disconnection.describe_leftovers(nodes), *problems):
-        print_notice(str(sentence))
+    dropped = checks.find_dropped_nodes(nodes, containers)
+    for sentence in (*cluster.describe_hindered_containers(), *disconnection.describe_leftovers(nodes), *dropped):
+        print_notice(str(sentence), in_hand_in=True)
+    for problem in checks.find_problems(nodes, failover_only=True):
+        print_notice(str(problem))
 
 
 def _choose_cluster(project: str, containers: Mapping[str, Container], service: str | None) -> dict[str, Server]:
@@ -254,7 +256,7 @@ def _inspect_nodes(nodes: Sequence[ComposeNode]) -> None:
                     node.application_name = str(name or cluster_name or "walreceiver")
         except ClusterError as error:
             if not node.is_frozen():
-                print_notice(" ".join(str(error).split()))
+                print_notice(" ".join(str(error).split()), in_hand_in=True)
     name_counts = Counter(node.application_name for node in nodes)
     for node in nodes:
         if name_counts[node.application_name] > 1:

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable
 
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.progress import log
+from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters import sql
 from labkit.clusters.node import Node
@@ -53,9 +53,9 @@ def warn_about_return(old: Node, *, is_fenced: bool) -> None:
         else "a second primary"
     )
     if get_control(old).cluster == LISTED_PROJECT:
-        log.warning("`docker start %s` would start it again, as %s", old.name, role)
+        log_notice("`docker start %s` would start it again, as %s", old.name, role)
         return
-    log.warning(
+    log_notice(
         "`docker compose up -d` would start %s again, as %s. To keep it down, name the services to start: "
         "`docker compose up -d --no-deps SERVICE`",
         old.name,

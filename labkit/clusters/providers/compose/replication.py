@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal.progress import log
+from labkit._internal.progress import log, log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
@@ -194,7 +194,7 @@ def point_replica_at(node: Node, to: Node, connection: sql.Connection, source: s
     disconnection.restore_slot_setting(connection)  # in the same reload, so it fetches nothing from its former upstream
     sql.reload_configuration(connection)
     if "password" in keywords and conninfo != own["primary_conninfo"]:
-        log.warning("%s: PostgreSQL logs the new primary_conninfo, so `docker logs` now shows its password", node.name)
+        log_notice("%s: PostgreSQL logs the new primary_conninfo, so `docker logs` now shows its password", node.name)
 
 
 def _borrow_conninfo(node: Node) -> dict[str, str | int | None]:

@@ -93,6 +93,7 @@ def run_initdb(
                 f"this machine has no locale {CTYPE_LOCALES[0]}, so ILIKE, lower() and upper() will fold only "
                 "ASCII letters; install the locale, and create the cluster again",
                 stderr=True,
+                in_hand_in=True,
             )
     finally:
         password_file.unlink(missing_ok=True)

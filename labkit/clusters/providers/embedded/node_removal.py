@@ -12,7 +12,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from labkit._internal import interrupts, paths
 from labkit._internal.number_formatting import join_with_and
-from labkit._internal.progress import log, print_notice
+from labkit._internal.progress import log, log_notice, print_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
 from labkit.clusters import disconnection, pending_sync_config, sql, sync_replication, topology
@@ -141,7 +141,7 @@ def _list_slots_and_names(node: Node, *, start_if_stopped: bool = False) -> tupl
                     names.add(str(conninfo_to_dict(conninfo).get("application_name", subscription)).lower())
                     slots |= {(publisher.name, re.escape(slot)), (publisher.name, table_slots)}
     except ClusterError as error:
-        log.warning("%s: the slots of its subscriptions, if any, stay on the publishers: %s", node.name, error.reason)
+        log_notice("%s: the slots of its subscriptions, if any, stay on the publishers: %s", node.name, error.reason)
     finally:
         if not was_running:
             server.stop("immediate")

@@ -168,7 +168,8 @@ def _execute_statements(
                     if table := existing.pop(oid, ""):
                         print_notice(
                             f"setup: the earlier table {table} was kept with its rows because of IF NOT EXISTS; "
-                            "to start empty, drop it at the top of the file"
+                            "to start empty, drop it at the top of the file",
+                            in_hand_in=True,
                         )
                 if step.copy_data is None:
                     connection.execute(step.sql.encode())
