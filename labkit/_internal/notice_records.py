@@ -33,8 +33,9 @@ def record_notice(text: str, stream: Any, *, whole_line: bool = False) -> None:
         return
     # nbconvert warns about an output that has no type that it knows, and papermill would log an empty text/plain.
     data = {NOTICE_MIME: {"text": text, "stream": stream.name, "whole_line": whole_line}, "text/markdown": ""}
+    content = {"data": data, "metadata": {}, "transient": {}}
     # From a background thread, display() may choose another cell than the stream did.
-    stream.session.send(stream.pub_thread, "display_data", {"data": data, "metadata": {}}, parent=stream.parent_header)
+    stream.session.send(stream.pub_thread, "display_data", content, parent=stream.parent_header)
 
 
 def remove_notices(outputs: Iterable[Any]) -> list[Any]:
@@ -56,8 +57,12 @@ def _remove_last_occurrence(record: Mapping[str, Any], outputs: list[Any]) -> No
     for index in reversed(range(len(outputs))):
         output = outputs[index]
         # JupyterLab stores a prompt and its reply in a stream named stdin; other front ends use stdout.
-        if output.get("name") not in (record["stream"], "stdin") or (start := output["text"].rfind(record["text"])) < 0:
+        if output.get("name") not in (record["stream"], "stdin") or record["text"] not in output["text"]:
             continue
+        # A notice ends its line, unless JupyterLab has written it over a longer one after a carriage return.
+        start = output["text"].rfind(record["text"] + "\n")
+        if start < 0 or record["whole_line"]:
+            start = output["text"].rfind(record["text"])
         before, after = output["text"][:start], output["text"][start + len(record["text"]) :]
         if record["whole_line"]:
             before, after = before[: before.rfind("\n") + 1], after.partition("\n")[2]
