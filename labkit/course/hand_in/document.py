@@ -1,23 +1,25 @@
-"""Export of a notebook with nbconvert, without overwriting the student's own files."""
+"""Export of a notebook, without overwriting the student's own files."""
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import html
-import mimetypes
+import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
-import mistune
 import nbformat
 from bs4 import BeautifulSoup
-from nbconvert import MarkdownExporter
+from markdown_it import MarkdownIt
 
 from labkit._internal.files import write_atomically
-from labkit.course.hand_in.preprocessor import HandInPreprocessor, compute_checksum, is_omitted
+from labkit.course.hand_in.masking import SecretMasker
+from labkit.course.hand_in.pictures import MIME_TYPES, compute_checksum
+from labkit.course.hand_in.preprocessor import HAND_IN_CALL, OMITTED_TAGS, HandInPreprocessor
 from labkit.errors import BadInput
 
 _STYLE = """
@@ -30,15 +32,21 @@ pre { background: #f6f8fa; padding: 1em; white-space: pre-wrap; overflow-wrap: a
 _CHECKSUM_PREFIX = "\n<!-- labkit hand-in "
 
 
-def write_hand_in(notebook_file: Path, output: Path, *, with_code: bool = False) -> list[Path]:
+def write_hand_in(
+    notebook_file: Path,
+    output: Path,
+    *,
+    with_code: bool = False,
+    mask: bool = True,
+    warn: Callable[[str], None] = print,
+) -> list[Path]:
     """Write an executed notebook as Markdown or HTML, and return the pictures written beside it. Raises BadInput."""
     if output.suffix.lower() not in (".md", ".html"):
         raise BadInput(f"{output}: the output's name must end in .md or .html, as in report/README.md")
     notebook = _read_executed_notebook(notebook_file)
-    preprocessor = HandInPreprocessor(notebook, notebook_file.parent, output, with_code=with_code)
-    exporter = MarkdownExporter(default_preprocessors=[])  # type: ignore[no-untyped-call]
-    exporter.register_preprocessor(preprocessor, enabled=True)  # type: ignore[no-untyped-call]
-    text, pictures = exporter.from_notebook_node(notebook)[0].replace("\r\n", "\n"), preprocessor.pictures
+    masker = SecretMasker(notebook, enabled=mask)
+    preprocessor = HandInPreprocessor(masker, notebook_file.parent, output, with_code=with_code)
+    text, pictures = re.sub(r"\r+\n", "\n", preprocessor.convert(notebook.cells)), preprocessor.pictures.files
     if output.suffix.lower() == ".html":
         text, pictures = _render_page(text, pictures, notebook_file.stem), {}
     files = {output.parent / path: content for path, content in pictures.items()}
@@ -49,11 +57,24 @@ def write_hand_in(notebook_file: Path, output: Path, *, with_code: bool = False)
         except (FileExistsError, NotADirectoryError):
             raise BadInput(f"{file.parent} is not a folder; choose another output with -o") from None
         write_atomically(file, content, durable=False)
-    documents = b"".join(file.read_bytes() for file in output.parent.glob("*.[mM][dD]") if file.is_file())
-    for file in outdated:
-        if file.name.encode() not in documents:  # the student's copy of an earlier hand-in may still show it
-            file.unlink()
+    _delete_unused_pictures({*outdated} - {*files}, [output.parent, notebook_file.parent])
+    masked = {(cell, f"masked {', '.join(sorted({*names}))}") for cell, names in masker.masked.items() if names}
+    for cell, warning in sorted(preprocessor.warnings | masked):
+        warn(f"cell {cell}: {warning}")
     return list(files)
+
+
+def _delete_unused_pictures(pictures: set[Path], ends: list[Path]) -> None:
+    """Delete the pictures that no document names in the folders `ends`, or in a folder on the path between them."""
+    ends = [path for end in ends for path in (end.absolute(), end.resolve())]
+    folders = {path for end in ends for path in (end, *end.parents) if path.is_relative_to(os.path.commonpath(ends))}
+    with contextlib.suppress(OSError):  # an unreadable document may show any of the pictures
+        for file in (file for folder in folders for file in folder.iterdir()):
+            if pictures and file.suffix.lower() in (".md", ".markdown", ".mdx", ".html", ".ipynb") and file.is_file():
+                content = file.read_bytes().replace(b"\0", b"")  # also finds a name in UTF-16
+                pictures = {picture for picture in pictures if picture.stem.encode() not in content}
+        for picture in pictures:
+            picture.unlink()
 
 
 def _read_executed_notebook(file: Path) -> Any:
@@ -67,8 +88,9 @@ def _read_executed_notebook(file: Path) -> Any:
     if errors:
         raise BadInput(f"{file}: cell {errors[0][0]} failed with {errors[0][1]}; fix the error, then {advice}")
     for number, cell in cells.items():
-        is_optional = is_omitted(cell) or "skip-execution" in cell.metadata.get("tags", [])
-        if cell.source.strip() and cell.get("execution_count") is None and not is_optional:
+        is_optional = {*OMITTED_TAGS, "skip-execution"} & {*cell.metadata.get("tags", [])}
+        has_run = cell.get("execution_count") is not None or HAND_IN_CALL.search(cell.source)
+        if cell.source.strip() and not has_run and not is_optional:
             raise BadInput(f"{file}: cell {number} has not been run; {advice}")
     return notebook
 
@@ -96,10 +118,10 @@ def _check_overwrite(output: Path, pictures: Mapping[Path, bytes]) -> list[Path]
 
 def _render_page(markdown: str, pictures: Mapping[str, bytes], default_title: str) -> str:
     """Render one HTML file that needs no network. nbconvert's HTML templates load their scripts from a CDN."""
-    body = BeautifulSoup(str(mistune.html(markdown)), "html.parser")
+    body = BeautifulSoup(MarkdownIt("gfm-like", {"linkify": False}).render(markdown), "html.parser")
     for image in body.find_all("img", src=True):
         if (path := unquote(image["src"])) in pictures:
-            image["src"] = f"data:{mimetypes.guess_type(path)[0]};base64,{base64.b64encode(pictures[path]).decode()}"
+            image["src"] = f"data:{MIME_TYPES.guess_type(path)[0]};base64,{base64.b64encode(pictures[path]).decode()}"
     for heading in body.find_all(re.compile(r"^h\d")):
         heading["id"] = heading.get_text().replace(" ", "-")  # as in JupyterLab
     title = html.escape(body.h1.get_text() if body.h1 else default_title)

@@ -1,37 +1,22 @@
-"""Conversion of a cell's printed text and HTML tables to Markdown."""
+"""Conversion of printed text and HTML to Markdown that GitHub renders with the same text."""
 
 from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Callable, Sequence
+import textwrap
+from collections.abc import Callable
 from typing import Any
+from urllib.parse import quote
 
+import nh3
 from bs4 import BeautifulSoup
-from nbconvert.filters import strip_ansi
 
-from labkit.course.hand_in.masking import MASK, SECRET_LABEL
-
-_DURATION = r"[\d.]+ (?:s|min|h)"
-_PROGRESS_ON_STDERR = re.compile(rf".+: (?:about {_DURATION}|[\d,]+ (?:runs|trials|blocks|set-ups))")
-# A list of known lines, so that an unknown warning is never dropped.
-_ROUTINE_LINE = re.compile(
-    "|".join(
-        [
-            rf".+: \d+ %, (?:about {_DURATION} left|took {_DURATION})",
-            rf"✓ .+ took {_DURATION}",
-            r".*\d%\|.*\| .*",  # tqdm
-            r".*(?:[Pp]ress Enter|\[y/N\]).*",
-            r"writing on \S+ to the table .*|writes on \S+: \D.*|load on .*Ctrl-C stops all load.*",
-            r"needs a users table of .*|creates tables on \S+ and leaves them .*|setup replaces .*",
-            r"Using database .* that the variables name\.|an experiment uses cluster .*",
-            r"These are the stored results\. To kill the primary again.*",
-            r".*PostgreSQL logs the new primary_conninfo.*|`docker [^`]+` would start \S+ again, as a read-only .*",
-        ]
-    )
-)
-_PYTHON_WARNING = re.compile(r"^\S.*:\d+: \w*Warning: (.*)(?:\n  \S.*)?", re.MULTILINE)
-_MARKDOWN_SYNTAX = re.compile(r"[\\`*|$~\[\]]|(?<![^\W_])_|_(?![^\W_])|^[#>]|^[-+](?= )")
+_TableMask = Callable[[list[str], list[list[str]]], tuple[list[str], list[list[str]]]]
+_SYNTAX = re.compile(r"[\\`*|$~\[\]<]|(?<![^\W_])_|_(?![^\W_])|&(?=#?\w+;)|^ *[#>]|^ *[-+=](?!\w)|#$|^ *\d+[.)](?!\S)")
+_BLOCK = re.compile(r"^(div|p|pre|[oud]l|li|d[dt]|t[rdh]|table|section|details|summary|center|\w*caption|h\d)$")
+_EMPHASIS = {"b": "**", "strong": "**", "i": "*", "em": "*", "s": "~~", "del": "~~"}
+_ATTRIBUTES = {"align", "alt", "class", "colspan", "height", "href", "id", "name", "rowspan", "src", "start", "width"}
 
 
 def format_code_block(text: str, language: str = "text") -> str:
@@ -40,102 +25,124 @@ def format_code_block(text: str, language: str = "text") -> str:
 
 
 def escape_markdown(text: str) -> str:
-    """Escape text for a paragraph or a table cell, keeping its line breaks and indentation."""
-    return re.sub(r"(?m)^ +", lambda indent: "&nbsp;" * len(indent[0]), _escape_inline(text)).replace("\n", "<br>")
-
-
-def _escape_inline(text: str) -> str:
-    text = _MARKDOWN_SYNTAX.sub(r"\\\g<0>", text).replace("&", "&amp;").replace("<", "&lt;")
-    text = text.replace(r"\\\|", r"\\&#124;")  # parsers disagree on whether this ends a table cell
+    """Escape text for a paragraph or a table cell, keeping its line breaks."""
+    text = _SYNTAX.sub(lambda match: f"{match[0][:-1]}\\{match[0][-1]}", text)
+    # GitHub shows the backslashes of a bare URL, unless it does not recognise the URL.
+    text = re.sub(r"(:(?=//)|(?<=www)\.)(?=\S*\\)", r"\\\1", text)
     if text.count("$") > 1:  # GitHub typesets a formula even between escaped dollar signs
         text = text.replace(r"\$", r"<span>\$</span>")
-    return text
-
-
-def drop_routine_lines(text: str, prompts: Sequence[str], *, is_stderr: bool) -> str:
-    """Remove progress, the `prompts` of input() with their answers, routine notices, and the paths in warnings."""
-    text = _PYTHON_WARNING.sub(r"Warning: \1", strip_ansi(text))  # type: ignore[no-untyped-call]
-    lines = [line.rstrip("\r").rpartition("\r")[2] for line in text.split("\n")]
-    if is_stderr:
-        lines = [line for line in lines if not _PROGRESS_ON_STDERR.fullmatch(line)]
-    return "\n".join(line for line in lines if not (_ROUTINE_LINE.fullmatch(line) or line.startswith(tuple(prompts))))
+    return re.sub(r"\r\n?|\n", "<br>", text)
 
 
 def convert_text(text: str) -> str:
     """Convert printed sentences to paragraphs, which wrap, and any other text to a code block."""
     lines = [line.rstrip() for line in text.splitlines() if line.strip()]
-    if not lines:
-        return ""
-    are_sentences = all(re.fullmatch(r"[\w-]+|.*[.:!?]", line) and "  " not in line.strip() for line in lines)
-    if not (are_sentences and lines[-1].endswith(".")):
+    are_sentences = all(re.fullmatch(r"[\w-]+|[^\t]*[.:!?]", line) and "  " not in line.strip() for line in lines)
+    if lines and not (are_sentences and lines[-1].endswith(".")):
         return format_code_block(text.strip("\n"))
-    paragraphs = []
-    for line in lines:
-        parts = re.split("(`[^`]+`)", line.strip())
-        sentence = "".join(part if i % 2 else _escape_inline(part) for i, part in enumerate(parts))
-        paragraphs.append(f"- {sentence}" if line[0].isspace() else sentence)
-    return "\n\n".join(paragraphs)
+    return "\n\n".join(("- " if line[0].isspace() else "") + escape_markdown(line.strip()) for line in lines)
 
 
-def convert_html(html: str, mask: Callable[[str], str]) -> str:
-    """Convert an HTML output to paragraphs, pictures and Markdown tables."""
-    page = BeautifulSoup(html, "html.parser")
-    if page.find("progress") or _ROUTINE_LINE.fullmatch(page.get_text()):
-        return ""
-    for element in page.find_all(["style", "script", "svg", "button"]):
-        element.extract()
-    for element in page.find_all("br"):
-        element.replace_with("\n")
+def convert_html(html: str, mask: Callable[[str], str], mask_table: _TableMask = lambda *table: table) -> str:
+    """Convert HTML to Markdown that leaves no element open."""
 
     def convert(element: Any) -> str:
-        if element.name is None:
-            return _escape_inline(re.sub(r"[ \t\n]+", " ", mask(element.get_text())))
-        if element.name == "table":
-            return f"{convert(element.caption) if element.caption else ''}\n\n{_convert_table(element, mask)}\n\n"
-        if element.name == "pre":
-            return f"\n\n{format_code_block(mask(element.get_text()))}\n\n"
-        if element.name == "img":
-            return f"![]({element.get('src', '')})"
-        text = "".join(map(convert, element.children))
-        return f"\n\n{text.strip()}\n\n" if re.fullmatch(r"div|p|li|section|caption|h\d", element.name) else text
+        name, text = element.name, element.get_text()
+        if name is None:
+            is_indentation = not text.strip() and _BLOCK.match(getattr(element.previous_sibling, "name", "") or "")
+            return "" if is_indentation else escape_markdown(re.sub(r"[ \t\n]+", " ", mask(text)))
+        if name == "table" and not element.table:
+            caption = convert(element.caption) if element.caption else ""
+            return f"{caption}\n\n{_convert_table(element, convert, mask_table)}\n\n"
+        if (name in ("pre", "code") or "math" in element.get("class", [])) and not element.img:
+            return _format_verbatim(element, mask(text))
+        if not element.find([_BLOCK, "img"]) and mask(text) != text:  # a secret's label may be in a tag of its own
+            return _format_element(element, escape_markdown(mask(text)))
+        text = ""
+        for part in map(convert, element.children):
+            if part.startswith("[") and text.endswith("!"):  # a link, not a picture
+                text = text[:-1] + r"\!"
+            text = text.rstrip() + part if part.startswith("\n") else text + part
+        return _format_element(element, text)
 
+    # nh3 closes elements as a browser does, and removes scripts, style sheets and comments.
+    html = nh3.clean(html, tags=nh3.ALLOWED_TAGS | {"section", "tfoot"}, attributes={"*": _ATTRIBUTES}, link_rel=None)
+    page = BeautifulSoup(html, "html.parser")
+    for line_break in page("br"):
+        line_break.string = "\n"
     return convert(page).strip()
 
 
-def _read_table_rows(table: Any) -> list[list[str]]:
-    """Return the text of each cell. Markdown has no merged cells, so the labels of a MultiIndex are repeated."""
-    rows = table.find_all("tr")
-    grid: dict[tuple[int, int], str] = {}
-    for y, row in enumerate(rows):
+def _format_verbatim(element: Any, text: str) -> str:
+    """Format code or a formula. GitHub typesets $`x`$ and `math` blocks without reading Markdown in them."""
+    is_formula = element.name not in ("pre", "code")
+    if element.name in ("pre", "div") and not element.find_parent(re.compile(r"^(t[dh]|h\d|a)$")):
+        language = "".join((element.code or element).get("class", [])[:1]).removeprefix("language-")
+        return "\n\n" + format_code_block(text.strip("\n"), language) + "\n\n"
+    if element.name == "pre" or "`" in text or not text.strip():
+        return f"<code>{escape_markdown(text)}</code>"
+    text = text.replace("\n", " ").replace("|", r"\|" if element.find_parent("table") else "|")
+    return f"$`{text}`$" if is_formula else f"`{text}`"
+
+
+def _format_element(element: Any, text: str) -> str:
+    """Add an element's Markdown syntax to `text`, its converted content."""
+    name, url = element.name, quote(element.get("src") or element.get("href", ""), safe="%/:?#&=+@,;!*")
+    if name == "img":
+        element["alt"] = " ".join(element.get("alt", "").split())
+        if {"width", "height"} & {*element.attrs}:
+            return str(element).replace("|", "&#124;")
+        return f"![{escape_markdown(element['alt'])}]({url})"
+    if name == "a":
+        anchor = quote(element.get("id") or element.get("name", ""))
+        return (f'<a name="{anchor}"></a>' if anchor else "") + (f"[{' '.join(text.split())}]({url})" if url else text)
+    if name in (*_EMPHASIS, "sub", "sup", "u", "ins", "kbd", "mark") and "\n" not in text:
+        is_plain = name in _EMPHASIS and re.fullmatch(r"\w[\w ]*\w", text) and _BLOCK.match(element.parent.name)
+        if is_plain and not getattr(element.next_sibling, "name", None):
+            return _EMPHASIS[name] + text + _EMPHASIS[name]
+        return f"<{name}>{text}</{name}>"
+    if name == "li":
+        number = _read_number(element.parent, "start") + len(element.find_previous_siblings("li"))
+        marker = f"{number}. " if element.parent.name == "ol" else "- "
+        return f"\n{marker}{textwrap.indent(text.strip(), ' ' * len(marker)).lstrip()}\n"
+    if name == "blockquote":
+        return f"\n\n{textwrap.indent(text.strip(), '> ', bool)}\n\n"
+    if re.fullmatch(r"h\d", name):
+        text = " ".join(["#" * int(name[1]), *text.split()])
+    return f"\n\n{text.strip()}\n\n" if _BLOCK.match(name) else {"br": "<br>", "hr": "\n\n***\n\n"}.get(name, text)
+
+
+def _read_number(element: Any, attribute: str) -> int:
+    return int(element[attribute]) if element.get(attribute, "").isdecimal() else 1
+
+
+def _convert_table(table: Any, convert: Callable[[Any], str], mask_table: _TableMask) -> str:
+    """Convert a table. Markdown has no merged cells, so the labels of a MultiIndex are repeated."""
+    grid: dict[tuple[int, int], Any] = {}
+    for y, row in enumerate(table("tr")):
         x = 0
-        for cell in row.find_all(["th", "td"], recursive=False):
+        for cell in row(["th", "td"]):
             while (y, x) in grid:
                 x += 1
-            for down, right in itertools.product(*(range(int(cell.get(span, 1))) for span in ("rowspan", "colspan"))):
-                grid[y + down, x + right] = cell.get_text().replace("\N{NO-BREAK SPACE}", " ").rstrip()
-    width = max((x + 1 for _, x in grid), default=0)
-    return [[grid.get((y, x), "") for x in range(width)] for y in range(len(rows))]
-
-
-def _convert_table(table: Any, mask: Callable[[str], str]) -> str:
-    if not any(rows := _read_table_rows(table)):
+            spans = (range(_read_number(cell, span) or 1) for span in ("rowspan", "colspan"))
+            grid |= {(y + down, x + right): cell for down, right in itertools.product(*spans)}
+    if not grid:
         return ""
-    header_rows = len(table.select("thead tr")) or 1
-    index_levels = len(table.select("tbody tr:first-child th"))
-    header = [
-        labels[-1] if x < index_levels else " / ".join(filter(None, labels))
-        for x, labels in enumerate(zip(*rows[:header_rows], strict=True))
-    ]
-    if not (body := rows[header_rows:]):
-        return escape_markdown(mask(f"No rows ({', '.join(filter(None, header))})."))
-    if header[1:] and not header[0] and all(row[0] == str(number) for number, row in enumerate(body)):
-        header, body = header[1:], [row[1:] for row in body]  # pandas' default index
-    if header == ["QUERY PLAN"]:
-        return format_code_block(mask("\n".join(row[0] for row in body)))
-    for row, (x, label) in itertools.product(body, enumerate(header)):
-        if SECRET_LABEL.fullmatch(label) or (x and SECRET_LABEL.fullmatch(row[0])):
-            row[x] = MASK
-    lines = [[escape_markdown(mask(text)) for text in row] for row in (header, *body)]
-    numeric = [all(re.fullmatch(r"[-+\d.,e]*|NaN|<NA>", text) for text in column) for column in zip(*body, strict=True)]
+    texts = {at: cell.get_text().strip(" \t\n").replace("\xa0", " ").rstrip() for at, cell in grid.items()}
+    width, header_rows = max(x + 1 for _, x in grid), len(table.select("thead tr")) or 1
+    rows = [[texts.get((y, x), "") for x in range(width)] for y in range(len(table("tr")))]
+    header = [" / ".join(filter(None, labels)) for labels in zip(*rows[:header_rows], strict=True)]
+    header, body = mask_table(header, rows[header_rows:])
+    if header in (["QUERY PLAN"], ["", "QUERY PLAN"]):
+        return "QUERY PLAN\n\n" + format_code_block("\n".join(row[-1] for row in body))
+
+    def format_cell(at: tuple[int, int], text: str) -> str:
+        if text == texts.get(at) and grid[at].find(lambda child: child.name != "br"):
+            return re.sub(r"\n+", "<br>", convert(grid[at]).strip())
+        return re.sub(r"(^|(?<=<br>)) +", lambda indent: "&nbsp;" * len(indent[0]), escape_markdown(text))
+
+    numbered = enumerate([header, *body], header_rows - 1)
+    lines = [[format_cell((y, x), text) for x, text in enumerate(row)] for y, row in numbered]
+    numeric = [all(re.fullmatch(r"[-+\d.,e]*|NaN|<NA>", row[x]) for row in body) for x in range(width)]
     lines.insert(1, ["--:" if is_numeric else "---" for is_numeric in numeric])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)

@@ -1,136 +1,130 @@
-"""The nbconvert preprocessor that reduces a notebook to its headings, the student's text and the results."""
+"""Reduction of a notebook to its headings, the student's text and the results, one cell at a time."""
 
 from __future__ import annotations
 
-import base64
-import hashlib
-import mimetypes
-import os
+import functools
+import itertools
+import json
 import re
 from collections.abc import Iterator, Mapping
+from html import escape
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote, unquote
 
-from nbconvert.preprocessors import CoalesceStreamsPreprocessor
-from nbformat.v4 import new_markdown_cell
+from bs4 import BeautifulSoup
+from markdown_it import MarkdownIt
+from mdit_py_plugins.amsmath import amsmath_plugin
+from mdit_py_plugins.dollarmath import dollarmath_plugin
 
-from labkit._internal import paths
+from labkit._internal.notice_records import remove_notices
 from labkit.course.hand_in import outputs
 from labkit.course.hand_in.masking import SecretMasker
+from labkit.course.hand_in.pictures import PictureCollector, build_data_url
 
-_OMITTED_TAGS = {"instructions", "papermill-error-cell-tag"}
-_PICTURE_SUFFIXES = {"image/png": ".png", "image/jpeg": ".jpg", "image/gif": ".gif", "image/svg+xml": ".svg"}
-_CODE = r"(?<!\\)(?P<fence>`+|~{3,})(?P<code>(?s:.+?))(?P=fence)"
-_CODE_OR_LINK = re.compile(
-    rf"""{_CODE}|(?P<opening>(?<!\\)!?\[(?P<text>[^\[\]]*)\]\(|<img\s[^>]*?src=["'])"""
-    r"""(?P<target>(?:[^()"'\n]|\([^()\n]*\))+?)(?P<closing>(?: "[^"]*")?\)|["'])"""
-)
-_HEADING = re.compile(r"^(#{1,6}) .*", re.MULTILINE)
-_INPUT_PROMPT = re.compile(r"""\b(?:input|getpass)\(\s*f?(["'])((?:(?!\1)[^{\\]){3,})""")
-_MATPLOTLIB_REPR = re.compile(r"\[?<(?:Axes|Figure|matplotlib\.).*>\]?|Text\(.*\)")
-
-
-def compute_checksum(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()[:12]
-
-
-def is_omitted(cell: Any) -> bool:
-    """Return whether a cell holds instructions, a banner of papermill, or the command that writes the hand-in."""
-    return bool(_OMITTED_TAGS & {*cell.metadata.get("tags", [])}) or cell.source.startswith("!labkit hand-in")
+OMITTED_TAGS = {"instructions", "papermill-error-cell-tag"}
+HAND_IN_CALL = re.compile(r"(?m)^ *(?:[!%].*|.*(?:subprocess\.|system\().*)?labkit\W{1,4}hand-in\b.*")
+_PARSER = MarkdownIt("gfm-like", {"linkify": False}).use(amsmath_plugin)
+_PARSER.use(dollarmath_plugin, allow_labels=False, allow_digits=False, allow_blank_lines=False, double_inline=True)
+_PARSER.validateLink = lambda url: bool(url)  # type: ignore[method-assign]  # the default rejects SVG in data: URLs
+_ADVICE = 'show a picture instead, as with Plotly\'s fig.show("png"), or paste a screenshot into a Markdown cell'
 
 
 class HandInPreprocessor:
-    """Replaces all cells with Markdown cells, and collects `pictures` by their paths relative to `output`."""
+    """Converts cells to Markdown, and collects their `pictures` and the `warnings` for the terminal."""
 
-    def __init__(self, notebook: Any, notebook_folder: Path, output: Path, *, with_code: bool) -> None:
-        sources = [cell.source for cell in notebook.cells if cell.cell_type == "code"]
-        self._masker = SecretMasker(sources)
-        self._prompts = [match[2] for source in sources for match in _INPUT_PROMPT.finditer(source)]
-        self._notebook_folder, self._output, self._with_code = notebook_folder, output, with_code
-        self.pictures: dict[str, bytes] = {}
+    def __init__(self, masker: SecretMasker, notebook_folder: Path, output: Path, *, with_code: bool) -> None:
+        self._masker, self._with_code = masker, with_code
+        self.pictures = PictureCollector(notebook_folder, output, self._warn)
+        self.warnings: set[tuple[int, str]] = set()
 
-    def __call__(self, notebook: Any, resources: Any) -> tuple[Any, Any]:
-        notebook, resources = CoalesceStreamsPreprocessor().preprocess(notebook, resources)  # type: ignore[no-untyped-call]
+    def convert(self, cells: list[Any]) -> str:
         blocks: list[str] = []
-        for cell in reversed(notebook.cells):
-            if not is_omitted(cell):
+        for number, cell in reversed([*enumerate(cells, 1)]):
+            self._masker.cell, tags = number, {*cell.metadata.get("tags", [])}
+            is_question = cell.cell_type == "markdown" and "question" in tags
+            if self._check_answer(cell, cells[number : number + 1]) if is_question else not tags & OMITTED_TAGS:
                 blocks[:0] = filter(str.strip, self._convert_cell(cell))
             elif cell.cell_type == "markdown":  # keep the headings of sections that have content
-                for heading in reversed([*_HEADING.finditer(re.sub(r"(?s)```.*?```", "", cell.source))]):
-                    if blocks and not re.match(rf"#{{1,{len(heading[1])}}} ", blocks[0]):
-                        blocks.insert(0, self._convert_markdown(heading[0], {}))
-        notebook.cells, notebook.nbformat_minor = [new_markdown_cell(block) for block in blocks], 5  # type: ignore[no-untyped-call]
-        return notebook, resources
+                for token, content in reversed([*itertools.pairwise(_PARSER.parse(cell.source))]):
+                    if token.type == "heading_open" and blocks and not re.match(rf"#{{1,{token.tag[1]}}} ", blocks[0]):
+                        blocks.insert(0, self._convert_markdown(f"{'#' * int(token.tag[1])} {content.content}", {}))
+        # The comment keeps a block from continuing the list of the previous block.
+        return "\n".join(re.sub(r"^(?=\s|\d+[.)]\s)", "<!-- -->\n\n", block) + "\n" for block in blocks)
+
+    def _warn(self, text: str) -> None:
+        self.warnings.add((self._masker.cell, self._masker.mask_text(text)))
+
+    def _check_answer(self, question: Any, following: list[Any]) -> bool:
+        """Return whether to keep a question, and warn if it is unanswered."""
+        if any(c.cell_type == "markdown" and c.source.strip() and not c.metadata.get("tags") for c in following):
+            return True
+        if (original := question.metadata.get("labkit", {}).get("question")) is None:
+            self._warn("kept a question that may be unanswered: no Markdown cell of yours follows it")
+        elif original.split() == question.source.split():
+            self._warn(f"left out the unanswered question: {' '.join(original.split())}")
+            return False
+        return True
 
     def _convert_cell(self, cell: Any) -> Iterator[str]:
-        if cell.cell_type != "code":
+        has_content = HAND_IN_CALL.sub("", cell.source).strip()
+        if cell.cell_type == "markdown":
             yield self._convert_markdown(cell.source, cell.get("attachments", {}))
-            return
-        if self._with_code and cell.source.strip():
+        elif cell.cell_type == "raw":
+            yield self._convert_text(cell.source)
+        elif self._with_code and has_content:
             yield outputs.format_code_block(self._masker.mask_code(cell.source.rstrip()), "python")
-        yield from map(self._convert_output, cell.outputs)
+        for stream, group in itertools.groupby(remove_notices(cell.get("outputs", [])), lambda out: out.get("name")):
+            if not stream:
+                yield from (self._convert_bundle(output.get("data", {})) for output in group)
+            elif not HAND_IN_CALL.search(cell.source):
+                yield self._convert_text("".join(output["text"] for output in group))
+            elif has_content:
+                self._warn("left out the printed text; move `labkit hand-in` to a cell of its own")
 
-    def _convert_output(self, output: Any) -> str:
-        data = output.get("data", {})
-        text = output.get("text") or data.get("text/plain", "")
-        if "application/vnd.jupyter.widget-view+json" in data:
-            return ""
-        if link := self._extract_picture(data):
-            description = "Chart" if text.startswith("<") else " ".join(self._masker.mask_text(text).split())
-            return f"![{outputs.escape_markdown(description)}]({link})"
-        if "text/markdown" in data:
-            return self._convert_markdown(data["text/markdown"], {})
-        if "text/html" in data:
-            return self._rewrite_links(outputs.convert_html(data["text/html"], self._masker.mask_text), {})
-        text = outputs.drop_routine_lines(text, self._prompts, is_stderr=output.get("name") == "stderr")
-        return "" if _MATPLOTLIB_REPR.fullmatch(text) else outputs.convert_text(self._masker.mask_text(text))
+    def _convert_bundle(self, data: Mapping[str, Any]) -> str:
+        """Convert the richest representation of an output that needs no JavaScript."""
+        text, html = data.get("text/plain", ""), data.get("text/html", "")
+        if html == f'<span style="opacity:.65">{escape(text)}</span>' and text.startswith("✓"):
+            return ""  # a progress display of labkit 0.6.0, which recorded no notices
+        is_placeholder = re.fullmatch(r"(?s)<.*>", text)
+        if (url := build_data_url(data)) and ("<table" not in html or "<script" in html):
+            return self._convert_html(f'<img alt="{"Chart" if is_placeholder else escape(text)}" src="{url}">')
+        if html and not ("text/markdown" in data and "<script" in html) and (converted := self._convert_html(html)):
+            return converted
+        if "text/markdown" in data or "text/latex" in data:
+            return self._convert_markdown(data.get("text/markdown") or data.get("text/latex", ""), {})
+        if "application/json" in data:
+            return self._convert_text(json.dumps(data["application/json"], indent=2, ensure_ascii=False))
+        if kinds := [kind for kind in data if kind not in ("text/plain", "text/html") and "vnd.labkit." not in kind]:
+            self._warn(f"left out an output of type {kinds[0]}; {_ADVICE}")
+        is_widget = "application/vnd.jupyter.widget-view+json" in data and re.match(r"\w+\(", text)
+        return "" if is_widget or (is_placeholder and len(data) > 1) else self._convert_text(text)
+
+    def _convert_text(self, text: str) -> str:
+        """Convert text as Jupyter shows it: without ANSI codes, and overwritten after a carriage return."""
+        lines = re.sub(r"\x1b\[[0-?]*[@-~]", "", text).split("\n")
+        lines = [functools.reduce(lambda old, new: old[:-1] + new, line.split("\b")) for line in lines]
+        lines = [functools.reduce(lambda old, new: new + old[len(new) :], line.split("\r")) for line in lines]
+        return outputs.convert_text(self._masker.mask_text("\n".join(lines)))
 
     def _convert_markdown(self, source: str, attachments: Mapping[str, Any]) -> str:
-        # Split the text, so that a mask consumes no closing backtick and changes no picture's path.
-        parts = re.split(r"(`+|[\w%.-]+_files/\w+\.\w+)", self._rewrite_links(source, attachments))
-        return "".join(part if i % 2 else self._masker.mask_text(part) for i, part in enumerate(parts))
+        source = self._masker.mask_markdown(source)
+        if not any(syntax in source for syntax in ("](", "]:", "<", "$", "\\begin", "```", "~~~")):
+            return source.strip("\n")  # nothing to relocate, and nothing that could reach into the next cell
+        return outputs.convert_html(self._make_static(_PARSER.render(source), attachments), str)
 
-    def _rewrite_links(self, source: str, attachments: Mapping[str, Any]) -> str:
-        """Collect pictures, unlink labkit's manual and notebooks, and make other links relative to the output."""
+    def _convert_html(self, html: str) -> str:
+        return outputs.convert_html(self._make_static(html, {}), self._masker.mask_text, self._masker.mask_table)
 
-        def rewrite(link: re.Match[str]) -> str:
-            target = (link["target"] or "").strip("<>")
-            path, separator, fragment = unquote(target).partition("#")
-            file = self._notebook_folder / path
-            if target.startswith("attachment:"):
-                target = self._extract_picture(attachments.get(path.removeprefix("attachment:"), {}))
-            elif inline := re.fullmatch(r"data:(image/[\w+]+);base64,(.*)", target):
-                target = self._add_picture(base64.b64decode(inline[2]), mimetypes.guess_extension(inline[1]) or "")
-            elif not path or re.match(r"\w+:", path):
-                return link[0]
-            elif link["text"] and _is_labkit_page(path):
-                return link["text"]
-            elif not os.path.exists(file):  # noqa: PTH110 - Path.exists raises for a name that is too long
-                return link[0]
-            elif (mimetypes.guess_type(path)[0] or "").startswith("image/"):
-                target = self._add_picture(file.read_bytes(), file.suffix)
-            else:
-                target = quote(Path(os.path.relpath(file, self._output.parent)).as_posix()) + separator + fragment
-            return f"{link['opening']}{target}{link['closing']}"
-
-        return _CODE_OR_LINK.sub(rewrite, source)
-
-    def _extract_picture(self, data: Mapping[str, str]) -> str:
-        """Collect the picture of a MIME bundle, and return its link; "" if the bundle has none."""
-        for mime_type, suffix in _PICTURE_SUFFIXES.items():
-            if text := data.get(mime_type):
-                return self._add_picture(text.encode() if "<svg" in text else base64.b64decode(text), suffix)
-        return ""
-
-    def _add_picture(self, content: bytes, suffix: str) -> str:
-        # A name from the content never replaces a picture that another document shows.
-        path = f"{self._output.stem}_files/{compute_checksum(content)}{suffix}"
-        self.pictures[path] = content
-        return quote(path)
-
-
-def _is_labkit_page(path: str) -> bool:
-    if page := re.search(r"\.\./docs/(\w+\.md)$", path):
-        return (paths.docs_folder() / page[1]).exists()
-    return bool(re.fullmatch(r"(?:\.\./|labs/)?\d+_[a-z_]+\.ipynb", path))
+    def _make_static(self, html: str, attachments: Mapping[str, Any]) -> str:
+        """Collect the pictures, and name the elements that a static document cannot show."""
+        page = BeautifulSoup(html + "\n", "html.parser")
+        for element in page.select("script, iframe, video, audio, canvas, object, embed, progress, meter, input, math"):
+            self._warn(f"left out an HTML <{element.name}> element; if it shows a result, {_ADVICE}")
+        for element in page.select("[hidden], iframe, button svg"):
+            element.extract()
+        self.pictures.collect(page, html, attachments)
+        for element, name in itertools.product(page(["a", "img"]), ("href", "src", "alt")):
+            if name in element.attrs and (name != "src" or "//" in element[name]):
+                element[name] = self._masker.mask_text(element[name])
+        return str(page)

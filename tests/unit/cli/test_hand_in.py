@@ -2,6 +2,7 @@
 
 import ast
 import base64
+import random
 import re
 from urllib.parse import unquote
 
@@ -9,7 +10,7 @@ import nbformat
 import pandas as pd
 import pytest
 from bs4 import BeautifulSoup
-from fixtures.hand_ins import run_hand_in
+from fixtures.hand_ins import compare_hand_in, render_hand_in, render_on_github, run_hand_in
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit._internal.full_text_frame import FullTextFrame
@@ -23,6 +24,10 @@ def printed(text, name="stdout"):
     return new_output("stream", name=name, text=text)
 
 
+def displayed(data):
+    return new_output("display_data", data)
+
+
 def shown(frame):
     return new_output("display_data", {"text/html": frame._repr_html_()})
 
@@ -33,39 +38,36 @@ def picture(content):
 
 @pytest.fixture
 def export(tmp_path):
-    """Return a function that exports cells, and returns the output's path."""
+    """Return a function that exports cells, and returns the output's path. It stores `stderr` on itself."""
 
     def run(*cells, name="мой отчёт.md", options=(), exit_code=0):
         notebook, output = tmp_path / "работа.ipynb", tmp_path / "дз (3)" / name
         nbformat.write(new_notebook(cells=list(cells)), notebook)
         result = run_hand_in(notebook, "-o", output, *options)
         assert result.exit_code == exit_code, result.output
+        run.stderr = result.stderr
         return output
 
     return run
 
 
 def test_keeps_headings_own_text_results_and_warnings(export):
-    noise = "get-user on api: about 8 s\nget-user on api: 39 %, about 5 s left\nget-user on api: 100 %, took 8 s\n"
     output = export(
         new_markdown_cell("An Exception was encountered", metadata={"tags": ["papermill-error-cell-tag"]}),
         new_markdown_cell("# Отчёт\n\nRun all.\n\n## Empty\n\n## Load", metadata={"tags": ["instructions"]}),
         new_markdown_cell("См. [kit](../../docs/python.md#the-kit), [PG](https://example.org), `[a](1_b.ipynb)`"),
         code(
-            printed(noise + "/home/me/x.py:3: UserWarning: pg2 lags.\n  warn()\n", "stderr"),
-            printed("Готово? да\nwrites on pg1: a\n12 rows "),
+            printed("pg2 lags.\n", "stderr"),
+            printed("1 %\r\x1b[1m12 rows "),
             printed("were lost.\n"),
-            new_output("display_data", {"text/html": "<span>✓ load took 8 s</span>"}),
-            new_output("display_data", {"text/html": "<b>load</b><progress></progress>"}),
-            new_output("display_data", {"application/vnd.jupyter.widget-view+json": {}, "text/plain": "VBox()"}),
-            source='input("Готово? ")',
+            displayed({"text/html": '<span style="opacity:.65">✓ a took 8 s</span>', "text/plain": "✓ a took 8 s"}),
         ),
     )
     assert [line for line in output.read_text().splitlines() if line][:-1] == [
         "# Отчёт",
         "## Load",
         "См. kit, [PG](https://example.org), `[a](1_b.ipynb)`",
-        "Warning: pg2 lags.",
+        "pg2 lags.",
         "12 rows were lost.",
     ]
 
@@ -151,3 +153,91 @@ def test_plans_and_log_entries_keep_their_lines_and_indentation(export):
     text = export(code(shown(FullTextFrame({"QUERY PLAN": plan})), shown(log))).read_text()
     assert "\n".join(["```text", *plan, "```"]) in text
     assert f"| ERROR | {'y' * 80}<br>&nbsp;&nbsp;DETAIL: z |" in text
+
+
+WORDS = [
+    *("pass", "token", "took", "Kill", "writes on", "press Enter", "реплика", "отстаёт", "7001", "8 s", "45%|", "1."),
+    *("-", "#", "*a*", "_b_", "`c`", "$1", "<d>", "&amp;", "[e](f)", "\\", "\\|", "~~", "---", ">", "www.a.org/_b"),
+    "http://127.0.0.1/search?first_name=Jo&ids[]=1",
+]
+UNCLOSED = ["", "```sql\nSELECT 1", "~~~", "<!-- a", "<pre>", "<table><tr><td>", "<details>", "<style>", "$$", "1. a"]
+
+
+def generate_cells(rng):
+    def phrase(words=WORDS):
+        return " ".join([*rng.choices(words, k=rng.randint(1, 4)), str(rng.randrange(10**6))])
+
+    for _ in range(40):
+        image = rng.choice(["![](attachment:a)", "![][a]\n\n[a]: attachment:a", "<img src=attachment:a width=9>"])
+        table = f"| a | b |\n|-|-|\n| **{phrase(WORDS[:10])}** | `x \\| y` |"
+        source = "\n\n".join([f"## {phrase(WORDS[:10])}", image, table, rng.choice(UNCLOSED)])
+        yield new_markdown_cell(source, attachments={"a": picture(rng.randbytes(9)).data})
+        frame = pd.DataFrame({phrase(): [phrase(), phrase()], rng.choice(WORDS): [rng.random(), rng.random()]})
+        ending = rng.choice([".\n", "\n"])
+        text = printed(phrase() + ending + phrase() + ending, rng.choice(["stdout", "stderr"]))
+        yield code(*rng.sample([text, shown(frame), picture(rng.randbytes(9))], 3), source='input("Kill")')
+
+
+@pytest.mark.parametrize(("seed", "name"), [(1, "a.md"), (2, "a.md"), (3, "a.html")])
+def test_every_line_table_cell_heading_and_picture_is_rendered(tmp_path, seed, name):
+    nbformat.write(new_notebook(cells=list(generate_cells(random.Random(seed)))), tmp_path / "a.ipynb")
+    items = list(compare_hand_in(tmp_path / "a.ipynb", tmp_path / "report" / name))
+    assert {kind for _, _, kind, _ in items} == {"line", "table cell", "heading", "picture"}
+    assert [item for item in items if item[0] != "shown"] == []
+
+
+def test_markdown_keeps_its_structure(export):
+    source = "3. a **b:** *c*\n   - [`d`](https://a.org/?a&b)\n4. e\n   ```sql\n   f\n\n   g\n   ```\n\n> h  \n> ~~i~~"
+    source += "\n\n- [x] j\n- [ ] k"
+    pages = render_hand_in(export(new_markdown_cell(source))), render_on_github(source)
+    actual, expected = ([(tag.name, tag.attrs, tag.text.split()) for tag in page.select(":not(p)")] for page in pages)
+    assert actual == expected
+
+
+@pytest.mark.parametrize("name", ["a.md", "a.html"])
+def test_formulas_json_and_svg_are_kept(export, name):
+    output = export(
+        new_markdown_cell("$N = X*R*k$ costs $5.\n\nSo\n$$\na \\\\\n- b\n=\nc\n$$"),
+        code(displayed({"text/latex": r"$\{x\}$"}), displayed({"application/json": {"lost": 4}})),
+        code(displayed({"text/html": '<div><svg viewBox="0 0 9 9"><text>я</text></svg></div>'})),
+        name=name,
+    )
+    page = render_hand_in(output)
+    for text in ("$N = X*R*k$ costs $5.", r"a \\ - b = c", r"$\{x\}$", '"lost": 4'):
+        assert text in " ".join(page.text.split())
+    assert page.img
+    assert not export.stderr
+
+
+def test_names_omissions_and_masks_only_on_stderr(export):
+    cells = [
+        code(displayed({"application/vnd.plotly.v1+json": {}})),
+        code(displayed({"text/html": "<div></div><script>draw()</script>"})),
+        new_markdown_cell("![](missing.png)"),
+        new_markdown_cell("![](https://example.org/a.png)"),
+        code(printed("password=Zq7x-1")),
+        code(displayed({"application/vnd.plotly.v1+json": {}, **picture(b"static").data})),
+        code(printed("cell 1: left out"), source="# Export\n!labkit hand-in a.ipynb"),
+    ]
+    assert not re.search("left out|Zq7x", export(*cells, name="a.html").read_text())
+    assert re.findall(r"(?m)^cell (\d)", export.stderr) == list("12345")
+    assert "Zq7x" not in export.stderr
+    assert "Zq7x" in export(*cells, options=["--no-mask"]).read_text()
+
+
+def test_only_unanswered_questions_are_left_out(export):
+    def question(text, answer=""):
+        return new_markdown_cell(text + answer, metadata={"tags": ["question"], "labkit": {"question": text}})
+
+    cells = question("A?"), question("B?", " b"), question("C?"), new_markdown_cell("c"), question("D?")
+    assert render_hand_in(export(*cells, new_markdown_cell(""))).text.split() == ["B?", "b", "C?", "c"]
+    assert re.findall(r"(?m)^cell (\d)", export.stderr) == ["1", "5"]
+
+
+@pytest.mark.parametrize("level", [0, 1, 2])
+def test_keeps_an_old_picture_that_another_document_shows(export, level):
+    output = export(code(picture(b"first")), name="report/a.md")
+    (chart,) = output.parent.glob("*/*.png")
+    (output.parents[level] / "README.md").write_text(f"![](<{chart.relative_to(output.parents[level])}>)")
+    export(code(picture(b"second")), name="report/a.md")
+    assert chart.exists()
