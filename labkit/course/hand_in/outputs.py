@@ -97,12 +97,13 @@ def _format_element(element: Any, text: str) -> str:
         anchor = quote(element.get("id") or element.get("name", ""))
         return (f'<a name="{anchor}"></a>' if anchor else "") + (f"[{' '.join(text.split())}]({url})" if url else text)
     if name in (*_EMPHASIS, "sub", "sup", "u", "ins", "kbd", "mark") and "\n" not in text:
-        is_plain = name in _EMPHASIS and re.fullmatch(r"\w[\w ]*\w", text) and _BLOCK.match(element.parent.name)
+        is_plain = name in _EMPHASIS and re.fullmatch(r"\w([\w ]*\w)?", text) and _BLOCK.match(element.parent.name)
         if is_plain and not getattr(element.next_sibling, "name", None):
             return _EMPHASIS[name] + text + _EMPHASIS[name]
         return f"<{name}>{text}</{name}>"
     if name == "li":
         number = _read_number(element.parent, "start") + len(element.find_previous_siblings("li"))
+        text = re.sub(r"^\s*\\\[([ xX])\\\] ", r"[\1] ", text)  # a task list
         marker = f"{number}. " if element.parent.name == "ol" else "- "
         return f"\n{marker}{textwrap.indent(text.strip(), ' ' * len(marker)).lstrip()}\n"
     if name == "blockquote":

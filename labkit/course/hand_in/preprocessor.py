@@ -13,7 +13,6 @@ from typing import Any
 
 from bs4 import BeautifulSoup
 from markdown_it import MarkdownIt
-from mdit_py_plugins.amsmath import amsmath_plugin
 from mdit_py_plugins.dollarmath import dollarmath_plugin
 
 from labkit._internal.notice_records import remove_notices
@@ -23,10 +22,22 @@ from labkit.course.hand_in.pictures import PictureCollector, build_data_url
 
 OMITTED_TAGS = {"instructions", "papermill-error-cell-tag"}
 HAND_IN_CALL = re.compile(r"(?m)^ *(?:[!%].*|.*(?:subprocess\.|system\().*)?labkit\W{1,4}hand-in\b.*")
-_PARSER = MarkdownIt("gfm-like", {"linkify": False}).use(amsmath_plugin)
+_PARSER = MarkdownIt("gfm-like", {"linkify": False})
 _PARSER.use(dollarmath_plugin, allow_labels=False, allow_digits=False, allow_blank_lines=False, double_inline=True)
 _PARSER.validateLink = lambda url: bool(url)  # type: ignore[method-assign]  # the default rejects SVG in data: URLs
+_DISPLAY_FORMULA = re.compile(r"(?s)\$\$(?:(?!\n\n)[^`])+?\$\$|\\begin(\{\w+\*?\})[^`]+?\\end\1")
 _ADVICE = 'show a picture instead, as with Plotly\'s fig.show("png"), or paste a screenshot into a Markdown cell'
+
+
+def _parse_latex_environment(state: Any, silent: bool) -> bool:
+    if formula := _DISPLAY_FORMULA.match(state.src, state.pos, state.posMax):
+        state.pos = formula.end()
+        if not silent:
+            state.push("math_inline_double", "math", 0).content = formula[0].strip("$")
+    return bool(formula)
+
+
+_PARSER.inline.ruler.before("escape", "latex_environment", _parse_latex_environment)
 
 
 class HandInPreprocessor:
@@ -91,8 +102,10 @@ class HandInPreprocessor:
             return self._convert_html(f'<img alt="{"Chart" if is_placeholder else escape(text)}" src="{url}">')
         if html and not ("text/markdown" in data and "<script" in html) and (converted := self._convert_html(html)):
             return converted
-        if "text/markdown" in data or "text/latex" in data:
-            return self._convert_markdown(data.get("text/markdown") or data.get("text/latex", ""), {})
+        if (latex := data.get("text/latex", "").strip()).startswith("$") or "text/markdown" in data:
+            return self._convert_markdown(data.get("text/markdown") or latex, {})
+        if latex:
+            return self._convert_text(latex)
         if "application/json" in data:
             return self._convert_text(json.dumps(data["application/json"], indent=2, ensure_ascii=False))
         if kinds := [kind for kind in data if kind not in ("text/plain", "text/html") and "vnd.labkit." not in kind]:
@@ -111,7 +124,9 @@ class HandInPreprocessor:
         source = self._masker.mask_markdown(source)
         if not any(syntax in source for syntax in ("](", "]:", "<", "$", "\\begin", "```", "~~~")):
             return source.strip("\n")  # nothing to relocate, and nothing that could reach into the next cell
-        return outputs.convert_html(self._make_static(_PARSER.render(source), attachments), str)
+        # As in Jupyter, a line of a formula starts no list or heading. Hide its line break from the parser.
+        source = _DISPLAY_FORMULA.sub(lambda formula: re.sub(r"\n(?= *[-+*=])", "\ufdd0", formula[0]), source)
+        return outputs.convert_html(self._make_static(_PARSER.render(source).replace("\ufdd0", "\n"), attachments), str)
 
     def _convert_html(self, html: str) -> str:
         return outputs.convert_html(self._make_static(html, {}), self._masker.mask_text, self._masker.mask_table)

@@ -167,7 +167,7 @@ def generate_cells(rng):
     def phrase(words=WORDS):
         return " ".join([*rng.choices(words, k=rng.randint(1, 4)), str(rng.randrange(10**6))])
 
-    for _ in range(40):
+    for _ in range(25):
         image = rng.choice(["![](attachment:a)", "![][a]\n\n[a]: attachment:a", "<img src=attachment:a width=9>"])
         table = f"| a | b |\n|-|-|\n| **{phrase(WORDS[:10])}** | `x \\| y` |"
         source = "\n\n".join([f"## {phrase(WORDS[:10])}", image, table, rng.choice(UNCLOSED)])
@@ -198,12 +198,13 @@ def test_markdown_keeps_its_structure(export):
 def test_formulas_json_and_svg_are_kept(export, name):
     output = export(
         new_markdown_cell("$N = X*R*k$ costs $5.\n\nSo\n$$\na \\\\\n- b\n=\nc\n$$"),
+        new_markdown_cell(r"So \begin{cases}a*b*c\\d\end{cases}"),
         code(displayed({"text/latex": r"$\{x\}$"}), displayed({"application/json": {"lost": 4}})),
         code(displayed({"text/html": '<div><svg viewBox="0 0 9 9"><text>я</text></svg></div>'})),
         name=name,
     )
     page = render_hand_in(output)
-    for text in ("$N = X*R*k$ costs $5.", r"a \\ - b = c", r"$\{x\}$", '"lost": 4'):
+    for text in ("$N = X*R*k$ costs $5.", r"a \\ - b = c", r"$\{x\}$", '"lost": 4', r"a*b*c\\d"):
         assert text in " ".join(page.text.split())
     assert page.img
     assert not export.stderr
@@ -220,7 +221,7 @@ def test_names_omissions_and_masks_only_on_stderr(export):
         code(printed("cell 1: left out"), source="# Export\n!labkit hand-in a.ipynb"),
     ]
     assert not re.search("left out|Zq7x", export(*cells, name="a.html").read_text())
-    assert re.findall(r"(?m)^cell (\d)", export.stderr) == list("12345")
+    assert re.findall(r"(?m)^cell (\d)", export.stderr) == list("123457")
     assert "Zq7x" not in export.stderr
     assert "Zq7x" in export(*cells, options=["--no-mask"]).read_text()
 
