@@ -57,7 +57,7 @@ def convert_html(html: str, mask: Callable[[str], str], mask_table: _TableMask =
         if (name in ("pre", "code") or "math" in element.get("class", [])) and not element.img:
             return _format_verbatim(element, mask(text))
         if not element.find([_BLOCK, "img"]) and mask(text) != text:  # a secret's label may be in a tag of its own
-            return _format_element(element, escape_markdown(mask(text)))
+            return _format_element(element, escape_markdown(mask(text).strip("\n")))
         text = ""
         for part in map(convert, element.children):
             if part.startswith("[") and text.endswith("!"):  # a link, not a picture
@@ -134,6 +134,8 @@ def _convert_table(table: Any, convert: Callable[[Any], str], mask_table: _Table
     rows = [[texts.get((y, x), "") for x in range(width)] for y in range(len(table("tr")))]
     header = [" / ".join(filter(None, labels)) for labels in zip(*rows[:header_rows], strict=True)]
     header, body = mask_table(header, rows[header_rows:])
+    if table.tr.td:  # the first row may hold a key and its value, not labels
+        header = mask_table([""] * width, [header])[1][0]
     if header in (["QUERY PLAN"], ["", "QUERY PLAN"]):
         return "QUERY PLAN\n\n" + format_code_block("\n".join(row[-1] for row in body))
 

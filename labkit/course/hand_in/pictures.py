@@ -13,6 +13,8 @@ from urllib.parse import quote, unquote
 from urllib.request import urlopen
 from xml.etree import ElementTree
 
+import nh3
+
 from labkit._internal import paths
 
 MIME_TYPES = mimetypes.MimeTypes()
@@ -66,9 +68,9 @@ class PictureCollector:
             course_page = re.search(r"(\.\./docs/|\b\d+_)\w+\.(md|ipynb)$", path)
             if course_page and ":" not in path and _is_labkit_page(Path(path).name):
                 link.unwrap()  # the reader has no copy of labkit's manual and notebooks
-            elif path.startswith(("attachment:", "data:", "file:")):
-                self._warn(f"left out the file behind the link {link.get_text()!r}")
-            elif path and not re.match(r"[\w+]+:|/", path):
+            elif (scheme := re.match(r"([\w+]+):", path)) and scheme[1].lower() not in nh3.ALLOWED_URL_SCHEMES:
+                self._warn(f"left out the target of the link {link.get_text()!r}")
+            elif path and not scheme and not path.startswith("/"):
                 relative = Path(os.path.relpath(self._folder / unquote(path), self._output.parent))
                 link["href"] = quote(relative.as_posix(), safe="/?=&") + separator + fragment
 

@@ -23,13 +23,14 @@ from labkit.course.hand_in.pictures import PictureCollector, build_data_url
 OMITTED_TAGS = {"instructions", "papermill-error-cell-tag"}
 HAND_IN_CALL = re.compile(r"(?m)^ *(?:[!%].*|.*(?:subprocess\.|system\().*)?labkit\W{1,4}hand-in\b.*")
 _PARSER = MarkdownIt("gfm-like", {"linkify": False})
-_PARSER.use(dollarmath_plugin, allow_labels=False, allow_digits=False, allow_blank_lines=False, double_inline=True)
+_PARSER.use(dollarmath_plugin, allow_digits=False).disable("math_block")  # which reads "$$a$$ b $$c$$" as one formula
 _PARSER.validateLink = lambda url: bool(url)  # type: ignore[method-assign]  # the default rejects SVG in data: URLs
 _DISPLAY_FORMULA = re.compile(r"(?s)\$\$(?:(?!\n\n)[^`])+?\$\$|\\begin(\{\w+\*?\})[^`]+?\\end\1")
+_INLINE_FORMULA = re.compile(r"(?<![\w\\])\$(?![\s)])[^$`\n]+(?<! )\$(?!\w)")
 _ADVICE = 'show a picture instead, as with Plotly\'s fig.show("png"), or paste a screenshot into a Markdown cell'
 
 
-def _parse_latex_environment(state: Any, silent: bool) -> bool:
+def _parse_display_formula(state: Any, silent: bool) -> bool:
     if formula := _DISPLAY_FORMULA.match(state.src, state.pos, state.posMax):
         state.pos = formula.end()
         if not silent:
@@ -37,7 +38,7 @@ def _parse_latex_environment(state: Any, silent: bool) -> bool:
     return bool(formula)
 
 
-_PARSER.inline.ruler.before("escape", "latex_environment", _parse_latex_environment)
+_PARSER.inline.ruler.before("math_inline", "display_formula", _parse_display_formula)
 
 
 class HandInPreprocessor:
@@ -124,9 +125,11 @@ class HandInPreprocessor:
         source = self._masker.mask_markdown(source)
         if not any(syntax in source for syntax in ("](", "]:", "<", "$", "\\begin", "```", "~~~")):
             return source.strip("\n")  # nothing to relocate, and nothing that could reach into the next cell
-        # As in Jupyter, a line of a formula starts no list or heading. Hide its line break from the parser.
+        # As in Jupyter, a formula starts no list, heading or table cell. Hide such characters from the parser.
         source = _DISPLAY_FORMULA.sub(lambda formula: re.sub(r"\n(?= *[-+*=])", "\ufdd0", formula[0]), source)
-        return outputs.convert_html(self._make_static(_PARSER.render(source).replace("\ufdd0", "\n"), attachments), str)
+        source = _INLINE_FORMULA.sub(lambda formula: re.sub(r"(?<!\\)\|", "\ufdd1", formula[0]), source)
+        html = _PARSER.render(source).replace("\ufdd0", "\n").replace("\ufdd1", "|")
+        return outputs.convert_html(self._make_static(html, attachments), str)
 
     def _convert_html(self, html: str) -> str:
         return outputs.convert_html(self._make_static(html, {}), self._masker.mask_text, self._masker.mask_table)
@@ -138,6 +141,8 @@ class HandInPreprocessor:
             self._warn(f"left out an HTML <{element.name}> element; if it shows a result, {_ADVICE}")
         for element in page.select("[hidden], iframe, button svg"):
             element.extract()
+        for element in page("div", style=re.compile("white-space: *pre")):
+            element.name = "div" if element.table else "pre"
         self.pictures.collect(page, html, attachments)
         for element, name in itertools.product(page(["a", "img"]), ("href", "src", "alt")):
             if name in element.attrs and (name != "src" or "//" in element[name]):

@@ -199,12 +199,13 @@ def test_formulas_json_and_svg_are_kept(export, name):
     output = export(
         new_markdown_cell("$N = X*R*k$ costs $5.\n\nSo\n$$\na \\\\\n- b\n=\nc\n$$"),
         new_markdown_cell(r"So \begin{cases}a*b*c\\d\end{cases}"),
+        new_markdown_cell("| a | b |\n|-|-|\n| $|x|$ | 7 |"),
         code(displayed({"text/latex": r"$\{x\}$"}), displayed({"application/json": {"lost": 4}})),
         code(displayed({"text/html": '<div><svg viewBox="0 0 9 9"><text>я</text></svg></div>'})),
         name=name,
     )
     page = render_hand_in(output)
-    for text in ("$N = X*R*k$ costs $5.", r"a \\ - b = c", r"$\{x\}$", '"lost": 4', r"a*b*c\\d"):
+    for text in ("$N = X*R*k$ costs $5.", r"a \\ - b = c", r"$\{x\}$", '"lost": 4', "$|x|$ 7", r"a*b*c\\d"):
         assert text in " ".join(page.text.split())
     assert page.img
     assert not export.stderr
