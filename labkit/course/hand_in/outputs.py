@@ -134,6 +134,8 @@ def _convert_table(table: Any, convert: Callable[[Any], str], mask_table: _Table
     rows = [[texts.get((y, x), "") for x in range(width)] for y in range(len(table("tr")))]
     header = [" / ".join(filter(None, labels)) for labels in zip(*rows[:header_rows], strict=True)]
     header, body = mask_table(header, rows[header_rows:])
+    for labels in rows[:header_rows] if header_rows > 1 else ():  # any level of a MultiIndex may name a secret
+        body = mask_table(labels, body)[1]
     if table.tr.td:  # the first row may hold a key and its value, not labels
         header = mask_table([""] * width, [header])[1][0]
     if header in (["QUERY PLAN"], ["", "QUERY PLAN"]):

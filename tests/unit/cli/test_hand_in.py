@@ -102,6 +102,7 @@ labkit.compose(password="postgres")
     users = pd.DataFrame({"name": ["postgres"], "password_hash": ["hunter7"], "info": ["password=hunter8 port=1"]})
     text = export(
         code(printed('sent hunter1, got {"token": "hunter9"}'), shown(users), source=source + unchanged),
+        code(shown(pd.DataFrame({("user", "password"): ["hunter11"]}))),
         new_markdown_cell("`password=hunter10` and\n```yaml\n  POSTGRES_PASSWORD: hunter\n```"),
         options=["--code"],
     ).read_text()
