@@ -16,7 +16,8 @@ _NAME = rf"(?:{SECRET_COLUMN.pattern.removeprefix('(?i)')}|authorization|cookie|
 _SECRET_NAME = re.compile(rf"(?i)[\w./-]{{,80}}(?:{_NAME}|(?<!by)(?<!com|sur|low)pass)")
 # "pass" and "token" also name results and requests, so their values decide.
 _UNAMBIGUOUS_NAME = re.compile(
-    r"(?i)(?:passw(?:or)?d|passphrase|pwd?|пароль|secret|.key|hash|(?:db|pg|user|admin|repl).?pass|(?-i:_PASS|_TOKEN))$"
+    r"(?i)(?:passw(?:or)?d(?:\d|_?confirm\w*|_?repeat)?|passphrase|pwd?|пароль|secret|.key|hash"
+    r"|(?:db|pg|user|admin|repl).?pass|(?-i:_PASS|_TOKEN))$"
 )
 _MEASUREMENT_NAME = re.compile(r"(?i)(?:get|post|refresh|reset|change|check|verify|update|first|second|n)[_-]|.*/")
 _ORDINARY_FIELD = re.compile(r"(?i)pass(?:ed|es|ing)|bypass|tokeniz|_(?:type|field|encryption|attrs|method|file)$")
@@ -35,20 +36,27 @@ _ORDINARY_WORD = re.compile(
     r"|cluster|patroni|haproxy|pgbouncer|grafana|redis|labkit|student|social|a?sync|quorum|read|write|login"
     r"|first|second|third|cold|warm|slow(?:er)?|fast(?:er)?|valid|expired|missing|error|skipped|unknown|before|after)s?"
 )
+# Values that are results or their labels if the name is ambiguous, as in "PASS: replica1 is up".
+_RESULT = re.compile(
+    r"(?i)(?:replicas?|standby|node|run|round|trial)[ _-]?\d\d?|warm-?up|baseline|candidate|read.your.writes|[a-z]+_id"
+    r"|(?:p\d\d|[rqt]ps|lag|lost|rows|errors|mean|median|max|count|n)=[\d.]+(?:m?s|%)?"
+)
 _QUOTED = r"""(?:[rbfE]|U&)?(?P<quote>"{3}|'{3}|''(?=[^\s,;)}\]"])|\\?["'`]|\$\$|(?<=(?i:password)\ )\$\w{,20}\$)"""
 _VALUE = re.compile(
     rf"""(?:{_QUOTED}(?![)]|, |\ \+)(?i:(?:bearer|basic|digest|token)\ )?
             (?P<quoted>(?:''(?=\w)|(?!(?P=quote))(?:\\.|.))*)
        | (?:\*\*|\$\{{\w+:-)?(?i:(?:bearer|basic|digest|token)\ +)?
-            (?P<bare>(?:\\[^n"\n]|(?![&;,][\w ]{{1,40}}=|\*\*(?!\w)|</|<br)[^\s"'`\\]|(?<=\w)["'](?=\w))+))""",
+            (?P<bare>(?:\\[^n"\n]|(?![&;,][\w ]{{1,40}}=|\*\*(?!\w)|</|<br|\]\()[^\s"'`\\]|(?<=\w)["'](?=\w))+))""",
     re.VERBOSE,
 )
 _LABEL = re.compile(
     r"""(?<![\w./-])(?P<name>(?i:_{,2}(?:api|secret)\ (?=key))?[\w./-]{2,80}+)(?:
         (?P<field>\\?["']\]?\ *+(?::|==?)\s*+ | (?<=[A-Z])["'](?:,\s*+|\)\ or\ )(?=["']))  # a key, or getenv()
-      | (?P<equals>`?(?::\ ?(?:str|String)(?:\ \|\ None)?)?(?:\ ++[:=]?=\ *+|=(?:\ (?=["'])|(?<=password=)\ (?!\w+=))?)
+      | (?P<equals>`?(?::\ ?(?:str|String)(?:\ \|\ None)?)?(?:\ ++[:=]?=\ *+
+                     |=(?:\ (?=["'])|(?<=(?i:password)=)\ (?!\w+=))?)
                    (?:[(\\\n]\s++(?=["'])|\((?=["'])|[\w.]{1,30}(?:getenv|environ\.get)\(["']\w+["'],\ *)?)
-      | (?P<colon>(?:[*`]{,2}:(?:[*_]{1,2}(?=\s)|</\w+>)?|\ (?:is|—)(?=\ [`"]))[ \t]*+(?:[|>]-?\n\ +)?|\n\ +value:\ )
+      | (?P<colon>(?:[*`]{,2}:(?:[*_]{1,2}(?=\s)|</\w+>)?|\ (?:is|—)(?=\ [`"]))[ \t]*+
+                  (?:[|>]-?\n\ +|\n\ *+(?=[^\s:]{,40}\d)(?=[^\s:]++(?:\n|\Z)))?|\n\ +value:\ )
       | (?P<tag>>) | (?P<space>\s++|(?=\$\$)))""",
     re.VERBOSE,
 )
@@ -56,7 +64,7 @@ _LABEL = re.compile(
 _UNNAMED = [
     ("URL password", r"://[^\s:/@]*+:(?!\d+[/\"',])((?:(?!://)[^\s\"`])+)@"),
     ("JWT", r"\b(eyJ[\w-]{8,}(?:\.[\w-]+)*)"),
-    ("bearer token", r"(?i)\bbearer\s+(?!\d{1,5}\b)(?=\S{,40}\d|\S{20})([^\s\"'`&;<]+)"),
+    ("bearer token", r"(?i)\bbearer\s+(?!\d{1,5}[ .,]|\d{1,4}\b)(?=\S{,40}\d|\S{20})([^\s\"'`&;<]+)"),
     ("cookie", r"(?i)cookie: *([\w.-]+=[^\s\"'`;]+(?:; ?[\w.-]+=[^\s\"'`;]+)*)"),
     ("credentials", r""": Basic ([^\s"']+)["']"""),
     ("private key", r"PRIVATE KEY-----\s*+([\w+/=\s\\]+)(?<!\s)"),
@@ -105,6 +113,7 @@ def find_secrets(text: str, *, is_python: bool = False) -> Iterator[Secret]:
 
 def find_secret_cells(header: list[str], body: list[list[str]]) -> Iterator[tuple[str, int, int]]:
     """Yield the name, row and column of each secret that a table's column or row labels."""
+    has_logins = {"user", "username", "email"} & {*header} and "fail" not in header
     for x, column in enumerate(header):
         cells = [(y, row) for y, row in enumerate(body) if x < len(row)]
         # A Series of numbers holds counts, unless it is a record with an id.
@@ -112,7 +121,8 @@ def find_secret_cells(header: list[str], body: list[list[str]]) -> Iterator[tupl
         is_numeric |= len(cells) > 1 and len({row[x] for _, row in cells}) == 1
         has_settings = column.lower() in ("value", "setting", "значение") or (column in ("", "0") and not is_numeric)
         for y, row in cells:
-            if _SECRET_NAME.fullmatch(column) and _is_secret(column, row[x]):
+            is_login = column == "pass" and has_logins and not re.fullmatch(r"(?i)\d{,4}|pass|fail|yes|no", row[x])
+            if _SECRET_NAME.fullmatch(column) and _is_secret("password" if is_login else column, row[x]):
                 yield column, y, x
             for name in filter(_SECRET_NAME.fullmatch, (row[0], row[x - 1]) if x else ()):
                 is_password = _is_unambiguous(name) and not _NUMBER.fullmatch(row[x])
@@ -123,7 +133,7 @@ def find_secret_cells(header: list[str], body: list[list[str]]) -> Iterator[tupl
 def is_distinctive(name: str, value: str, is_quoted: bool) -> bool:
     """Return whether a secret can be masked without its label. A mask on an ordinary word would also reveal it."""
     if _NUMBER.fullmatch(value):
-        return value.isdigit() and len(value) > 8
+        return value.isdigit() and len(value) > 5
     is_word = value.isalpha() and (value[1:].islower() or value.isupper()) and len(value) < 15
     is_named = _is_unambiguous(name) or ((is_quoted or not is_word) and _SECRET_NAME.fullmatch(name))
     return bool(is_named or _looks_random(value)) and not _ORDINARY_WORD.fullmatch(value)
@@ -141,9 +151,11 @@ def _is_secret(name: str, value: str) -> bool:
     if _NO_VALUE.fullmatch(value) or (name in ("PWD", "OLDPWD") and value.startswith("/")):
         return False
     if _NUMBER.fullmatch(value):
+        if _is_unambiguous(name) and re.fullmatch(r"(?i)\d{4,}[a-z]|\d+(?:[.-]\d+){2}", value):  # or a birthday
+            return True
         is_count = _MEASUREMENT_NAME.match(name) or name.lower().endswith("pass")
         return value.isdigit() and len(value) > (2 if _is_unambiguous(name) else 12 if is_count else 5)
-    return _is_unambiguous(name) or not _ORDINARY_WORD.fullmatch(value)
+    return _is_unambiguous(name) or not (_ORDINARY_WORD.fullmatch(value) or _RESULT.fullmatch(value))
 
 
 def _find_labelled(text: str, is_python: bool) -> Iterator[Secret]:
@@ -170,7 +182,8 @@ def _read_secret(label: re.Match[str], match: re.Match[str], is_python: bool) ->
         return None
     is_login = name.lower() == "pass" and re.search(r"(?i)\b(?:user(?:name)?|login|логин)\W{1,4}[a-z]", before)
     is_argument = label["space"] is not None or label["tag"] or re.search(r"[?&]$| --?[a-z]+ $", before)
-    is_secret = _is_secret("password" if is_login or is_argument else name, value)
+    is_session = re.search("(?i)session_?id$", name)
+    is_secret = _is_secret("password" if is_login or is_argument or is_session else name, value)
     if quote:
         ends_string = (before + label[0]).count(quote) % 2 and (quote == "`" or value[:1] in " ,;]}")
         # In `api.login(..., token="data.access_token")`, the value names a field of the response.
@@ -179,9 +192,10 @@ def _read_secret(label: re.Match[str], match: re.Match[str], is_python: bool) ->
             return None
         if _SECRET_NAME.fullmatch(name):
             is_secret |= is_python or _is_unambiguous(name) or bool(re.fullmatch(r"[\d-]+", value) and name != "pass")
+            is_secret |= value.isdigit() and len(value) > 5
     elif value.isdigit() or (not is_python and re.fullmatch(r"\d[\d./-]+", value)):
         has_unit = re.match(r" [^\W\d]", after) and _NUMBER.fullmatch(value + after)
-        is_decimal = label["colon"] and "." in value and not name.isupper()
+        is_decimal = label["colon"] and value.count(".") == 1 and not name.isupper()
         is_secret = not (has_unit or is_decimal) and (
             is_secret or bool(is_argument) or _is_unambiguous(name) or value.count("-") > 1
         )

@@ -74,6 +74,10 @@ class SecretMasker:
             left = word.start()
             for right in (left + length for length in self._lengths.get(text[left : left + 4].lower(), ())):
                 name = self._names.get(text[left:right].lower())
+                # A few digits may be a measured number, unless they are in quotes.
+                is_number = text[left:right].isdigit() and right - left < 9
+                if is_number and text[left - 1 : left] + text[right : right + 1] not in ("''", '""', "``"):
+                    continue
                 if name and right <= end and not _INSIDE_WORD.match(text, right):
                     yield Secret(left, right, name)
 

@@ -80,6 +80,9 @@ MARKDOWN = [
     "| user | **password** |\n|---|---|\n| app | `§` |",
 ]
 RESULTS = [
+    "PASS: replica1 is up\nPASS: lag=0\nrefresh-token: rps=310",
+    "{'session': 'read-your-writes', 'key': 'user_id', 'pass': 'warmup'}",
+    str(pd.DataFrame({"pass": ["baseline", "run 1"], "rps": [7001, 412]})),
     "First pass: 7003 requests/s, with a cold cache.",
     "Second pass: p99=12ms",
     "pass took token\nkill rows after",
@@ -171,6 +174,25 @@ def test_only_the_value_is_masked(masker, secret):
     for template in SHELL + PYTHON + FILES + MARKDOWN:
         expected = template.replace("theme=dark; sid=", "").replace("§", MASK)
         assert masker.mask_text(template.replace("§", secret)) == expected
+
+
+@pytest.mark.parametrize(
+    ("template", "secret"),
+    [
+        ("PGPASSWORD=§ psql", "123456k"),
+        ("password: §", "12.05.1990"),
+        ("Password= §", "qwerty"),
+        ("token:\n§\n", "Zq7x1abc"),
+        ('{"password_confirm": "§", "password2": "§"}', "admin"),
+        ('{"pass": "§"}', "7654321"),
+        ("sessionid=§\nBearer §", "12345"),
+        ("id,user,pass\n1,ivan,§", "654321"),
+        ("login('ivan', '§')", "123456"),
+        ("[password: §](http://localhost)", "Zq7x1abc"),
+    ],
+)
+def test_secrets_that_resemble_results_or_syntax_are_masked(masker, template, secret):
+    assert masker.mask_text(template.replace("§", secret)) == template.replace("§", MASK)
 
 
 def test_python_stays_valid(masker):
