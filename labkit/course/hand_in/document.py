@@ -47,6 +47,7 @@ def write_hand_in(
     masker = SecretMasker(notebook, enabled=mask)
     preprocessor = HandInPreprocessor(masker, notebook_file.parent, output, with_code=with_code)
     text, pictures = re.sub(r"\r+\n", "\n", preprocessor.convert(notebook.cells)), preprocessor.pictures.files
+    text = text.encode(errors="backslashreplace").decode()  # a lone surrogate, as in a file name that is not UTF-8
     if output.suffix.lower() == ".html":
         text, pictures = _render_page(text, pictures, notebook_file.stem), {}
     files = {output.parent / path: content for path, content in pictures.items()}
@@ -60,7 +61,7 @@ def write_hand_in(
     _delete_unused_pictures({*outdated} - {*files}, [output.parent, notebook_file.parent])
     masked = {(cell, f"masked {', '.join(sorted({*names}))}") for cell, names in masker.masked.items() if names}
     for cell, warning in sorted(preprocessor.warnings | masked):
-        warn(f"cell {cell}: {warning}")
+        warn(f"cell {cell}: {''.join(char if char.isprintable() else repr(char)[1:-1] for char in warning)}")
     return list(files)
 
 

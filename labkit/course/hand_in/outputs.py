@@ -120,12 +120,13 @@ def _read_number(element: Any, attribute: str) -> int:
 def _convert_table(table: Any, convert: Callable[[Any], str], mask_table: _TableMask) -> str:
     """Convert a table. Markdown has no merged cells, so the labels of a MultiIndex are repeated."""
     grid: dict[tuple[int, int], Any] = {}
+    limits = {"rowspan": len(table("tr")), "colspan": 1000}  # as in a browser
     for y, row in enumerate(table("tr")):
         x = 0
         for cell in row(["th", "td"]):
             while (y, x) in grid:
                 x += 1
-            spans = (range(_read_number(cell, span) or 1) for span in ("rowspan", "colspan"))
+            spans = (range(min(_read_number(cell, span) or 1, limit)) for span, limit in limits.items())
             grid |= {(y + down, x + right): cell for down, right in itertools.product(*spans)}
     if not grid:
         return ""

@@ -81,7 +81,7 @@ class PictureCollector:
         else:
             file = self._folder / unquote(re.split("[?#]", url)[0])
             kind = MIME_TYPES.guess_type(file.name)[0] or ""
-            content = file.read_bytes() if kind.startswith("image/") else b""
+            content = file.read_bytes() if kind.startswith("image/") and file.is_file() else b""
         if not content or not (suffix := MIME_TYPES.guess_extension(kind)):
             raise ValueError("not a picture")
         if suffix == ".svg":

@@ -27,18 +27,23 @@ _PARSER.use(dollarmath_plugin, allow_digits=False).disable("math_block")  # whic
 _PARSER.validateLink = lambda url: bool(url)  # type: ignore[method-assign]  # the default rejects SVG in data: URLs
 _DISPLAY_FORMULA = re.compile(r"(?s)\$\$(?:(?!\n\n)[^`])+?\$\$|\\begin(\{\w+\*?\})[^`]+?\\end\1")
 _INLINE_FORMULA = re.compile(r"(?<![\w\\])\$(?![\s)])[^$`\n]+(?<! )\$(?!\w)")
+_SYMBOL = re.compile(r"\$[\\^_][^$`\s]+\$")  # beside a digit, as in 3$\times$, the plugin sees a price
 _ADVICE = 'show a picture instead, as with Plotly\'s fig.show("png"), or paste a screenshot into a Markdown cell'
 
 
-def _parse_display_formula(state: Any, silent: bool) -> bool:
+def _parse_formula(state: Any, silent: bool) -> bool:
     if formula := _DISPLAY_FORMULA.match(state.src, state.pos, state.posMax):
         state.pos = formula.end()
         if not silent:
             state.push("math_inline_double", "math", 0).content = formula[0].strip("$")
+    elif formula := _SYMBOL.match(state.src, state.pos, state.posMax):
+        state.pos = formula.end()
+        if not silent:
+            state.push("math_inline", "math", 0).content = formula[0].strip("$")
     return bool(formula)
 
 
-_PARSER.inline.ruler.before("math_inline", "display_formula", _parse_display_formula)
+_PARSER.inline.ruler.before("math_inline", "formula", _parse_formula)
 
 
 class HandInPreprocessor:
@@ -78,7 +83,7 @@ class HandInPreprocessor:
         return True
 
     def _convert_cell(self, cell: Any) -> Iterator[str]:
-        has_content = HAND_IN_CALL.sub("", cell.source).strip()
+        has_content = HAND_IN_CALL.sub("", cell.source).strip() or re.search("&&|;", cell.source)
         if cell.cell_type == "markdown":
             yield self._convert_markdown(cell.source, cell.get("attachments", {}))
         elif cell.cell_type == "raw":
@@ -99,7 +104,8 @@ class HandInPreprocessor:
         if html == f'<span style="opacity:.65">{escape(text)}</span>' and text.startswith("✓"):
             return ""  # a progress display of labkit 0.6.0, which recorded no notices
         is_placeholder = re.fullmatch(r"(?s)<.*>", text)
-        if (url := build_data_url(data)) and ("<table" not in html or "<script" in html):
+        shows_more = "<table" in html or ("<img" in html and BeautifulSoup(html, "html.parser").get_text().strip())
+        if (url := build_data_url(data)) and (not shows_more or "<script" in html):
             return self._convert_html(f'<img alt="{"Chart" if is_placeholder else escape(text)}" src="{url}">')
         if html and not ("text/markdown" in data and "<script" in html) and (converted := self._convert_html(html)):
             return converted

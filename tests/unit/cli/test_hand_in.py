@@ -2,6 +2,8 @@
 
 import ast
 import base64
+import json
+import os
 import random
 import re
 from urllib.parse import unquote
@@ -226,6 +228,28 @@ def test_names_omissions_and_masks_only_on_stderr(export):
     assert re.findall(r"(?m)^cell (\d)", export.stderr) == list("123457")
     assert "Zq7x" not in export.stderr
     assert "Zq7x" in export(*cells, options=["--no-mask"]).read_text()
+
+
+def test_text_beside_a_picture_formula_or_export_is_kept_or_named(export):
+    text = r"3$\times$ faster, 5$\pm$1 ms"
+    output = export(
+        new_markdown_cell(text),
+        code(displayed({"image/png": "AAAA", "text/html": '<p>lost 3</p><img src="data:image/png;base64,AAAA">'})),
+        code(printed("7001 rps"), source="!./bench && labkit hand-in a.ipynb"),
+    )
+    assert render_hand_in(output).text.split() == f"{text} lost 3".split()
+    assert export.stderr.startswith("cell 3: left out the printed text")
+
+
+def test_odd_input_neither_blocks_the_export_nor_controls_the_terminal(tmp_path):
+    os.mkfifo(tmp_path / "pipe.png")
+    table = displayed({"text/html": "<table><tr><td colspan=5000 rowspan=5000>a"})
+    cells = [new_markdown_cell("![](pipe.png) ![](a%1bc.png)"), code(printed("\udcff.csv"), table)]
+    (tmp_path / "a.ipynb").write_text(json.dumps(new_notebook(cells=cells)))
+    assert r"a\x1bc.png" in run_hand_in(tmp_path / "a.ipynb").stderr
+    page = render_hand_in(tmp_path / "a.md")
+    assert r"\udcff.csv" in page.text
+    assert len(page("th")) == 1000
 
 
 def test_only_unanswered_questions_are_left_out(export):
