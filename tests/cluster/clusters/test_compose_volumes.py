@@ -36,9 +36,9 @@ def test_rows_survive_down_and_up_after_the_edits_that_check_names(tmp_path):
         subprocess.run(copy, shell=True, check=True, timeout=READY_S)
         project.compose("down", "--timeout=0", "pgslave")
         project.compose("rm", "--force", "--volumes")  # removes only anonymous volumes
-        guard, folder = re.search(r"`(if .*? fi)`.* with (\S+) in place of", remedies["clean"]).groups()
+        guard = re.search(r"`(if .*? fi)`", remedies["clean"])[1]
         content = json.loads((tmp_path / "compose.yaml").read_text())
-        content["services"]["clean"]["command"][-1] = guard.replace("$PGDATA", folder).replace("…", WIPE)
+        content["services"]["clean"]["command"][-1] = guard.replace("…", WIPE)
         content["services"]["pgmaster"]["volumes"] = [mount]
         content["volumes"][mount.partition(":")[0]] = {}
         (tmp_path / "compose.yaml").write_text(json.dumps(content))
