@@ -36,7 +36,11 @@ Connection = psycopg.Connection[Any]
 PIN_SEARCH_PATH = b"SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', false)"
 """Otherwise a superuser's query could call a function or operator that the application has created in `public`."""
 RESET_SEARCH_PATH = b"SELECT pg_catalog.set_config('search_path', NULL, false)"
-NEWEST_TIMELINE_QUERY = "SELECT max(left(name, 8)) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'"
+REPLICA_TIMELINE_QUERY = """
+WITH files AS (SELECT name FROM pg_ls_waldir())
+SELECT max(left(name, 8)) FROM files
+WHERE name ~ '^[0-9A-F]{24}$' AND (left(name, 8) = '00000001' OR left(name, 8) || '.history' IN (TABLE files))"""
+"""pg_rewind may keep segments of the timeline that it discards, but removes that timeline's history file."""
 SERVICE_VARIABLE = "PGSERVICE"
 _UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "max_protocol_version": "3.0"}
 """Defaults of libpq keywords that PQconndefaults() does not report, and that an empty value does not restore."""
@@ -333,7 +337,8 @@ def read_newest_timeline(connection: Connection) -> int:
 
     This reads the file names in pg_wal. pg_control has only the timeline of the last restartpoint, which may be older.
     """
-    return int(fetch_row(connection, NEWEST_TIMELINE_QUERY)[0], 16)
+    query = "SELECT max(left(name, 8)) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'"
+    return int(fetch_row(connection, query)[0], 16)
 
 
 def read_oldest_wal_lsn(connection: Connection) -> int:

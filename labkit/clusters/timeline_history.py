@@ -110,8 +110,10 @@ def has_diverged(replica: sql.Connection, primary: sql.Connection) -> bool:
     if replayed > written:
         return True
     if all(connection.info.parameter_status("is_superuser") == "on" for connection in (replica, primary)):
-        common_end = find_common_wal_end(primary, replica)
-        return common_end is not None and replayed > common_end
+        history = read_server_history(replica)
+        if history.includes_timeline(history.timeline):  # or else pg_rewind has left the newest segments behind
+            common_end = read_server_history(primary).common_wal_end(history)
+            return common_end is not None and replayed > common_end
     timeline = _read_visible_timeline(replica)
     return is_outside_history(timeline, replayed, int(primary_timeline, 16), recovery_end or written)
 
@@ -145,7 +147,8 @@ def is_fresher(replica: sql.Connection, other: sql.Connection) -> bool:
 
 def _read_visible_timeline(connection: sql.Connection) -> int | None:
     (is_allowed,) = sql.fetch_row(connection, "SELECT has_function_privilege('pg_ls_waldir()', 'EXECUTE')")
-    return sql.read_newest_timeline(connection) if is_allowed else None
+    timeline = sql.fetch_row(connection, sql.REPLICA_TIMELINE_QUERY)[0] if is_allowed else None
+    return int(timeline, 16) if timeline else None
 
 
 def read_server_history(connection: sql.Connection) -> TimelineHistory:

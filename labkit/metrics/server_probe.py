@@ -200,7 +200,7 @@ class ServerStatisticsProbe(Probe):
         state = await self._read_replication_state(senders or [], restart_lsns or {})
         if role == "replica":
             if timeline is None and self._wal_bytes is not None:  # It does not stream, and pg_wal may be listed.
-                timeline = next((name for (name,) in await self._fetch_rows(sql.NEWEST_TIMELINE_QUERY)), None)
+                timeline = next((name for (name,) in await self._fetch_rows(sql.REPLICA_TIMELINE_QUERY)), None)
             self._lags.record_replica(self.node, replay_lsn, state, int(timeline, 16) if timeline else None)
             return readings
         sample = PrimarySample(sampled_s, written_lsn, flushed_lsn, int(timeline, 16), replay_lsn)
