@@ -1,4 +1,4 @@
-"""Locates the values that syntax marks as secret in text of an unknown language, and tells them from measurements.
+"""Locates the values that syntax marks as secret in text of an unknown language, and skips measurements.
 
 Outputs can be long: keep the time linear in the text.
 """
