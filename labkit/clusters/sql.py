@@ -28,6 +28,8 @@ from labkit._internal.lsn import format_lsn, parse_lsn
 from labkit._internal.remedies import Remedy
 from labkit.clusters import connection_reuse
 from labkit.clusters.operation_events import mark_effect
+from labkit.clusters.waiting import wait_until
+from labkit.clusters.wal import is_segment_file_name
 from labkit.errors import ClusterError
 
 Role = Literal["primary", "replica"]
@@ -41,6 +43,7 @@ WITH files AS (SELECT name FROM pg_ls_waldir())
 SELECT max(left(name, 8)) FROM files
 WHERE name ~ '^[0-9A-F]{24}$' AND (left(name, 8) = '00000001' OR left(name, 8) || '.history' IN (TABLE files))"""
 """pg_rewind may keep segments of the timeline that it discards, but removes that timeline's history file."""
+_RESTORE_DEADLINE_S = 30
 SERVICE_VARIABLE = "PGSERVICE"
 _UNREPORTED_DEFAULTS = {"sslcertmode": "allow", "min_protocol_version": "3.0", "max_protocol_version": "3.0"}
 """Defaults of libpq keywords that PQconndefaults() does not report, and that an empty value does not restore."""
@@ -332,22 +335,31 @@ def has_wal_receiver(connection: Connection) -> bool:
     return connection.execute("SELECT FROM pg_stat_wal_receiver").fetchone() is not None
 
 
+def list_wal_segments(connection: Connection) -> list[str]:
+    """Return the names of the segments in pg_wal, of which there is at least one.
+
+    After `restore_command`, a replica deletes its own copy of the segment, and only then syncs and renames the restored
+    file. If that was its only segment, this waits for the new one.
+    """
+
+    def list_segments() -> list[str]:
+        return [name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()") if is_segment_file_name(name)]
+
+    return wait_until(list_segments, _RESTORE_DEADLINE_S, "a segment in pg_wal")
+
+
 def read_newest_timeline(connection: Connection) -> int:
     """Return the newest timeline for which this server has WAL.
 
     This reads the file names in pg_wal. pg_control has only the timeline of the last restartpoint, which may be older.
     """
-    query = "SELECT max(left(name, 8)) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'"
-    return int(fetch_row(connection, query)[0], 16)
+    return int(max(list_wal_segments(connection))[:8], 16)
 
 
 def read_oldest_wal_lsn(connection: Connection) -> int:
     """Return the LSN at which this server's oldest WAL segment begins."""
-    query = """
-        SELECT min(right(name, 16)), pg_size_bytes(current_setting('wal_segment_size'))
-        FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'
-    """
-    segment, segment_bytes = fetch_row(connection, query)
+    segment = min(name[8:] for name in list_wal_segments(connection))
+    (segment_bytes,) = fetch_row(connection, "SELECT pg_size_bytes(current_setting('wal_segment_size'))")
     return (int(segment[:8], 16) << 32) + int(segment[8:], 16) * int(segment_bytes)
 
 

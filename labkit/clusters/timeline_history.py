@@ -111,6 +111,9 @@ def has_diverged(replica: sql.Connection, primary: sql.Connection) -> bool:
         return True
     if all(connection.info.parameter_status("is_superuser") == "on" for connection in (replica, primary)):
         history = read_server_history(replica)
+        (replayed_timeline,) = sql.fetch_row(replica, "SELECT min_recovery_end_timeline FROM pg_control_recovery()")
+        if history.timeline < replayed_timeline:  # `restore_command` is replacing that timeline's only segment
+            return False
         if history.includes_timeline(history.timeline):  # or else pg_rewind has left the newest segments behind
             common_end = read_server_history(primary).common_wal_end(history)
             return common_end is not None and replayed > common_end
@@ -153,7 +156,7 @@ def _read_visible_timeline(connection: sql.Connection) -> int | None:
 
 def read_server_history(connection: sql.Connection) -> TimelineHistory:
     """Read a running server's timeline history over a superuser connection."""
-    names = [name for (name,) in connection.execute("SELECT name FROM pg_ls_waldir()").fetchall()]
+    names = sql.list_wal_segments(connection)
     history = read_history_from_files(names, functools.partial(_read_server_file, connection))
     assert history is not None
     return history

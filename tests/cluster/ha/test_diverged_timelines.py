@@ -6,13 +6,15 @@ import asyncio
 import contextlib
 import json
 import re
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from fixtures.clusters import MakeCluster, insert, rows, write_wal
 from fixtures.command_line import on_own
 
 from labkit._internal.sync_replication_setting import SyncReplicationSetting
-from labkit.clusters import fault_injection, timeline_history
+from labkit.clusters import fault_injection, sql, timeline_history
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
@@ -213,3 +215,22 @@ def test_diverged_replica_has_no_lag_gets_no_reads_and_never_catches_up(make_clu
     cluster.rejoin(ahead)
     cluster.wait_for_catchup(20)
     assert rows(ahead) == rows(new)
+
+
+def test_timeline_is_read_while_restore_command_replaces_the_only_segment(make_cluster: MakeCluster) -> None:
+    _, replica = make_cluster(replicas=1).nodes
+    replica.disconnect()
+    folder = Path(replica.control.data_directory_path, "pg_wal")
+    with replica.session() as connection:
+
+        def query_then_finish_restore(*query):
+            cursor = connection.execute(*query)
+            for file in list(folder.glob("*.restored")):
+                file.rename(file.with_suffix(""))
+            return cursor
+
+        for read in (timeline_history.read_server_history, sql.read_newest_timeline, sql.read_oldest_wal_lsn):
+            expected = read(connection)
+            for name in sql.list_wal_segments(connection):
+                (folder / name).rename(folder / f"{name}.restored")
+            assert read(SimpleNamespace(execute=query_then_finish_restore)) == expected
