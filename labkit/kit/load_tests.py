@@ -9,18 +9,25 @@ import contextlib
 import dataclasses
 import functools
 import math
+import numbers
+import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
+from pathlib import Path
 from typing import Unpack
 
+import numpy as np
+
 from labkit._internal import interrupts, names
+from labkit._internal.number_formatting import format_quantity
 from labkit._internal.operation_fields import OperationFields
 from labkit._internal.progress import Progress, print_notice
 from labkit.clusters import connection_reuse, operation_events, stall_diagnosis
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.providers.provider_metadata import PROVIDER_DECLARATIONS
-from labkit.errors import LabkitError, LoadError
+from labkit.clusters.waiting import wait_until
+from labkit.errors import BadInput, LabkitError, LoadError
 from labkit.kit.arguments import LoadTestOptions, Targets, ValidatedLoadTest, WorkloadArgument, validate_load_test
 from labkit.kit.background_run import BackgroundRun
 from labkit.kit.keyed_writes import prepare_key_logging
@@ -204,7 +211,7 @@ def background_load(
     For example::
 
         with labkit.background_load(cluster, "insert", vus=10) as writes:
-            time.sleep(5)
+            writes.wait_for_acknowledged(1000)
             cluster.primary().kill()
         writes.run.plot(["throughput", "errors"])
 
@@ -228,6 +235,8 @@ class BackgroundLoad(BackgroundRun):
     """
 
     _noun, _created_by, _error_class = "background load", "labkit.background_load", LoadError
+    _job: BackgroundJob[Run]
+    _waits_folder: str
 
     def __init__(self, request: ValidatedLoadTest) -> None:
         super().__init__()
@@ -237,19 +246,55 @@ class BackgroundLoad(BackgroundRun):
         state = self._run.state if self._run else "not started"
         return f"<BackgroundLoad {self._request.options.workload_names[0]}: {state}>"
 
+    def wait_for_acknowledged(self, count: Integer = 1, deadline_s: float = 30.0) -> None:
+        """Wait until `count` writes that were sent after this call began are acknowledged.
+
+            writes.wait_for_acknowledged(100)
+
+        A write is a transaction of "insert", a run of a script that writes, or an HTTP request that writes.
+        Raises WaitTimeout after `deadline_s`, and LoadError at once if the load only reads or is not running.
+        """
+        problems = []
+        if not isinstance(count, numbers.Real) or not float(count) >= 1 or float(count) % 1:
+            problems.append(f"count: {count!r} is not a whole number of at least 1")
+        if not isinstance(deadline_s, numbers.Real) or not float(deadline_s) >= 0:
+            problems.append(f"deadline_s: {deadline_s!r} is not a number of seconds")
+        if problems:
+            raise BadInput(problems)
+        if not self.run.record.load_writes:
+            raise LoadError("this background load only reads, so it has no writes to wait for")
+        self._check_is_running()
+        with tempfile.NamedTemporaryFile(dir=self._waits_folder) as file:
+            began_ns, sent_ns = time.monotonic_ns(), bytearray()
+
+            def has_enough() -> bool:
+                sent_ns.extend(file.read())
+                if (np.frombuffer(sent_ns, np.int64, len(sent_ns) // 8) >= began_ns).sum() >= count:
+                    return True
+                self._check_is_running()
+                return False
+
+            wait_until(has_enough, deadline_s, f"the acknowledgement of {format_quantity(int(count), 'new write')}")
+
+    def _check_is_running(self) -> None:
+        if self._job.future.done():
+            raise LoadError("the background load has ended, so it writes no more") from self._job.future.exception()
+
     @contextlib.contextmanager
     def _open_run(self) -> Iterator[Run]:
         hidden_bar = Progress("", 0, "s")
         live = self._request.live and is_in_jupyter()  # a progress line would garble the caller's output
         with (
             _open_run_and_load(self._request, hidden_bar, live=live) as load,
-            _run_load_in_thread(load, self._request.options),
+            tempfile.TemporaryDirectory(prefix=".waits-", dir=load.run.path) as folder,
+            _run_load_in_thread(dataclasses.replace(load, waits_folder=Path(folder)), self._request.options) as job,
         ):
+            self._job, self._waits_folder = job, folder
             yield load.run
 
 
 @contextlib.contextmanager
-def _run_load_in_thread(load: PreparedLoad, p: LoadTestOptions) -> Iterator[None]:
+def _run_load_in_thread(load: PreparedLoad, p: LoadTestOptions) -> Iterator[BackgroundJob[Run]]:
     """Direct the load from a background thread. Yield once its warm-up has ended, and stop the load on exit."""
     measured_from_ns = Future[int]()
     stop_file = layout.make_stop_file_path(load.run.path)
@@ -259,5 +304,5 @@ def _run_load_in_thread(load: PreparedLoad, p: LoadTestOptions) -> Iterator[None
         stack.push(interrupts.defer_sigterm()(job.__exit__))  # SIGTERM must not interrupt the storing of the results
         job.wait_until(measured_from_ns.done, math.inf, "the load to begin")
         time.sleep(max(0, measured_from_ns.result() - time.monotonic_ns()) / 1e9)
-        yield
+        yield job
         load.sampler.sample_now()  # Take a last sample while the connections are still open.

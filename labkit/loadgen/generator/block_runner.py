@@ -128,6 +128,7 @@ class BlockRunner:
     """
     stop_file: Path | None = field(default=None, kw_only=True)
     """A block ends early when this file appears. By default, each block gets its own stop file."""
+    waits_folder: Path | None = field(default=None, kw_only=True)
     prolongs_warmup: bool = field(default=False, kw_only=True)
     """Whether a constant number of users warms up for longer than `warmup_s`, until each has had a response."""
 
@@ -176,7 +177,7 @@ class BlockRunner:
             extra_table_file=run.tables.reserve_file_path(extra_table, block_number) if extra_table else None,
         )
         if self.stop_file is not None:
-            spec = replace(spec, stop_file=self.stop_file)
+            spec = replace(spec, stop_file=self.stop_file, waits_folder=self.waits_folder)
         if isinstance(load, InsertWorkload):
             inserts = replace(load, first_key=block_number * _KEYS_PER_BLOCK)
             spec = replace(spec, workload=inserts, write_log=layout.write_log_path(run.path, block_number))

@@ -22,6 +22,7 @@ import numpy as np
 from psycopg import pq
 
 from labkit.loadgen.generator import records
+from labkit.loadgen.generator.acknowledged_writes import report_acknowledged_writes
 from labkit.loadgen.generator.arrivals import ClosedLoop, OpenLoop
 from labkit.loadgen.generator.client_pools import build_connection_pools
 from labkit.loadgen.generator.connections import (
@@ -111,7 +112,7 @@ class LoadEngine:
         self._problems: dict[str, str] = {}
         self._stopped = False
         self._cut_short = 0
-        self._next_slow_tick_ns = 0
+        self._next_slow_tick_ns = self._reported_records = 0
         self._late_ns = 0
         self._arrivals: Iterator[float] = iter(())
         self._next_arrival_ns = 0  # The time of the next open-loop arrival, or 0 if there is none.
@@ -637,4 +638,6 @@ class LoadEngine:
         if is_slow_tick:
             self._next_slow_tick_ns = now + 100_000_000
             self._live_stats.write_if_due(now)
+            report_acknowledged_writes(self._spec, self._recorder, self._reported_records)
+            self._reported_records = self._recorder.record_count
             self._stopped |= self._should_stop()

@@ -70,6 +70,7 @@ class LoadSpec:
         max_warmup_s: if above `warmup_s`, local workers prolong the warm-up up to this length, until every user has had
             a response.
         first_client_id: the `:client_id` of a script's first connection. Each shard continues the previous one's.
+        waits_folder: holds a file for each caller that waits for acknowledged writes, see `acknowledged_writes`.
     """
 
     workload: Workload
@@ -94,6 +95,7 @@ class LoadSpec:
     write_log_transactions: int | None = None
     max_warmup_s: float = 0.0
     first_client_id: int = 0
+    waits_folder: Path | None = None
 
     @property
     def fails_fast_if_node_down(self) -> bool:

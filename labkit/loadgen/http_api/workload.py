@@ -63,6 +63,10 @@ class ApiWorkload:
         return any(request.writes for request in self.requests)
 
     @property
+    def script_write_flags(self) -> tuple[bool, ...]:
+        return tuple(request.writes for request in self.requests)
+
+    @property
     def logs_keys(self) -> bool:
         """Whether any request has a `key` or a `sent_key`."""
         return any(request.logs_keys for request in self.requests)
