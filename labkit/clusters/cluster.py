@@ -206,17 +206,18 @@ class Cluster(UserFacing):
         roles = self.roles()
         return [node for node in self.member_nodes if roles[node.name] == "replica"]
 
-    def replication_setup(self) -> pd.DataFrame:
+    def replication_setup(self, *, defaults: bool = True) -> pd.DataFrame:
         """Return a DataFrame that shows how the cluster replicates, with a column for each node.
 
             cluster.replication_setup().loc["synchronous_standby_names"]
 
         The rows are role, upstream, the replication settings, the physical slots and pg_hba.conf's replication lines.
         Passwords are masked. An unresponsive node, and a value that the login may not read, are marked as such.
+        `defaults=False` omits libpq's defaults in primary_conninfo, and the optional features that no node uses.
         """
         from labkit.clusters.replication_setup import tabulate_replication_setup  # loads pandas
 
-        return tabulate_replication_setup(self.nodes)
+        return tabulate_replication_setup(self.nodes, defaults=defaults)
 
     @connection_reuse.reuse_connections()
     def read_pg_stat_replication(self) -> list[dict[str, Any]]:

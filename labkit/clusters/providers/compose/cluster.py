@@ -6,7 +6,7 @@ import contextlib
 import math
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from labkit._internal.numpy_values import unwrap_numpy
 from labkit._internal.progress import log, print_notice
@@ -17,7 +17,7 @@ from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.clusters.operation_events import mark_effect
 from labkit.clusters.operations import Operation
-from labkit.clusters.providers.compose import checks, managers, primaries, replication
+from labkit.clusters.providers.compose import checks, managers, primaries, replication, saved_settings
 from labkit.clusters.providers.compose.containers import ServiceContainer
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles
 from labkit.clusters.providers.compose.node import ComposeNode
@@ -26,6 +26,8 @@ from labkit.clusters.providers.compose.project import ProjectEngine
 from labkit.clusters.providers.compose.records import FailoverRecord, StackRecords, read_promotion_time
 from labkit.clusters.providers.compose.servers import Server
 from labkit.clusters.providers.provider_metadata import COMPOSE
+from labkit.clusters.query_parameters import NumpyCursor
+from labkit.clusters.recovery_conflicts import statement_listener
 from labkit.clusters.sql import Role
 from labkit.errors import BadInput, ClusterError, Declined
 
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _WARNING_INTERVAL_S = 10.0
+_CHANGING_FUNCTIONS = ("pg_promote", "pg_reload_conf", "pg_wal_replay_resume", "pg_create_", "pg_drop_")
 _REMEDIES = {
     "up": "call `start()` on each stopped node",
     "failover": "call `failover()` to promote a replica",
@@ -65,6 +68,7 @@ class ComposeCluster(Cluster):
         self._records = StackRecords(project, nodes[0].control.server.system_identifier)
         self._warned_at = -math.inf
         self._containers: dict[str, ServiceContainer] = {}
+        self._failover_statements: list[tuple[str, Any, Any]] = []
 
     @property
     def containers(self) -> dict[str, ServiceContainer]:
@@ -223,7 +227,19 @@ class ComposeCluster(Cluster):
             if on_promoted is not None:
                 on_promoted(new)
             return new
-        return super().failover(to, accept_data_loss=accept_data_loss, old=old, fence=fence, on_promoted=on_promoted)
+        statements: list[tuple[str, Any, Any]] = []
+
+        def record_if_changing(cursor: NumpyCursor, query: Any, params: Any) -> None:
+            function = cursor.description[0].name if cursor.description and cursor.rowcount else ""
+            if cursor.statusmessage == "ALTER SYSTEM" or function.startswith(_CHANGING_FUNCTIONS):
+                address = cursor.connection.info.host, cursor.connection.info.port
+                statements.extend((n.name, query, params) for n in self.nodes if (n.host, n.port) == address)
+
+        with contextlib.ExitStack() as stack:
+            stack.callback(statement_listener.reset, statement_listener.set(record_if_changing))
+            new = super().failover(to, accept_data_loss=accept_data_loss, old=old, fence=fence, on_promoted=on_promoted)
+        self._failover_statements = statements
+        return new
 
     def undo_failover(self, *, discard_writes: bool = False, deadline_s: float = 300.0) -> Node:
         """Go back one failover: make the primary that it replaced the primary again, and return that node.
@@ -234,6 +250,7 @@ class ComposeCluster(Cluster):
         was written on the promoted node. The old primary's data is never replaced, nor is that of a node that an
         earlier failover left behind. If the undo is interrupted, a second call completes it, also from another process.
         A call after a complete undo changes nothing. `deadline_s` limits each wait for a server.
+        The undo also restores the synchronous replication settings that lab 4 has changed.
 
         Without `discard_writes=True`, raises Declined, which names the future primary and the moment after which writes
         are discarded. Also raises Declined under an HA manager, if labkit has not failed this stack over, or if the
@@ -254,6 +271,7 @@ class ComposeCluster(Cluster):
                 raise Declined(f"{several.reason}, and labkit has no record of a failover", remedy=several.remedies)
             if self._is_already_undone():
                 print_notice("The last failover is already undone.")
+                saved_settings.restore_replication_settings(self)
                 return self.primary()
             reason = f"{COMPOSE.root()} has no record of a `failover()` or `promote()` of this stack to undo"
             raise Declined(reason, remedy=make_text_remedy("`check()` says how to bring each node back"))
@@ -267,7 +285,9 @@ class ComposeCluster(Cluster):
             raise error
         self._add_recorded_nodes(record)
         with self._operation("undo"):
-            return FailoverUndo(self, record, deadline_s).run()
+            primary = FailoverUndo(self, record, deadline_s).run()
+            saved_settings.restore_replication_settings(self)
+        return primary
 
     def _is_already_undone(self) -> bool:
         """Return whether the cluster has a primary, and its timeline began before the last undo."""

@@ -102,6 +102,17 @@ class StackRecords:
     def write_undo_time(self) -> None:
         self._write("undo", time.time())
 
+    def read_settings(self) -> tuple[float, dict[str, dict[str, str | None]]]:
+        """Return when the settings that await their restoration were saved, and their values by node."""
+        saved_at, nodes = self._read("settings") or (0, {})
+        return saved_at, nodes
+
+    def write_settings(self, saved_at: float, nodes: dict[str, dict[str, str | None]]) -> None:
+        if nodes:
+            self._write("settings", [saved_at, nodes])
+        else:
+            self._get_path("settings").unlink(missing_ok=True)
+
     def read_members(self) -> list[str]:
         return list(self._read("members") or ())
 
