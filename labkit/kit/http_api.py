@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 from urllib.parse import unquote, urlsplit
 
-from labkit._internal.remedies import make_text_remedy
+from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import SECRET_KEY_FIELD, mask_known_secrets, mask_request_path
 from labkit.errors import BadInput, LoadError
 from labkit.kit.localhost_routing import create_router
@@ -58,6 +58,14 @@ class RequestOptions(TypedDict, total=False):
     read_only: bool
     key: str | None
     sent_key: str | None
+
+
+class Rejected(BadInput):
+    """A server has responded, but not with the expected status or token."""
+
+    def __init__(self, reason: str, response: ApiResponse, *remedies: Remedy) -> None:
+        super().__init__(reason, remedy=remedies)
+        self.response = response
 
 
 def http(
@@ -146,6 +154,8 @@ class HttpApi:
         token: str | None = "token",
         scheme: str | None = None,
         headers: Mapping[str, str] | None = None,
+        token_header: str = "Authorization",
+        service: HttpApi | None = None,
     ) -> Self:
         """Send one POST, and add the token and the cookies of its response to all requests. Return this API.
 
@@ -158,6 +168,8 @@ class HttpApi:
             scheme: the word before the token in the Authorization header, or "" for none. By default it is "Bearer",
                 unless the token names its own, as in "Basic YTpi".
             headers: sent only with the login.
+            token_header: the header that carries the token. Any other than Authorization has no default scheme.
+            service: the `labkit.http` of another service that serves the login.
 
         A 302 or 303 redirect that sets a cookie is a success, unless it leads to a login or error page.
         Call `login` again when the session has expired. Raises BadInput if the login is refused.
@@ -165,23 +177,25 @@ class HttpApi:
         if not isinstance(scheme, str | None):
             raise BadInput('scheme: expected a word such as "Token", or "" for none')
         # A server that receives the previous session's cookie may not set it again.
-        api = replace(self, _cookies={})
+        api = replace(service or self, _cookies={})
         template = api._compile(TemplateCompiler(), "POST", path, _validate_headers(headers), json, data)
         try:
-            response = send_once(self.origin, template)
+            response = send_once(api.origin, template)
             responses.decompress_body(response.body)  # Check its size before the token is read.
         except LoadError as error:
             raise BadInput(f"login: {error.reason}") from None
         cookies, location = logins.read_cookies(response.headers), response.headers.get("Location", "")
         if not (response.ok or (cookies and logins.is_redirect_after_login(response.status, location, path))):
-            raise BadInput(f"login: {self.origin.url} refused it with status {response.status}: {response.excerpt}")
+            reason = f"login: {api.origin.url} refused it with status {response.status}: {response.excerpt}"
+            raise Rejected(reason, response)
         if token is None and not cookies:
             raise BadInput("login: the response sets no cookie, which token=None needs")
         secrets = [*template.list_secrets(), *list_cookie_secrets(cookies)]
         if token is not None and (value := _read_login_token(response, str(token), cookies, secrets)):
-            header = _validate_headers({"Authorization": logins.format_authorization(value, scheme)})
-            others = {name: text for name, text in self._headers.items() if name.lower() != "authorization"}
-            self._headers = others | header
+            if scheme or token_header.lower() == "authorization":
+                value = logins.format_authorization(value, scheme)
+            others = {name: text for name, text in self._headers.items() if name.lower() != token_header.lower()}
+            self._headers = others | _validate_headers({token_header: value})
         self._cookies, self._login_secrets = cookies, secrets
         return self
 
@@ -245,7 +259,7 @@ def _read_login_token(response: ApiResponse, token: str, cookies: Mapping[str, s
         return value
     if logins.is_refusal(response.text):
         excerpt = excerpt_body(response.text.encode(), secrets)
-        raise BadInput(f"login: the response has no token, and reports a failure: {excerpt}")
+        raise Rejected(f"login: the response has no token, and reports a failure: {excerpt}", response)
     names: list[str] = []
     with contextlib.suppress(ValueError):
         names = list_json_fields(response.json())
@@ -257,7 +271,7 @@ def _read_login_token(response: ApiResponse, token: str, cookies: Mapping[str, s
     advice = 'name the field, as in token="jwt"' if fields else 'pass token="." if the whole body is the token'
     alternative = "token=None to use only the cookies" if cookies else "the token in labkit.http(headers=…)"
     remedy = make_text_remedy(f"{advice}, or pass {alternative}")
-    raise BadInput(f"login: the response has no token in the field {token!r}; {found}", remedy=remedy)
+    raise Rejected(f"login: the response has no token in the field {token!r}; {found}", response, remedy)
 
 
 def send_once(
@@ -265,15 +279,18 @@ def send_once(
     template: RequestTemplate,
     expected: frozenset[int] = _SUCCESS_STATUSES,
     expected_text: Template | None = None,
+    timeout_s: float | None = None,
+    number: bytes = b"",
 ) -> ApiResponse:
     """Send one request with a random row, on a connection of its own. Raises BadInput and LoadError."""
     from labkit.loadgen.generator.http import BlockingHttpConnection  # imported late, because it loads pyarrow
 
-    row, number = random.randrange(template.row_count), b"%d" % choose_first_unique_number()
+    row, number = random.randrange(template.row_count), number or b"%d" % choose_first_unique_number()
     secrets = template.list_secrets([row], number)
+    (message,) = template.render([row], [number])
     connection = BlockingHttpConnection(origin.connect())
     try:
-        status, fields, body = connection.fetch_response(template.render([row], [number])[0], _SEND_TIMEOUT_S)
+        status, fields, body = connection.fetch_response(message, timeout_s or _SEND_TIMEOUT_S)
     except OSError as error:
         raise LoadError(f"{origin.url} sent no complete HTTP response: {error}") from None
     finally:
@@ -287,7 +304,8 @@ def send_once(
     secrets += list_cookie_secrets(logins.read_cookies(headers))
     excerpt = responses.excerpt_response(status, headers.get("Location", ""), body, secrets, lacks_text=lacks_text)
     unreadable = responses.describe_unreadable_encoding(headers.get("Content-Encoding", ""))
-    return ApiResponse(status, status in expected and not lacks_text, headers, body, unreadable or excerpt)
+    sent = excerpt_body(re.sub(rb"(?s)HTTP/1.1\r\n.*?\r\n\r\n", b"", message, count=1), secrets, max_chars=600)
+    return ApiResponse(status, status in expected and not lacks_text, headers, body, unreadable or excerpt, sent)
 
 
 def list_json_fields(document: Any, prefix: str = "") -> list[str]:
@@ -313,6 +331,8 @@ class ApiResponse:
     body: bytes
     excerpt: str
     """The start of the body or a redirect's target, with passwords and tokens masked."""
+    request_excerpt: str = field(default="", compare=False)
+    """The request's method, its path and the start of its body, masked likewise."""
 
     def __repr__(self) -> str:
         return f"<ApiResponse {self.status}: {self.excerpt}>"

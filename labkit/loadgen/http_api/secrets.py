@@ -54,7 +54,7 @@ def mask_redirect_target(location: str, secrets: Iterable[str]) -> str:
     return excerpt_body((url[:start] + _OPAQUE_WORD.sub("***", mask_tokens(url[start:]))).encode(), ())
 
 
-def excerpt_body(body: bytes, secrets: Iterable[str]) -> str:
+def excerpt_body(body: bytes, secrets: Iterable[str], max_chars: int = _MAX_EXCERPT_CHARS) -> str:
     """Return the start of a response body on one line, without the given secrets and others that are recognizable."""
     text = mask_known_secrets(body[:_MAX_SCANNED_BYTES].decode(errors="replace"), secrets)
-    return mask_secrets(mask_tokens(" ".join(text.split())))[:_MAX_EXCERPT_CHARS]
+    return mask_secrets(mask_tokens(" ".join(text.split())))[:max_chars]
