@@ -1,0 +1,91 @@
+"""The parameters that describe lab 4's backend, and the requests that they define."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import urlencode
+
+import pandas as pd
+
+from labkit._internal.secret_masking import SECRET_HTTP_FIELD
+from labkit.errors import BadInput
+from labkit.kit.http_api import ApiRequest, HttpApi, http
+from labkit.results.key_log import find_field
+
+API_PARAMETERS = (
+    *("url", "table", "key_column", "users_sql", "login_url", "login_path", "login_json", "token_field"),
+    *("token_header", "basic_auth", "get_path", "search_path", "search_query", "register_path", "register_json"),
+    *("key_field", "sent_key_field"),
+)
+_NEW_USER_FIELD = re.compile(r"\{new\.([\w.-]+)\}")
+
+
+class BackendApi:
+    """Has each of API_PARAMETERS as an attribute. `str()` returns them as a block for the lab's first cell."""
+
+    url = table = key_column = users_sql = get_path = search_path = register_path = key_field = sent_key_field = ""
+    login_url = login_path = basic_auth = ""
+    token_field, token_header, is_form_login = "token", "Authorization", False
+    search_query: Any = None
+    register_json: Any = None
+    users: pd.DataFrame
+
+    def __init__(self, given: Mapping[str, Any]) -> None:
+        self.given = {name: given[name] for name in API_PARAMETERS if given.get(name) is not None}
+        self.login_json: Mapping[str, Any] = {}
+        self.new_user: dict[str, Any] = {}  # the fields and the id of a user that the lab has registered
+        self.propose()
+
+    def propose(self, **values: Any) -> None:
+        """Set parameters, except those that the student has given."""
+        vars(self).update(values | self.given)
+
+    def __str__(self) -> str:
+        lines = {name: f"{name} = {getattr(self, name)!r}" for name in API_PARAMETERS}
+        for name, value in self.given.items():
+            has_secret = re.search("[:=]", str(value)) and SECRET_HTTP_FIELD.search(str(value))
+            if value and (has_secret or name.endswith(("_json", "_auth")) or "@" in str(value)):
+                lines[name] = f"# Keep your {name}, which may hold a password."
+        return "\n".join(lines.values())
+
+    @property
+    def paths(self) -> dict[str, str]:
+        """The paths of the two reads, by request name."""
+        query = "?" + urlencode(self.search_query, safe="{}") if self.search_query else ""
+        return {"get-user": self.get_path, "search-users": self.search_path + query}
+
+    def fill(self, value: Any) -> Any:
+        """Replace each `{new.FIELD}` with the value of the user that the lab has registered. Raises BadInput."""
+        if not isinstance(value, str):
+            return {name: self.fill(item) for name, item in value.items()} if isinstance(value, Mapping) else value
+        if not (match := _NEW_USER_FIELD.fullmatch(value)):
+            return _NEW_USER_FIELD.sub(lambda each: str(self.fill(each[0])), value)
+        if (found := find_field(self.new_user, match[1])) is None:
+            raise BadInput(f"{value}: no user was registered with this field of register_json")
+        return found
+
+    def log_in(self) -> HttpApi:
+        """Return a `labkit.http` after a fresh login. Raises BadInput."""
+        credentials = base64.b64encode(str(self.fill(self.basic_auth)).encode()).decode()
+        api = http(self.url, {"Authorization": f"Basic {credentials}"} if self.basic_auth else None)
+        if not self.login_path:
+            return api
+        body = {name: self.users.iloc[0, 0] if item is None else item for name, item in self.login_json.items()}
+        header, colon, scheme = (self.token_header or "Authorization").partition(":")
+        options = {"data" if self.is_form_login else "json": self.fill(body), "scheme": scheme if colon else None}
+        service = http(self.login_url) if self.login_url else None
+        return api.login(self.login_path, token=self.token_field, token_header=header, service=service, **options)
+
+    def define_reads(self) -> list[ApiRequest]:
+        """Log in, and return the requests get-user and search-users."""
+        api = self.log_in()
+        return [api.get(self.fill(path), self.users, name=name) for name, path in self.paths.items()]
+
+    def define_writes(self) -> list[ApiRequest]:
+        """Log in, and return the registration."""
+        key, sent_key = (None, self.sent_key_field) if self.sent_key_field else (self.key_field, None)
+        api, body = self.log_in(), self.register_json
+        return [api.post(self.register_path, self.users, json=body, name="register", key=key, sent_key=sent_key)]

@@ -1,0 +1,100 @@
+"""Finds a project's backend and the paths of its routes, with GET requests only."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import urlsplit
+
+import pandas as pd
+
+from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.providers.compose.project import find_address
+from labkit.clusters.waiting import becomes_true_within
+from labkit.course.openapi import COURSE_PATHS, Route, fetch_routes, match_names, probe
+from labkit.errors import BadInput, LabkitError, LoadError
+from labkit.kit.http_api import HttpApi, http
+
+_DEFAULT_URL = "http://127.0.0.1:8080"
+_STARTUP_S = 3
+_OTHER_IMAGE = re.compile(
+    r"(.*/)?(grafana|adminer|pgadmin4|redis|valkey|prometheus|cadvisor|.*exporter|pgbouncer|pgpool|etcd|rabbitmq)([:@].*)?"
+)
+_OTHER_PORTS = (2181, 2379, 3301, 3306, 5432, 5433, 5672, 6379, 6432, 9092, 11211, 27017)
+
+
+def _list_urls(stack: ComposeCluster) -> list[str] | None:
+    """List the published ports that may be the backend's; None if not even a stopped service has one."""
+    urls, has_ports = [], False
+    for service in stack.containers.values():
+        container = service.container()
+        config, host_config = container.attrs["Config"], container.attrs["HostConfig"]
+        ports = config.get("ExposedPorts") if host_config["NetworkMode"] == "host" else host_config["PortBindings"]
+        for port in (int(name.removesuffix("/tcp")) for name in ports or () if name.endswith("/tcp")):
+            if port not in _OTHER_PORTS and not _OTHER_IMAGE.fullmatch(config["Image"]):
+                has_ports = True
+                if container.status == "running" and (address := find_address(container, port)):
+                    urls.append(("http://[{}]:{}" if ":" in address[0] else "http://{}:{}").format(*address))
+    return sorted(urls, key=lambda url: url != _DEFAULT_URL) if has_ports else None
+
+
+def locate_backend(
+    stack: ComposeCluster, given: Mapping[str, Any], users: pd.DataFrame
+) -> tuple[dict[str, str], dict[str, Route]]:
+    """Return the parameters `url` and `*_path`, and the documented routes. Raises BadInput."""
+    found: list[tuple[dict[str, str], dict[str, Route]]] = []
+    failures: dict[str, str] = {}
+
+    def is_found() -> bool:
+        urls = [given["url"]] if "url" in given else _list_urls(stack)
+        for url in [_DEFAULT_URL] if urls is None else urls:  # Without a service, the backend runs on the host.
+            routes: dict[str, Route] = {}
+            try:
+                routes = fetch_routes(api := http(url))
+                if not routes and urlsplit(url).path:
+                    routes = fetch_routes(http(api.origin.url))
+                choices = _list_paths(url, routes, users)
+                served = next((each for prefix, each in choices.items() if _serves(api, prefix, each, users)), None)
+                if served or "url" in given or {"register", "get"} <= routes.keys() or _serves(api, "", given, users):
+                    found.append((served or next(iter(choices.values())), routes))
+                    return True
+                failures[url] = f"{url} has no known routes for users"
+                if url == _DEFAULT_URL and urls and probe(api.get("/")).status in (401, 403):
+                    found.append((choices[""], routes))  # a last resort: its login hides which routes exist
+            except LabkitError as error:
+                failures[url] = str(error)
+                if "url" in given and isinstance(error, LoadError):  # It may respond only on its own routes.
+                    found.append((_list_paths(url, routes, users)[""], routes))
+        return False
+
+    becomes_true_within(is_found, _STARTUP_S, interval_s=1)
+    if not found:
+        raise BadInput("\n    ".join(["found no backend; start it, or set url to its address", *failures.values()]))
+    return found[-1]
+
+
+def _list_paths(url: str, routes: Mapping[str, Route], users: pd.DataFrame) -> dict[str, dict[str, str]]:
+    """Return the parameters `url` and `*_path` for each likely base path."""
+    paths = COURSE_PATHS | {role: route.path for role, route in routes.items()}
+    if "{" not in paths["get"]:
+        paths["get"] += f"?{[*match_names('.*id', routes['get'].fields), 'id'][0]}={{id}}"
+    paths["get"] = re.sub("{.*}", "{id}" if "id" in users else f"{{{users.columns[0]}}}", paths["get"])
+    url_prefix = f"^{re.escape(urlsplit(url).path.rstrip('/'))}(?=/)"
+    return {
+        prefix: {"url": url} | {f"{role}_path": re.sub(url_prefix, "", prefix + paths[role]) for role in paths}
+        for prefix in (*(route.base_path for route in routes.values()), "", "/api", "/api/v1", "/v1")
+    }
+
+
+def _serves(api: HttpApi, prefix: str, paths: Mapping[str, str], users: pd.DataFrame) -> bool:
+    """Return whether a read gets another status than an unknown path does, and no web page."""
+    if (unknown := probe(api.get(f"{prefix}/labkit-unknown/route")).status) in (502, 503):
+        raise LoadError(f"{api.origin.url} responds with status {unknown}")
+    for name, query in {"get_path": "", "search_path": "?first_name=Zzqx&firstName=Zzqx"}.items():
+        with contextlib.suppress(KeyError, BadInput):
+            response = probe(api.get(paths[name] + query, users.head(1)))
+            if response.status not in (unknown, 301, 302, 404) and not (response.ok and response.text[:1] == "<"):
+                return True
+    return False

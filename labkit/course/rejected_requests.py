@@ -1,0 +1,81 @@
+"""Waits for lab 4's backend, and explains a request that the backend rejects."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Mapping
+
+from labkit.clusters.waiting import becomes_true_within
+from labkit.course.openapi import Route, fetch_routes
+from labkit.errors import BadInput, LabkitError
+from labkit.kit.http_api import ApiRequest, ApiResponse, Rejected
+
+_TRIAL_REQUESTS = 5
+# A restarting proxy, a lagging replica or a stale connection can cause the first four statuses for a moment.
+_RETRY_S = {400: 3, 401: 3, 403: 3, 404: 3, 405: 0, 409: 0, 415: 0, 422: 0}
+_ROLES = {"get-user": "get", "search-users": "search", "register": "register"}
+_PARAMETERS = {
+    "register": "register_path or register_json (put {n} into each unique field)",
+    "login": "login_path, login_json or token_field, or login_url if another service has the login",
+    "get": "get_path or users_sql",
+    "search": "search_path, search_query or users_sql",
+}
+
+
+def send_checked(request: ApiRequest) -> ApiResponse:
+    """Send a request. Raises Rejected unless it succeeds."""
+    if not (response := request.send()).ok:
+        raise Rejected(f"{request.name} gets status {response.status}: {response.excerpt}", response)
+    return response
+
+
+def get_status(error: LabkitError) -> int:
+    return error.response.status if isinstance(error, Rejected) else 0
+
+
+def explain_failure(role: str, error: LabkitError, routes: Mapping[str, Route]) -> str:
+    """Describe the response, the request, the documented route, and the parameters to change."""
+    lines, advice = [str(error)], f"change {_PARAMETERS.get(role, 'the request')}"
+    if isinstance(error, Rejected):
+        lines = [error.reason, f"sent: {error.response.request_excerpt}"]
+    if route := routes.get(role):
+        lines.append(f"the OpenAPI document expects {route.base_path}{route.path}")
+        for name, schema in route.fields.items():
+            kind = schema.get("enum") or schema.get("format") or schema.get("type", "any")
+            lines.append(f"  {name}: {kind}{', required' if name in route.schema.get('required', ()) else ''}")
+    if get_status(error) in (302, 401, 403) and role != "login":
+        advice = f'set token_header (such as "x-token"), basic_auth ("user:password") or login_path, or {advice}'
+    elif not 0 < get_status(error) < 500:
+        advice = f"check url and the backend's log, or {advice}"
+    return "\n    ".join([*lines, advice])
+
+
+def wait_for_backend(define: Callable[[], list[ApiRequest]], deadline_s: float = 60.0) -> list[ApiRequest]:
+    """Return the requests of `define` once each succeeds five times. Raises BadInput, early for a rejection."""
+    requests: list[ApiRequest] = []
+    failures: list[tuple[str, LabkitError]] = []
+    first_seen: dict[int, float] = {}
+
+    def is_decided() -> bool:
+        failures[:], requests[:] = [], []
+        try:
+            requests.extend(define())
+        except LabkitError as error:
+            failures.append(("login" if get_status(error) else "", error))
+        for request in requests:
+            try:
+                for _ in range(_TRIAL_REQUESTS):
+                    send_checked(request)
+            except LabkitError as error:
+                failures.append((_ROLES.get(request.name, ""), error))
+        now, statuses = time.monotonic(), [get_status(error) for _, error in failures]
+        return all(each in _RETRY_S and now - first_seen.setdefault(each, now) >= _RETRY_S[each] for each in statuses)
+
+    waited = "" if becomes_true_within(is_decided, deadline_s, 0.25) else f"waited {deadline_s:g} s for the backend: "
+    if not failures:
+        return requests
+    routes: dict[str, Route] = {}
+    with contextlib.suppress(LabkitError):
+        routes = fetch_routes(requests[0].api) if requests else {}
+    raise BadInput([waited + explain_failure(role, error, routes) for role, error in failures])

@@ -1,0 +1,160 @@
+"""Lab 4 finds the parameters of imitated backends, or names those to edit."""
+
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+
+import labkit
+from labkit.course import backend_location
+from labkit.course.api_discovery import API_PARAMETERS, find_api
+from labkit.course.openapi import fetch_routes, make_value
+from labkit.course.rejected_requests import wait_for_backend
+from tests.fixtures.imitated_apis import Backend, serve
+
+# fmt: off
+APIS = {
+    "s01": Backend("firstName? lastName? username? password birthday:date? gender:enum? interests:list? city?",
+                   key="", login="username=username", token="cookie", search="firstname lastname"),
+    "s03": Backend("first_name? second_name? age:int? birthdate? biography? city? password?", traits="strict-body"),
+    "s05": Backend("first_name? second_name? birthdate? biography? city? email? password?", login="email=email"),
+    "s07": Backend("name surname login password age:int gender interests:list city?",
+                   "/users/register /login /users/{id} /users/search", "/v3/api-docs", key=".",
+                   login="username=login", token="cookie", auth="basic", traits="form hidden-login"),
+    "s09": Backend("first_name second_name birthdate:date biography city password"),
+    "s11": Backend("first_name last_name birthdate:stamp male:bool hobby city password",
+                   "/User/register /Login /User/get/{id} /User/search", "/swagger/v1/swagger.json", key=".",
+                   token=".", auth="x-token", search="firstName lastName", traits="lax-search"),
+    "s13": Backend("first_name second_name age:int? birthdate:stamp biography? city? password",
+                   "/v1/Users/register /v1/Login /v1/Users/get/{id} /v1/Users/search", "/docs/v1/swagger.json",
+                   auth="bearer", search="Firstname Lastname", traits="elsewhere"),
+    "s15": Backend("first_name second_name password birthdate:naive biography? city? gender:enum?",
+                   "/api/v1/user/register /api/v1/login /api/v1/user/get/{user_id} /api/v1/user/search",
+                   "/openapi.json", search="first_name second_name", traits="404"),
+    "s17": Backend("first_name second_name birthdate:stamp biography? city password",
+                   "/user/register /user/login /user/get/{id} /user/search", "/openapi.json", key="id",
+                   auth="bearer", search="first_name second_name", traits="own lax-search"),
+    "s19": Backend("firstName? lastName? username email:email password birthDate:date? gender? interests:list? city?",
+                   "/auth/register /auth/login /profiles/{userId} /profiles/search", "/api/docs-json", key="id",
+                   login="username=username", token="access_token", auth="bearer", traits="strict-body"),
+    "s21": Backend(search="first_name second_name", traits="lax-search"),
+    "s23": Backend("first_name:min3 second_name:min3 birthdate:date biography:min3 city:min3 password",
+                   key="userId", traits="strict-body"),
+    "oauth": Backend("givenName:letters familyName:letters email:email password:min25 sex:enum born:zoned",
+                     "/accounts /auth/token /accounts/{key} /accounts/find", "/openapi.json", key="data.user.id",
+                     login="username=email", token="data.accessToken", auth="X-Key", search="givenName familyName",
+                     traits="form scheme long-search", base="/social"),
+    "keyless": Backend("first_name:letters second_name:letters biography password",
+                       key="", token="cookie", auth="Cookie", base="/api/v1"),
+}
+# fmt: on
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with labkit.cluster(replicas=0) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def start(servers):
+    with contextlib.ExitStack() as stack:
+
+        def start_backend(backend):
+            backend.create_table(stack.enter_context(servers.primary().connect()))
+            backend.other_url = stack.enter_context(serve(backend.log_in))
+            return {"url": stack.enter_context(serve(backend.respond))}
+
+        yield start_backend
+
+
+@pytest.mark.parametrize("name", APIS)
+def test_api_works_after_the_named_edits_and_with_the_pasted_block(servers, start, name, capsys):
+    given = start(backend := APIS[name])
+    edits = {"s11": {"token_header": "x-token"}, "s13": {"login_url": backend.other_url}}.get(name, {})
+    for parameter in edits:
+        with pytest.raises(labkit.BadInput, match=parameter):
+            find_api(servers, given)
+    api, pasted = find_api(servers, given | edits), {}
+    exec(str(api), {}, pasted)
+    assert tuple(pasted) == API_PARAMETERS
+    for each in (api, find_api(servers, pasted)):
+        assert all(request.send().ok for request in each.define_reads() + each.define_writes() * 2)
+    assert (api.table, api.key_field, list(api.search_query)) == ('"App"."Users"', backend.key, backend.search.split())
+    assert api.key_column == {"s01": "username", "keyless": "biography"}.get(name, "id")
+    assert backend.posts == {backend.base + path for path in backend.routes.split()[:2]}
+    assert ("Warning" in capsys.readouterr().out) == (name == "s17")
+
+
+def test_given_values_keep_their_meaning_and_their_secrets(servers, start):
+    given = start(Backend(auth="bearer"))
+    servers.primary().sql("""UPDATE "App"."Users" SET password = '{hunter2}' || id""")
+    api = find_api(servers, given | {"login_json": {"id": None, "password": "{hunter2}1"}})
+    assert "hunter2" not in str(api)
+    assert api.register_json == {"first_name": "{first}", "second_name": "{last}{n}", "password": "secret"}
+    wrong = {"login_path": "", "key_field": "request_id", "table": "none", "users_sql": "SELECT x", "key_column": "x"}
+    for name, value in (wrong | {"login_json": {"id": 1, "password": "hunter2"}, "basic_auth": 1}).items():
+        with pytest.raises(labkit.BadInput, match=name) as raised:
+            find_api(servers, given | {name: value})
+        assert "hunter2" not in str(raised.value)
+
+
+def test_seeded_login_is_kept_if_it_works(servers, start):
+    given = start(Backend(auth="bearer"))
+    servers.primary().sql("""UPDATE "App"."Users" SET password = 'secret'""")
+    assert find_api(servers, given).login_json == {"id": None, "password": "secret"}
+
+
+def test_recursive_swagger_2_schema_gives_a_body_without_an_id():
+    reference = {"$ref": "#/definitions/User"}
+    user = {"required": ["id", "city"], "properties": {"id": {}, "city": {}, "password": {}, "friend": reference}}
+    operation = {"parameters": [{"in": "body", "name": "user", "required": True, "schema": reference}]}
+    document = {"paths": {"/sign-up": {"post": operation}}, "definitions": {"User": user}}
+    with serve(lambda *_: (200, document)) as url:
+        assert list(make_value(fetch_routes(labkit.http(url))["register"].schema)) == ["city", "password"]
+
+
+def test_all_rejections_are_explained_at_once(servers, start):
+    given = start(APIS["s15"]) | {"get_path": "/u/{id}", "search_query": {"q": "{last}"}}
+    with pytest.raises(labkit.BadInput) as raised:
+        find_api(servers, given | {"register_json": {"nick": "Ann", "password": "hunter2"}})
+    register, get, search = raised.value.problems
+    assert all(word in register for word in ("Ann", "invalid data", "birthdate", "register_json"))
+    assert all(word in get for word in ("/u/1", "/api/v1/user/get/", "get_path"))
+    assert all(word in search for word in ("q=Or", "second_name", "search_query"))
+    assert "hunter2" not in register
+
+
+def test_ignored_search_parameters_give_a_warning(servers, start, capsys):
+    find_api(servers, start(Backend(search="a b", traits="lax-search")))
+    assert "search_query" in capsys.readouterr().out
+
+
+def test_backend_is_found_among_published_ports(servers, start, monkeypatch):
+    def publish(image, url):
+        ports = {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": url.rpartition(":")[2]}]}
+        attrs = {"Config": {"Image": image}, "NetworkSettings": {"Ports": ports}}
+        attrs["HostConfig"] = {"NetworkMode": "bridge", "PortBindings": ports}
+        return SimpleNamespace(container=lambda: SimpleNamespace(attrs=attrs, status="running"))
+
+    url, seen = start(Backend(auth="bearer"))["url"], set()
+    with (
+        serve(lambda *_: seen.add("grafana") or (200, {})) as grafana,
+        serve(lambda method, *_: seen.add(method) or (200, "any path")) as page,
+        serve(lambda method, *_: seen.add(method) or (302, "", f"Location: {grafana}")) as proxy,
+    ):
+        monkeypatch.setattr(backend_location, "_DEFAULT_URL", grafana)
+        monkeypatch.setattr(backend_location, "_STARTUP_S", 0)
+        urls = {"grafana/grafana:11": grafana, "haproxy": page, "nginx": proxy, "redis-homework-app": url}
+        stack = SimpleNamespace(primary=servers.primary, containers={name: publish(name, urls[name]) for name in urls})
+        assert find_api(stack, {}).url == url
+        stack.containers.popitem()
+        with pytest.raises(labkit.BadInput, match="url"):
+            find_api(stack, {})
+    assert seen == {"GET"}
+
+
+def test_wait_outlasts_a_restart_but_not_a_rejection():
+    statuses = iter([503, 422])
+    with serve(lambda *_: (next(statuses, 200), {})) as url, pytest.raises(labkit.BadInput, match="status 422"):
+        wait_for_backend(lambda: [labkit.http(url).get("/user")])
