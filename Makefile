@@ -47,7 +47,7 @@ help:
 	@echo "make bench    labkit's load generator beside pgbench and other clients, and over HTTP beside wrk, k6 and others"
 	@echo "make bench-speed   check labkit's limits on speed, CPU and memory; needs a quiet machine"
 	@echo "make sample NAME=failover   record a small run for data/sample; docs/run_format.md lists them"
-	@echo "make example-report   run lab 1, and replace its hand-in in docs/example_report; needs a quiet machine"
+	@echo "make example-report   run labs 1 and 4, and replace their hand-ins in docs/; needs Docker and a quiet machine"
 	@echo "make release NAME=0.4.0   record a release's public interface and sample files for the compatibility tests   (COMMIT=HEAD)"
 	@echo "make evidence   record the measurements that the manual quotes; takes over an hour, and can be interrupted   (STEPS='envoy matrix': only these)"
 	@echo "make clean    stop the clusters, delete them, .venv and caches; runs in data/runs stay"
@@ -119,6 +119,9 @@ example-report: install
 	PATH="$(abspath $(BIN)):$$PATH" papermill notebooks/labs/1_read_replicas.ipynb build/lab1.ipynb -p fail_if disturbed
 	rm -rf docs/example_report
 	$(BIN)/labkit hand-in build/lab1.ipynb -o docs/example_report/README.md
+	PATH="$(abspath $(BIN)):$$PATH" papermill notebooks/labs/4_your_own_stack.ipynb build/lab4.ipynb -p fail_if invalid
+	rm -rf docs/example_report_lab_4
+	$(BIN)/labkit hand-in build/lab4.ipynb -o docs/example_report_lab_4/README.md
 
 evidence: install-dev
 	$(BIN)/python -m benchmarks.evidence $(STEPS)

@@ -52,8 +52,11 @@ def start_lab(number: int) -> LabJob:
     key = _choose_reserved_name(p)
     if key not in _RESERVATIONS and PROVIDER_DECLARATIONS[key[0]].owns_servers:
         _RESERVATIONS[key] = _Reservation(number, p, *key)
-    if isinstance(p, OwnStackLab) and not p.project and p.url == DEFAULT_URL and not _has_default_name(p):
-        _RESERVATIONS[key].move_example_to_free_port(namespace)
+    if isinstance(p, OwnStackLab) and p.url in (None, DEFAULT_URL):
+        if not p.project and not _has_default_name(p):
+            _RESERVATIONS[key].move_example_to_free_port(namespace)
+        elif not p.project or "check_reads" not in namespace:  # a copy of the lab from 0.6.0 cannot find its backend
+            namespace["url"] = DEFAULT_URL
     return LabJob(key, p.fail_if)
 
 

@@ -134,15 +134,16 @@ class OwnExperimentLab(_LabThatKills):
 
 
 class OwnStackLab(LabParameters):
-    passed_on_if_none = ("writers",)
+    passed_on_if_none = ("writers", "url")
     unchecked = (
         *("database", "table", "key_column", "users_sql", "login_path", "token_field", "get_path", "search_path"),
-        *("register_path", "key_field", "sent_key_field", "move_reads"),
+        *("register_path", "key_field", "sent_key_field", "move_reads", "move_reads_back"),
+        *("login_url", "token_header", "basic_auth"),
     )
 
     project: Any = None
     cluster_name: str = "lab-4-example"
-    url: str = DEFAULT_URL
+    url: str | None = None
     login_json: Any = None
     search_query: Any = None
     register_json: Any = None
@@ -152,14 +153,15 @@ class OwnStackLab(LabParameters):
     writers: int = _load_option("vus", 10, low=1)
     write_s: float = _load_option("duration_s", 10, low=0)
     allow_undo: Any = False
+    check_reads: bool = True
 
     def find_conflicts(self) -> list[str]:
         problems = super().find_conflicts() + find_mode_and_consent_problems(self.mode, self.allow_undo)
         if self.cluster_name != self.cluster_name.lower():
             problems.append(f"cluster_name: {self.cluster_name!r} must be in lower case, as a Compose project's name")
         try:
-            http(self.url)
-            if not self.project and not urlsplit(self.url).port:
+            http(url := DEFAULT_URL if self.url is None else self.url)
+            if not self.project and not urlsplit(url).port:
                 problems.append(f"url: the example needs a port, as in {DEFAULT_URL}")
         except BadInput:
             problems.append(f"url: expected an address without a query, such as {DEFAULT_URL}")
@@ -167,7 +169,7 @@ class OwnStackLab(LabParameters):
         if self.project and not (is_list or isinstance(self.project, str | os.PathLike)):
             problems.append("project: expected a name, a folder or a list of containers; pass digits with papermill -r")
         not_dicts = {
-            "login_json": "login_json" in self.model_fields_set and not isinstance(self.login_json, Mapping),
+            "login_json": self.login_json is not None and not isinstance(self.login_json, Mapping),
             "search_query": self.search_query and not isinstance(self.search_query, Mapping | list | tuple),
             "register_json": isinstance(self.register_json, str) and self.register_json.lstrip().startswith("{"),
         }

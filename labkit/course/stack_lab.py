@@ -6,26 +6,28 @@ import contextlib
 import re
 import subprocess
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 from urllib.parse import urlsplit
 
 import pandas as pd
 
 from labkit._internal import paths
-from labkit._internal.progress import print_notice, wait_for_enter
+from labkit._internal.progress import is_unattended_notebook, print_notice, wait_for_enter
 from labkit._internal.remedies import make_text_remedy
+from labkit._internal.secret_masking import mask_secrets, redact_passwords
 from labkit.analysis import frames
 from labkit.clusters import disconnection, sql
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
-from labkit.clusters.providers.compose import checks, managers
+from labkit.clusters.providers.compose import checks, managers, saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.clusters.system import containerization
-from labkit.clusters.waiting import becomes_true_within
+from labkit.course import api_discovery, failover_evidence, read_check, rejected_requests
 from labkit.course.example_stack import compose_example
-from labkit.errors import BadInput, ClusterError, Declined, LabkitError, RunNotFound
+from labkit.errors import BadInput, ClusterError, Declined, RunNotFound
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.load_tests import load_test
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
@@ -37,11 +39,13 @@ _MODES = ("both", "ANY 1", "FIRST 1", "async", "keep")
 _WRONG_REQUEST = re.compile(r"LK(?!408|429|499)[34]\d\d")  # The excluded statuses result from overload.
 _MAX_WRONG_SHARE = 0.01
 _SERVING_SHARE = 0.8  # below 1, because an idle session reports the last scans of an earlier load up to 10 s late
-_TRIAL_REQUESTS = 5
+_READ_TARGETS = {"before": "primary", "after": "replicas"}
+_MOVE_PARAMETERS = {"before": "move_reads_back", "after": "move_reads"}
+_SKIP_CHECK = make_text_remedy("if a cache serves the reads, set check_reads = False to go on with a warning")
 _FIX_REQUESTS = make_text_remedy("check that the backend runs, and correct the lab's parameters")
-_MOVE_READS_ON_HOST = make_text_remedy(
+_RUN_ON_HOST = (
     "the command ran in labkit's container, which may not see your project's folder; "
-    'in JupyterLab, set move_reads = "", and run the command on the host when the lab waits for you'
+    'in JupyterLab, set {} = "", and run the command on the host when the lab asks you to'
 )
 
 
@@ -56,6 +60,9 @@ class StackLab:
             raise BadInput(problems)
         self.name, self.modes = project or example, ["async", "ANY 1"] if mode == "both" else [mode]
         self._is_example, self._url, self._allow_undo = not project, url, allow_undo
+        self._unfinished_steps: set[str] = set()
+        self._evidence: dict[str, list[object]] = {}
+        self._current_mode = ""
 
     def start_example(self) -> None:
         """Start the example afresh, unless the lab measures the user's project."""
@@ -73,9 +80,8 @@ class StackLab:
     def direct_reads(self, target: str, command: str) -> None:
         """Make the backend read from the "primary" or the "replicas". `command` moves the reads to the replicas."""
         if command:
-            if target == "replicas" and (status := subprocess.run(command, shell=True, check=False).returncode):
-                remedies = [_MOVE_READS_ON_HOST] if containerization.read_container_id() else []
-                raise BadInput(f"move_reads: the command ended with status {status}", remedy=remedies)
+            if target == "replicas":
+                _run_command("move_reads", command)
         elif self._is_example:
             self._compose_example("up --no-build --detach --wait --no-deps backend", target)
         else:
@@ -83,6 +89,88 @@ class StackLab:
                 wait_for_enter(f"Make your backend read from the {target}, restart it if necessary, and press Enter. ")
             except (NotImplementedError, EOFError):
                 raise BadInput("move_reads: papermill cannot wait for you; give a command to move the reads") from None
+
+    def prepare(self, stack: ComposeCluster, parameters: Mapping[str, Any]) -> api_discovery.BackendApi:
+        """Check the stack, restore the settings that an aborted run left, and find the parameters that are None."""
+        self.check_stack(stack)
+        saved_settings.restore_replication_settings(stack)
+        api = api_discovery.find_api(stack, {name: parameters.get(name) for name in api_discovery.API_PARAMETERS})
+        print_notice(str(api))
+        return api
+
+    @contextlib.contextmanager
+    def read_step(self, step: str, move_reads: str, move_reads_back: str = "") -> Iterator[None]:
+        """Direct the reads for the step "before" or "after". No kill is allowed until the with-block has succeeded."""
+        self._unfinished_steps |= {step, "after"}
+        if step == "before" and move_reads_back:
+            _run_command("move_reads_back", move_reads_back)
+        elif step == "after" or self._is_example or is_unattended_notebook():  # papermill fails early without a command
+            self.direct_reads(_READ_TARGETS[step], move_reads)
+        yield
+        self._unfinished_steps.remove(step)
+
+    def check_reads(self, stack: Cluster, requests: Sequence[ApiRequest], step: str, *, stop: bool) -> pd.DataFrame:
+        """Return the nodes that serve each request. If they are wrong for the step, warn, or `stop` with Declined."""
+        target, table = _READ_TARGETS[step], read_check.find_serving_nodes(stack, requests)
+        if rows := "".join(
+            f"\n  - {row.Index}: {row.served_by} (scans per request: primary {row.primary}, replicas {row.replicas})"
+            for row in table[table["served_by"] != target].itertuples()
+        ):
+            reason = f"{step} the move, the {target} must serve each query; these were served elsewhere:{rows}"
+            if stop:
+                move = f"make the backend read from the {target}, by hand or with {_MOVE_PARAMETERS[step]}"
+                raise Declined(reason, remedy=[make_text_remedy(f"{move}, and run this cell again"), _SKIP_CHECK])
+            print_notice(f"Warning: {reason}", in_hand_in=True)
+        return table.rename(columns={group: f"scans per request, {group}" for group in _READ_TARGETS.values()})
+
+    def describe_move(self, command: str) -> str:
+        """Return the masked command that moved the reads as Markdown, or "" if the user moved them by hand."""
+        if self._is_example and not command:
+            command = "READ_FROM=replicas docker compose up --detach --no-deps backend"
+        return f"```sh\n{self.mask(command)}\n```" if command else ""
+
+    @staticmethod
+    def mask(text: str) -> str:
+        """Replace the passwords and tokens in a command or a request with asterisks."""
+        return mask_secrets(redact_passwords(text))
+
+    def should_run(self, stack: ComposeCluster, mode: str) -> bool:
+        """Return whether to run a loss experiment. If the lab has finished its kills, show their evidence again."""
+        if mode in self.modes and self.has_finished_kills(stack):
+            self._current_mode = mode
+            self.show(*self._evidence.pop(mode, []))
+            return False
+        return mode in self.modes
+
+    def show(self, *outputs: object) -> None:
+        """Display a loss experiment's tables and Markdown, and keep them in case its cell is run again."""
+        from IPython.display import display  # the slim distribution has no IPython
+
+        self._evidence.setdefault(self._current_mode, []).extend(outputs)
+        display(*outputs)
+
+    @contextlib.contextmanager
+    def loss_experiment(self, stack: ComposeCluster, mode: str) -> Iterator[Node]:
+        """Yield the primary, or raise Declined if it must not be killed. Then restore the replication settings."""
+        started = ""
+        for step in _READ_TARGETS:
+            # A load starts only after `check_reads`, so the stored runs carry its result over a kernel restart.
+            if step in self._unfinished_steps or (run := self.open_run(step)).record.epoch.utc < started:
+                reason = f"the lab stops before the kill, because the load {step!r} has not passed its checks"
+                raise Declined(reason, remedy=make_text_remedy("run that load's cell, and then this one"))
+            self.check_requests(run)
+            started = run.record.epoch.utc
+        self.check_stack(stack)
+        self._current_mode, self._evidence[mode] = mode, []
+        if mode != "keep":
+            saved_settings.save_replication_settings(stack)
+        try:
+            yield stack.primary()
+        finally:
+            if not saved_settings.restore_replication_settings(stack) and not self._is_example:
+                print_notice("The undo of the failover, or the lab's next run, will restore your replication settings.")
+
+    describe_failover = staticmethod(failover_evidence.describe_failover)
 
     def check_stack(self, stack: ComposeCluster) -> None:
         """Raise Declined, with the remedies of `check()`, unless all replicas stream and a promotion would succeed."""
@@ -130,24 +218,7 @@ class StackLab:
     @staticmethod
     def wait_for_backend(define: Callable[[], list[ApiRequest]], deadline_s: float = 60.0) -> list[ApiRequest]:
         """Return the requests of `define` once each succeeds five times in a row. Raises BadInput at the deadline."""
-        requests: list[ApiRequest] = []
-        failure = ""
-
-        def is_serving() -> bool:
-            nonlocal requests, failure
-            try:
-                requests = define()
-                for request in requests * _TRIAL_REQUESTS:
-                    if not (response := request.send()).ok:
-                        raise BadInput(f"{request.name} gets status {response.status}: {response.excerpt}")
-            except LabkitError as error:
-                failure = str(error)
-                return False
-            return True
-
-        if not becomes_true_within(is_serving, deadline_s, interval_s=1):
-            raise BadInput(f"waited {deadline_s:g} s for the backend: {failure}", remedy=_FIX_REQUESTS)
-        return requests
+        return rejected_requests.wait_for_backend(define, deadline_s)
 
     @staticmethod
     def check_requests(run: Run) -> None:
@@ -181,6 +252,8 @@ class StackLab:
                     if or_stop:
                         replica.stop()
                         at_end.callback(replica.start)
+                    else:
+                        print_notice(f"Warning: {replica.name} could not be disconnected.", in_hand_in=True)
             yield
             on_failure.pop_all()
 
@@ -247,6 +320,29 @@ class StackLab:
             return " ".join(["No result: the last kill has no valid audit.", *audits["text"]])
         leading = audits[audits["leading"]].iloc[0]
         return f"{leading['text']} The audit ran on {leading['time']:%Y-%m-%d at %H:%M} UTC."
+
+    def describe_result(self, mode: str) -> str:
+        """Describe a loss experiment's audit, with a warning if an asynchronous kill lost nothing."""
+        text, audits = self.describe_loss(mode), self.open_run(mode).audits()
+        if mode == "async" and audits.loc[audits["leading"], "lost"].eq(0).any():
+            text += " **Warning: the homework needs an experiment that loses rows. Check `table` and `key_column`.**"
+        return text
+
+    def tabulate_losses(self) -> pd.DataFrame:
+        """Return the leading audit of the newest experiment in each mode. A mode without one has an empty row."""
+        rows = {}
+        for mode in (modes := self.list_reported_modes()):
+            with contextlib.suppress(RunNotFound, IndexError):
+                audit_row = self.open_run(mode).audits().query("leading").iloc[0]
+                rows[mode] = audit_row.to_dict() | {"time": f"{audit_row['time']:%Y-%m-%d %H:%M} UTC"}
+        return pd.DataFrame(rows, index=["time", "node", "acknowledged", "lost"], columns=modes).T
+
+
+def _run_command(parameter: str, command: str) -> None:
+    if status := subprocess.run(command, shell=True, check=False).returncode:
+        on_host = make_text_remedy(_RUN_ON_HOST.format(parameter))
+        remedies = [on_host] if containerization.read_container_id() else []
+        raise BadInput(f"{parameter}: the command ended with status {status}", remedy=remedies)
 
 
 def find_mode_and_consent_problems(mode: object, allow_undo: object) -> list[str]:

@@ -13,7 +13,7 @@ import nbformat
 import pytest
 from fixtures import cheap_logins
 from fixtures.compose_stacks import UNPUBLISHED, running
-from fixtures.hand_ins import check_hand_in
+from fixtures.hand_ins import check_hand_in, render_on_github
 from fixtures.html_exports import images_in_exports
 from fixtures.kernel_sockets import list_papermill_arguments
 from fixtures.optional_programs import needs
@@ -21,6 +21,7 @@ from fixtures.optional_programs import needs
 import labkit
 from labkit.clusters.system import local_ports
 from labkit.course import outline
+from labkit.course.api_discovery import API_PARAMETERS
 
 READ_REPLICAS, FAILOVER, OWN_EXPERIMENT, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
 
@@ -79,6 +80,9 @@ def test_lab_uses_every_parameter_and_no_lesson_helpers(lab):
     code = ast.parse("\n".join(cell.source for cell in cells))
     used = {node.id for node in ast.walk(code) if isinstance(node, ast.Name)}
     assert {OWN_STACK: "project", BY_HAND: "rate"}.get(lab, "provider") in declared
+    if lab == OWN_STACK:  # `lab.prepare` reads these from globals()
+        used = used - {"globals"} | {*API_PARAMETERS}
+        assert max(len(cell.source.splitlines()) for cell in cells) <= 15
     assert declared <= used
     for call in (node for node in ast.walk(code) if isinstance(node, ast.Call)):
         if "provider" in declared and ast.unparse(call.func) in ("labkit.up", "labkit.down"):
@@ -152,7 +156,7 @@ def test_lab_4_does_the_homework_on_the_example_stack_and_removes_it(tmp_path, m
     checks = """
 assert len(results) == 4 and (results.requests_per_s > 0).all() and (results.errors == 0).all(), results
 assert set(cpu.index) == {"backend", "db-primary", "db-replica-1", "db-replica-2"}, cpu
-assert list(runs) == ["before: primary", "after: replicas"], scans
+assert scans["before"].idxmax() == scans["after"].idxmin() == "db-primary", scans
 assert cpu.drop("backend").iloc[:, 0].idxmax() == cpu.drop("backend").iloc[:, 1].idxmin() == "db-primary", cpu
 assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
 """
@@ -178,12 +182,15 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
     for text in ("| wal_level | replica |", "| max_wal_senders | 10 |", "synchronous_standby_names = 'ANY 1 (\""):
         assert text in report
     assert list_losses(report) == [(True, "promoted node"), (False, "promoted node")]
-    assert not re.search(r"secret|example-db-password|your report|next cell", report)
+    assert not re.search(r"secret|example-db-password|your report|next cell|sslcompression|Warning|Question", report)
+    assert all(text in report for text in ("READ_FROM=replicas", "pg_promote", "selected new timeline"))
+    paragraphs = [paragraph.text for paragraph in render_on_github(report)(["p", "li"])]
+    assert len(" ".join(paragraphs).split()) <= 200
 
 
 def list_losses(report):
-    """Return, for each experiment in lab 4's conclusion, whether it lost rows, and the audited node's role."""
-    found = re.findall(r"([\d,]+) of \S+ acknowledged rows \w+ lost on the (\w+ \w+)", report.split("## Conclusion")[1])
+    """Return, for each experiment in lab 4's hand-in, whether it lost rows, and the audited node's role."""
+    found = re.findall(r"([\d,]+) of \S+ acknowledged rows \w+ lost on the (\w+ \w+)", report)
     return [(lost != "0", role) for lost, role in found]
 
 
@@ -194,36 +201,39 @@ def list_losses(report):
 def test_lab_4_deletes_nothing_without_consent_and_refuses_a_second_kill(tmp_path):
     notebook = nbformat.read(OWN_STACK, as_version=4)
     notebook.cells = [cell for cell in notebook.cells if "side_by_side(runs" not in cell.source]  # saves time
-    imports, kill, conclusion = (
-        next(cell.source for cell in notebook.cells if text in cell.source)
-        for text in ("import labkit", "labkit.audit(", "findings = ")
-    )
+    kill, last_kill = (cell.source for cell in notebook.cells if "labkit.audit(" in cell.source)
     blocked_promotion = f"""
 import pytest
 stack.replicas()[0].sql("SELECT pg_wal_replay_pause()")
 with pytest.raises(labkit.ClusterError, match="pg_wal_replay_resume"):
     exec({kill!r})
 stack.replicas()[0].sql("SELECT pg_wal_replay_resume()")
+
+def read_modes():
+    return stack.replication_setup().loc[["synchronous_standby_names", "synchronous_commit"]].to_dict()
+
+original_modes = read_modes()
+with pytest.raises(KeyboardInterrupt), lab.loss_experiment(stack, "ANY 1"):
+    stack.synchronous("ANY", 1)
+    raise KeyboardInterrupt
+assert read_modes() == original_modes
 """
     notebook.cells.insert([c.source for c in notebook.cells].index(kill), nbformat.v4.new_code_cell(blocked_promotion))
     checks = f"""
-assert list(runs) == ["before: primary", "after: primary"] and "Warning" in findings[1], scans
 assert old._read_undo_time() == 0
 stack = labkit.compose(project)
 with pytest.raises(labkit.ClusterError, match="undo_failover"):
     lab.check_stack(stack)
 exec({kill!r})
-assert is_repeated and stack.primary().name == survivor.name
-restarted = dict(project=project, url=url, mode=mode, allow_undo=allow_undo, cluster_name=cluster_name)
-exec({imports!r}, restarted)
-exec({conclusion!r}, restarted)
-assert restarted["findings"] == findings
+exec({last_kill!r})
+assert stack.primary().name == survivor.name
+assert labkit.StackLab(project, url, mode, allow_undo=False, example="").tabulate_losses().equals(losses)
 """
     with running(UNPUBLISHED, tmp_path / "stack", backend=True) as project:
-        users_sql = 'SELECT id, first_name AS first, second_name AS last FROM "user"'
-        own = {"project": project.name, "url": project.backend_url(), "table": "user", "users_sql": users_sql}
+        own = {"project": project.name, "check_reads": False}
         run_with_papermill(notebook, checks, tmp_path, move_reads=":", vus=2, duration_s=3, writers=2, write_s=1, **own)
     report = check_hand_in(tmp_path / "out.ipynb", 2)
+    assert "Warning: after the move" in report
     assert list_losses(report) == [(True, "freshest replica"), (False, "promoted node")]
 
 

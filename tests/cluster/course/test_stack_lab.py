@@ -1,6 +1,10 @@
 """The guards and conclusions of lab 4, without Docker. tests/notebooks/test_labs.py runs the lab itself."""
 
+import contextlib
+import types
+
 import nbformat
+import psycopg
 import pytest
 from fixtures.api_server import serve_api
 
@@ -45,9 +49,57 @@ def load_before(lab, servers, workload, **options):
     return labkit.load_test(servers, workload, rate=100, sample=sample, label=lab.label("before"), **options)
 
 
-def test_values_come_from_the_whole_table_and_the_first_user_logs_in(servers):
-    users = servers.primary().sql(read_variable("users_sql"))
-    assert (len(users), users["last"].nunique(), users.id[0]) == (10_000, 100, 0)
+@pytest.fixture
+def define_reads(servers):
+    """Return a function that imitates a backend with a pool: a request scans the table on each of the given nodes."""
+    with contextlib.ExitStack() as sessions:
+        nodes = {"primary": servers.primary(), "replica": servers.replicas()[0]}
+        pool = {role: sessions.enter_context(psycopg.connect(n.url, autocommit=True)) for role, n in nodes.items()}
+
+        def define(name, roles):
+            def send():
+                for role in roles.split():
+                    pool[role].execute("SELECT id FROM users LIMIT 1")
+
+            return types.SimpleNamespace(name=name, send=send)
+
+        yield lambda get, search: [define("get-user", get), define("search-users", search)]
+
+
+@pytest.mark.parametrize(
+    ("get", "search", "served_by"),
+    [
+        pytest.param("primary replica", "primary primary", ["replicas", "primary"], id="tokens on the primary"),
+        pytest.param(
+            *("replica replica", "replica primary", ["replicas", "primary"]),
+            id="tokens on a replica",
+            marks=pytest.mark.before_release,
+        ),
+        pytest.param("replica", "", ["replicas", "no node"], id="cache", marks=pytest.mark.before_release),
+    ],
+)
+def test_each_query_is_checked_alone(lab, servers, define_reads, capsys, get, search, served_by):
+    assert lab.check_reads(servers, define_reads(get, search), "after", stop=False).served_by.tolist() == served_by
+    warning = capsys.readouterr().out
+    assert "search-users" in warning
+    assert "get-user" not in warning
+
+
+def test_no_kill_follows_a_failed_read_check(lab, servers, define_reads, tmp_path):
+    with (
+        pytest.raises(labkit.ClusterError, match=r"(?s)get-user.*move_reads_back.*check_reads"),
+        lab.read_step("before", "false", f"touch {tmp_path}/back"),
+    ):
+        lab.check_reads(servers, define_reads("replica", "")[:1], "before", stop=True)
+    assert (tmp_path / "back").exists()
+    with pytest.raises(labkit.ClusterError, match="before the kill"), lab.loss_experiment(servers, "async"):
+        pass
+
+
+def test_the_command_that_moves_the_reads_is_masked(lab):
+    shown = lab.describe_move("DB_PASSWORD=hunter2 READ_URL=postgres://app:hunter2@replica/db ./restart")
+    assert "hunter2" not in shown
+    assert "@replica/db ./restart" in shown
 
 
 def test_a_wrong_mode_and_text_in_place_of_consent_are_refused():
@@ -93,5 +145,8 @@ def test_a_repeated_experiment_does_not_inherit_the_earlier_audit(lab, servers):
     assert lab.describe_loss("async").startswith("No result")
     audit = labkit.audit(write(), on=servers)
     assert lab.describe_loss("async").startswith(f"0 of {audit.acknowledged} ")
+    assert "Warning" in lab.describe_result("async")
+    assert lab.tabulate_losses().lost.dropna().to_dict() == {"async": 0}
     write()
+    assert lab.tabulate_losses().lost.isna().all()
     assert lab.describe_loss("async").startswith("No result")

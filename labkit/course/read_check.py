@@ -1,0 +1,75 @@
+"""Which nodes serve a backend's read requests, judged from the table scans in pg_stat_user_tables.
+
+A busy session reports its scans once a second, and an idle one up to 10 s late. Late scans of other requests can
+therefore fall into two consecutive windows, so a result needs three windows that agree.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Sequence
+
+import pandas as pd
+
+from labkit.clusters import sql
+from labkit.clusters.cluster import Cluster
+from labkit.kit.http_api import ApiRequest
+
+_Sessions = dict[str, list[sql.Connection]]
+_SCANS = "SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::float8 AS scans FROM pg_stat_user_tables"
+_WINDOW_S, _PAUSE_S = 1.1, 0.02
+_AGREEING_WINDOWS, _MAX_WINDOWS = 3, 11
+_MIN_SCANS = 0.4  # per request; below 1, because a window's last scans are reported in the next one
+
+
+def find_serving_nodes(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.DataFrame:
+    """Send each request alone. Return its scans per request on the `primary` and the `replicas`, and `served_by`."""
+    nodes = {"primary": [stack.primary()], "replicas": stack.replicas()}
+    with contextlib.ExitStack() as sessions:  # kept open, because a gap between the windows would skew their counts
+        groups = {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
+        background = _measure_window(groups)[0]
+        for _ in range(_AGREEING_WINDOWS - 1):
+            if background.any():
+                background = background.clip(upper=_measure_window(groups)[0])
+        table = pd.DataFrame({request.name: _measure_request(groups, request, background) for request in requests}).T
+    served_by = {name: _name_server(scans) for name, scans in table.iterrows()}
+    if {"get-user", "search-users"} <= served_by.keys():
+        # A token look-up often shares get-user's code and moves with it, although the search stays on the primary.
+        extra = table.T["search-users"] - table.T["get-user"]
+        if min(extra["primary"], -extra["replicas"]) >= _MIN_SCANS:
+            served_by["search-users"] = "primary"
+    return table.round(1).assign(served_by=list(served_by.values()))
+
+
+def _name_server(scans: pd.Series[float]) -> str:
+    """Prefer the replicas, because a backend that reads from them may still look up each token on the primary."""
+    return next((group for group in ("replicas", "primary") if scans[group] >= _MIN_SCANS), "no node")
+
+
+def _measure_request(groups: _Sessions, request: ApiRequest, background: pd.Series[float]) -> pd.Series[float]:
+    """Return each group's median scans per request, without the `background` scans per second."""
+    windows = []
+    for _ in range(_MAX_WINDOWS):
+        scans_per_s, requests_per_s = _measure_window(groups, request)
+        windows.append((scans_per_s - background).clip(lower=0) / requests_per_s)
+        last = windows[-_AGREEING_WINDOWS:]
+        if len(last) == _AGREEING_WINDOWS and len(set(map(_name_server, last))) == 1:
+            return pd.DataFrame(last).median()
+    return pd.DataFrame(windows).median()
+
+
+def _measure_window(groups: _Sessions, request: ApiRequest | None = None) -> tuple[pd.Series[float], float]:
+    """Repeat a request, or send nothing, for one window. Return each group's scans/s, and the requests/s."""
+
+    def count_scans() -> pd.Series[float]:
+        return pd.Series({name: sum(sql.fetch_row(each, _SCANS)[0] for each in groups[name]) for name in groups})
+
+    first, start, sent = count_scans(), time.monotonic(), 0
+    while time.monotonic() < start + _WINDOW_S:
+        if request:
+            request.send()
+            sent += 1
+        time.sleep(_PAUSE_S)
+    elapsed_s = time.monotonic() - start
+    return (count_scans() - first) / elapsed_s, sent / elapsed_s
