@@ -48,6 +48,8 @@ def start_lab(number: int) -> LabJob:
     if number not in LAB_PARAMETERS:
         raise BadInput(f"number: there is no lab {number!r}; the labs are 1 to {len(LAB_PARAMETERS)}")
     namespace = sys._getframe(1).f_globals
+    if LAB_PARAMETERS[number] is OwnStackLab and progress.is_interactive_notebook():
+        sys.modules["IPython"].get_ipython().events.register("post_run_cell", _scroll_to_error)
     p = LAB_PARAMETERS[number].check_variables(namespace)
     key = _choose_reserved_name(p)
     if key not in _RESERVATIONS and PROVIDER_DECLARATIONS[key[0]].owns_servers:
@@ -135,6 +137,15 @@ class _Reservation:
                 self._guard.communicate(b"\n")
             if self._owns_servers and not self._exists():
                 reservation.remove_markers(self._provider, self._name, "lab", even_if_held=True)
+
+
+def _scroll_to_error(result: Any) -> None:
+    """Bring labkit's error into view, because JupyterLab's Run All scrolls to the last cell."""
+    from IPython.display import display
+
+    if result and isinstance(result.error_in_exec, LabkitError):
+        script = 'setTimeout(() => element.closest(".jp-Cell")?.scrollIntoView({block: "end"}), 500)'
+        display({"application/javascript": script, "text/plain": ""}, raw=True)
 
 
 def _has_default_name(p: LabParameters) -> bool:

@@ -30,7 +30,7 @@ def find_serving_nodes(stack: Cluster, requests: Sequence[ApiRequest]) -> pd.Dat
         groups = {name: [sessions.enter_context(node.session()) for node in nodes[name]] for name in nodes}
         background = _measure_window(groups)[0]
         for _ in range(_AGREEING_WINDOWS - 1):
-            if background.any():
+            if background.any():  # late scans of an earlier load are missing from at least one window
                 background = background.clip(upper=_measure_window(groups)[0])
         table = pd.DataFrame({request.name: _measure_request(groups, request, background) for request in requests}).T
     served_by = {name: _name_server(scans) for name, scans in table.iterrows()}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import subprocess
+import tempfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -339,7 +340,12 @@ class StackLab:
 
 
 def _run_command(parameter: str, command: str) -> None:
-    if status := subprocess.run(command, shell=True, check=False).returncode:
+    with tempfile.TemporaryFile("a+", errors="replace") as log:  # a backend in the background would hold a pipe open
+        status = subprocess.run(command, shell=True, check=False, stdout=log, stderr=log).returncode
+        log.seek(0)
+        if output := log.read().strip():
+            print_notice("\n".join(map(StackLab.mask, output.splitlines())))
+    if status:
         on_host = make_text_remedy(_RUN_ON_HOST.format(parameter))
         remedies = [on_host] if containerization.read_container_id() else []
         raise BadInput(f"{parameter}: the command ended with status {status}", remedy=remedies)

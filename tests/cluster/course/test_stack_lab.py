@@ -10,6 +10,7 @@ from fixtures.api_server import serve_api
 
 import labkit
 from labkit.clusters.system import containerization
+from labkit.clusters.waiting import wait_until
 from labkit.course import outline
 
 pytestmark = pytest.mark.usefixtures("lab_data")
@@ -85,6 +86,18 @@ def test_each_query_is_checked_alone(lab, servers, define_reads, capsys, get, se
     assert "get-user" not in warning
 
 
+@pytest.mark.before_release
+def test_background_scans_on_a_replica_are_not_taken_for_reads(lab, servers, define_reads):
+    def count_scans():
+        return servers.replicas()[0].sql(read_variable("SCANS")).scans[0]
+
+    first = count_scans()
+    with labkit.background_load(servers, "SELECT id FROM users LIMIT 1", on="replicas", rate=30, setup="none"):
+        wait_until(lambda: count_scans() > first + 100, 60, "steady background scans", interval_s=0.5)
+        found = lab.check_reads(servers, define_reads("replica", "primary"), "after", stop=False)
+    assert found.served_by.tolist() == ["replicas", "primary"]
+
+
 def test_no_kill_follows_a_failed_read_check(lab, servers, define_reads, tmp_path):
     with (
         pytest.raises(labkit.ClusterError, match=r"(?s)get-user.*move_reads_back.*check_reads"),
@@ -96,7 +109,9 @@ def test_no_kill_follows_a_failed_read_check(lab, servers, define_reads, tmp_pat
         pass
 
 
-def test_the_command_that_moves_the_reads_is_masked(lab):
+def test_the_command_that_moves_the_reads_is_masked(lab, capsys):
+    lab.direct_reads("replicas", "echo DB_PASSWORD=hunter2")
+    assert capsys.readouterr().out.startswith("DB_PASSWORD=***")
     shown = lab.describe_move("DB_PASSWORD=hunter2 READ_URL=postgres://app:hunter2@replica/db ./restart")
     assert "hunter2" not in shown
     assert "@replica/db ./restart" in shown
