@@ -211,7 +211,7 @@ def background_load(
     For example::
 
         with labkit.background_load(cluster, "insert", vus=10) as writes:
-            writes.wait_for_acknowledged(1000)
+            writes.wait_for_acknowledged(100)
             cluster.primary().kill()
         writes.run.plot(["throughput", "errors"])
 
@@ -251,7 +251,7 @@ class BackgroundLoad(BackgroundRun):
 
             writes.wait_for_acknowledged(100)
 
-        A write is a transaction of "insert", a run of a script that writes, or an HTTP request that writes.
+        A write is a transaction of "insert", a run of a script that writes, or an HTTP write with a status below 400.
         Raises WaitTimeout after `deadline_s`, and LoadError at once if the load only reads or is not running.
         """
         problems = []
@@ -265,11 +265,12 @@ class BackgroundLoad(BackgroundRun):
             raise LoadError("this background load only reads, so it has no writes to wait for")
         self._check_is_running()
         with tempfile.NamedTemporaryFile(dir=self._waits_folder) as file:
-            began_ns, sent_ns = time.monotonic_ns(), bytearray()
+            began_ns, reports = time.monotonic_ns(), bytearray()
 
             def has_enough() -> bool:
-                sent_ns.extend(file.read())
-                if (np.frombuffer(sent_ns, np.int64, len(sent_ns) // 8) >= began_ns).sum() >= count:
+                reports.extend(file.read())
+                sent_ns = np.frombuffer(bytes(reports), np.int64, len(reports) // 8)  # see `report_acknowledged_writes`
+                if np.sign(sent_ns[abs(sent_ns) >= began_ns]).sum() >= count:
                     return True
                 self._check_is_running()
                 return False

@@ -50,6 +50,7 @@ class ApiTransport:
         self.follower: _ContainerFollower | None = None
         self.quoted_statuses: set[int] = set()
         """The failure statuses for which a response body has been quoted."""
+        self.rejected_writes_ns: list[int] = []  # see `report_acknowledged_writes`
         self.closing_statuses: set[int] = set(range(500, 600)) if workload.writes else set()
         """The statuses after which the server may close the connection without notice, which would lose a write.
 
@@ -214,6 +215,8 @@ class ApiConnection(BaseHttpConnection):
         if (response := self._read_response()) is None:
             return None
         response.status = SUCCEEDED if response.code in self._request.expected_statuses else FAILED
+        if response.code >= 400 and response.status == SUCCEEDED and self._request.writes:
+            self._transport.rejected_writes_ns.append(self.sent_ns)
         return response
 
     def _read_response_and_examine_body(self) -> HttpResponse | None:
@@ -232,6 +235,8 @@ class ApiConnection(BaseHttpConnection):
             _, _, row, number = self.parameters
             is_expected = contains_text(body, request.expected_text.render([row], [number])[0])
         response.status = SUCCEEDED if is_expected else FAILED
+        if response.code >= 400 and response.status == SUCCEEDED and self._request.writes:
+            self._transport.rejected_writes_ns.append(self.sent_ns)
         if self._write_number and (key_log := self._transport.key_log) is not None:
             key_log.record_response(self._write_number, response.code, is_expected, body, request.key)
         return response

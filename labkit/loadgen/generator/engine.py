@@ -638,6 +638,7 @@ class LoadEngine:
         if is_slow_tick:
             self._next_slow_tick_ns = now + 100_000_000
             self._live_stats.write_if_due(now)
-            report_acknowledged_writes(self._spec, self._recorder, self._reported_records)
+            rejected_ns = getattr(self._transport, "rejected_writes_ns", [])
+            report_acknowledged_writes(self._spec, self._recorder, self._reported_records, rejected_ns)
             self._reported_records = self._recorder.record_count
             self._stopped |= self._should_stop()
