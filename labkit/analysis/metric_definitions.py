@@ -51,7 +51,7 @@ class MetricDefinition:
     @property
     def divisor(self) -> float:
         """The number by which the values of `columns` are divided to get `unit`."""
-        if (self.columns, self.unit) == (("errors_per_minute",), "requests/s"):
+        if (self.columns, self.unit) == (("failures_per_minute",), "requests/s"):
             return 60.0
         return _DIVISORS.get(self.unit, 1.0)
 
@@ -128,7 +128,7 @@ METRICS = (
         "throughput", "Throughput", "requests/s", ("requests_per_s",), _STEP_HINT, "per_second", postgres_hint=_DIP_HINT
     ),
     MetricDefinition(
-        "errors", "Errors", "requests/s", ("errors_per_minute",), "Requests without a correct response.", "per_second"
+        "errors", "Errors", "requests/s", ("failures_per_minute",), "Requests without a correct response.", "per_second"
     ),
     _latency("latency", "Latency", "", "The further p99 is above p50, the more the latency varies."),
     MetricDefinition("distribution", "Distribution of latency", "% of requests", ("share",), _ECDF_HINT, "ecdf"),

@@ -132,6 +132,7 @@ class AnalysisMixin:
         second: float, the middle of the interval.
         requests_per_s: float, the rate of correct responses received in the interval.
         errors_per_minute, p50_ms, p90_ms, p99_ms: float, over the requests scheduled to be sent in the interval.
+        failures_per_minute: float, the same errors, in the interval in which they failed. Charts draw this column.
 
         The latencies are NaN if no request succeeded. A read load has more columns; see `frames.per_second`.
         """

@@ -42,7 +42,8 @@ _MAX_SAMPLE_DISTANCE = 1.5
 def per_second(run: Run) -> pd.DataFrame:
     """Return the rows of `Run.per_second`. For a recording without requests, return its time bins with NaN values."""
     if has_only_samples(run) and run.blocks:
-        return request_stats.per_second(run).assign(requests_per_s=np.nan, errors_per_minute=np.nan)
+        seconds = request_stats.per_second(run)
+        return seconds.assign(requests_per_s=np.nan, errors_per_minute=np.nan, failures_per_minute=np.nan)
     return request_table.tabulate_per_second(run)
 
 

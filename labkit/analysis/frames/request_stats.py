@@ -166,6 +166,7 @@ def per_second(run: Run) -> pd.DataFrame:
     - p50_ms, p90_ms, p99_ms (float): latency.
     - wait_p50_ms, wait_p99_ms (float): the wait for a connection.
     - service_p50_ms, service_p99_ms (float): latency without that wait.
+    - failures_per_minute (float): the same errors, in the bin in which they failed, or else in the last. Charts use it.
     """
     no_requests = RequestArrays.concatenate([])
     rows = []
@@ -182,14 +183,18 @@ def per_second(run: Run) -> pd.DataFrame:
             }
             for number, responses in enumerate(block.count_responses_per_bin()):
                 stats_by_bin[number]["requests_per_s"] = responses / width_s
-            for stats in stats_by_bin.values():
-                stats["errors_per_minute"] *= block.facts.sample_weight if block.facts.has_error_data else np.nan
+            failures, weight = np.zeros(bins), block.facts.sample_weight if block.facts.has_error_data else np.nan
+            for chunk in block.iter_request_chunks() if block.errors else ():
+                np.add.at(failures, (chunk.done_s[~chunk.ok] / width_s).clip(0, bins - 1).astype(int), 1)
+            for number, stats in stats_by_bin.items():
+                stats["errors_per_minute"] *= weight
+                stats["failures_per_minute"] = failures[number] * weight / width_s * 60
             rows += [
                 {"workload": workload, "arm": arm, "round": block.facts.round}
                 | {"second": block.begins_s + (number + 0.5) * width_s, **stats}
                 for number, stats in stats_by_bin.items()
             ]
-    columns = ["workload", "arm", "round", "second", *_compute_time_bin_stats(no_requests, 1.0)]
+    columns = ["workload", "arm", "round", "second", *_compute_time_bin_stats(no_requests, 1.0), "failures_per_minute"]
     return pd.DataFrame(rows, columns=None if rows else columns)
 
 
@@ -312,7 +317,7 @@ def list_request_names(run: Run, workload: str, arm: str) -> list[str]:
 
 
 def tabulate_request_per_second(run: Run, workload: str, arm: str, request: str) -> pd.DataFrame:
-    """Return the rows of `per_second` for one of `list_request_names`, without the wait and service times."""
+    """Return the rows of `per_second` for one of `list_request_names`, with the rates and latencies of its charts."""
     blocks = [b for b in read_measured_blocks(run) if (b.facts.workload, b.facts.arm) == (workload, arm)]
     responses, failures = ({block.facts.block: np.zeros(block.time_bins) for block in blocks} for _ in range(2))
     latencies = defaultdict[tuple[int, int], list[Float32Array]](list)
@@ -321,7 +326,8 @@ def tabulate_request_per_second(run: Run, workload: str, arm: str, request: str)
             continue
         number, due_bins = chunk.block.facts.block, chunk.find_time_bins(chunk.start_ns)
         responses[number] += chunk.count_responses_per_bin()
-        failures[number] += np.bincount(due_bins[chunk.due & ~chunk.ok], minlength=chunk.block.time_bins)
+        done_bins = chunk.find_time_bins(chunk.start_ns + chunk.latency_ns)
+        failures[number] += np.bincount(done_bins[chunk.due & ~chunk.ok], minlength=chunk.block.time_bins)
         timed_bins, latency_ms = due_bins[chunk.timed], chunk.latency_ms
         for index in np.unique(timed_bins).tolist():
             latencies[number, index].append(latency_ms[timed_bins == index])
@@ -334,7 +340,7 @@ def tabulate_request_per_second(run: Run, workload: str, arm: str, request: str)
             latency_ms = np.concatenate([np.empty(0, np.float32), *latencies[facts.block, index]])
             stats = rates[index], error_rates[index], *percentiles(latency_ms, 50, 90, 99).tolist()
             rows.append((workload, arm, facts.round, block.begins_s + (index + 0.5) * width_s, *stats))
-    figures = ["requests_per_s", "errors_per_minute", "p50_ms", "p90_ms", "p99_ms"]
+    figures = ["requests_per_s", "failures_per_minute", "p50_ms", "p90_ms", "p99_ms"]
     return pd.DataFrame(rows, columns=["workload", "arm", "round", "second", *figures])
 
 

@@ -49,6 +49,7 @@ _PER_SECOND_COLUMNS = [
     "p50_ms",
     "p90_ms",
     "p99_ms",
+    "failures_per_minute",
 ]
 
 
@@ -185,7 +186,7 @@ def _compute_time_bin_stats(rows: pd.DataFrame, block: Any) -> Iterator[dict[str
     width_s, ok, latency_ms = span_s / bins, (rows["outcome"] == "ok").to_numpy(), rows["latency_ms"].to_numpy()
     start_s = rows["second"].to_numpy() - block.begins_s
     start_bin, end_bin = (
-        np.clip(np.nan_to_num(s) // width_s, 0, bins - 1) for s in (start_s, start_s + latency_ms / 1e3)
+        np.clip(np.nan_to_num(s) // width_s, 0, bins - 1) for s in (start_s, start_s + np.nan_to_num(latency_ms) / 1e3)
     )
     for number in range(bins):
         p50, p90, p99 = percentiles(latency_ms[ok & (start_bin == number)], 50, 90, 99).tolist()
@@ -196,4 +197,5 @@ def _compute_time_bin_stats(rows: pd.DataFrame, block: Any) -> Iterator[dict[str
             "p50_ms": p50,
             "p90_ms": p90,
             "p99_ms": p99,
+            "failures_per_minute": int((~ok & (end_bin == number)).sum()) / width_s * 60,
         }

@@ -95,7 +95,7 @@ def side_by_side(
     names = list(_DEFAULT if metrics is None else [metrics] if isinstance(metrics, str) else metrics)
     columns = _select_columns(runs, workload, arm, request)
     given_axes = None if ax is None and axes is None else np.array(ax if axes is None else axes, dtype=object)
-    if metrics is None and given_axes is None and any(c.requests["errors_per_minute"].any() for c in columns):
+    if metrics is None and given_axes is None and any(c.requests["failures_per_minute"].any() for c in columns):
         names.insert(1, "errors")
     _check_arguments(names, columns, given_axes)
     grid = _create_axes_grid(len(names), columns) if given_axes is None else given_axes.reshape(len(names), -1)

@@ -5,6 +5,7 @@ import time
 from dataclasses import replace
 
 import pytest
+from fixtures.api_server import serve_api
 from fixtures.http_servers import Echo, answer
 from fixtures.loads import in_background, load_on
 
@@ -94,3 +95,14 @@ def test_http_requests_that_hang_when_the_load_stops_are_recorded(scripted, tmp_
     result, ops = ended()
     assert result.sqlstates == {DEADLINE_EXCEEDED: 5}
     assert (ops.latency_ns[ops.outcome != "ok"] >= 1e9).all()
+
+
+def test_charts_draw_an_error_when_the_request_fails_not_when_it_was_sent(cluster):
+    with serve_api() as server:
+        requests = [labkit.http(server.url).get("/hang", name=name) for name in "ab"]
+        run = labkit.load_test(cluster, requests, vus=4, timeout_s=1.2, duration_s=2, warmup_s=0)
+    seconds, errors = run.per_second(), run.requests()
+    assert list(seconds.failures_per_minute / 60) == pytest.approx([0, len(errors)])
+    assert seconds.errors_per_minute[0] / 60 == pytest.approx((errors.second < 1).sum())
+    name, count = next(errors.workload.value_counts().items())
+    assert list(run.plot(["errors"], request=name).axes[0].lines[0].get_ydata()) == pytest.approx([0, count])

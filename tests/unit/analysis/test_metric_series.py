@@ -52,9 +52,11 @@ def test_errors_have_the_unit_of_throughput_in_every_plot(make_run):
     seconds = frames.per_second(run)
     assert seconds["errors_per_minute"].any()
     for lines in draw_three_ways(run, "errors", plots.ERRORS, seconds):
-        assert lines[""] == pytest.approx(seconds["errors_per_minute"].to_numpy() / 60)
+        assert lines[""] == pytest.approx(seconds["failures_per_minute"].to_numpy() / 60)
+    saved = plots.beside(seconds.drop(columns="failures_per_minute"), plots.ERRORS)
+    assert saved.axes[0].lines[0].get_ydata() == pytest.approx(seconds["errors_per_minute"].to_numpy() / 60)
     original = plots.beside(seconds, plots.ORIGINAL["Errors per minute"])
-    assert original.axes[0].lines[0].get_ydata() == pytest.approx(seconds["errors_per_minute"].to_numpy())
+    assert original.axes[0].lines[0].get_ydata() == pytest.approx(seconds["failures_per_minute"].to_numpy())
 
 
 def test_every_plot_follows_a_promotion(make_run):
