@@ -33,15 +33,27 @@ def create_private_folder(folder: Path) -> None:
             print_notice(
                 f"labkit keeps your runs and clusters in {data}; set LABKIT_DATA to use another folder", stderr=True
             )
+        _hide_from_git(data)
         if not hasattr(os, "geteuid"):  # Windows has no POSIX permissions; labkit only reads runs there
             return
-        entries = list(data.iterdir())
+        entries = [path for path in data.iterdir() if path.name != ".gitignore"]
         own_entries = [path for path in entries if path.name in _LABKIT_ENTRIES]
         for path in [*own_entries, data] if own_entries == entries else own_entries:
             # If labkit runs as root, the servers' user must be able to traverse these folders, but not to list them.
             _restrict_mode(path, 0o711 if os.geteuid() == 0 and path in (data, paths.clusters_folder()) else 0o700)
         for lock in paths.clusters_folder().glob(".*.lock"):
             _restrict_mode(lock, 0o600)
+
+
+def _hide_from_git(data: Path) -> None:
+    """Make Git ignore labkit's entries, which can hold passwords. A .gitignore of the user's stays unchanged."""
+    rules = "".join(f"/{name}\n" for name in (*_LABKIT_ENTRIES, "reports")).encode()
+    with contextlib.suppress(OSError), (data / ".gitignore").open("xb") as file:
+        file.write(rules)
+    with contextlib.suppress(OSError):
+        for name in _LABKIT_ENTRIES if rules not in (data / ".gitignore").read_bytes() else ():
+            with contextlib.suppress(OSError), (data / name / ".gitignore").open("xb") as file:
+                file.write(b"*\n")
 
 
 def check_permissions_can_be_set(folder: Path) -> None:

@@ -33,7 +33,8 @@ def test_another_os_user_cannot_hold_a_cluster_lock(student: User, neighbour: Us
     student.run("sh", "-c", 'mkdir -p "$0/clusters" "$0/runs"; touch "$1"', student.data, lock)
     assert holds(neighbour, lock), "as earlier releases have left it"
     assert student.labkit("down").returncode == 0
-    assert {stat.S_IMODE(path.stat().st_mode) for path in (student.data, *student.data.iterdir())} == {0o700}
+    entries = {*student.data.iterdir()} - {student.data / ".gitignore"}
+    assert {stat.S_IMODE(path.stat().st_mode) for path in (student.data, *entries)} == {0o700}
     assert not holds(neighbour, lock)
 
 
