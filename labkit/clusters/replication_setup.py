@@ -27,7 +27,7 @@ _UNUSED_FEATURES |= {"hot_standby_feedback": "off", "primary_slot_name": "", "re
 _LIBPQ_DEFAULT = re.compile(
     r"(channel_binding|sslmode|gssencmode)=prefer|(gssencmode|load_balance_hosts)=disable|sslcertmode=allow|sslsni=1"
     r"|(sslnegotiation|krbsrvname)=postgres|(sslcompression|gssdelegation)=0|ssl_min_protocol_version=TLSv1\.2"
-    r"|target_session_attrs=any"
+    r"|target_session_attrs=any|(channel_binding|sslcertmode)=disable"
 )
 _HIDDEN = "(permission denied)"
 _SECRET_OPTION = re.compile(r"passw|secret|scram_\w+_key")

@@ -19,8 +19,9 @@ from fixtures.compose_stacks import READY_S, SERVER_SCRIPT, UNPUBLISHED, running
 from fixtures.optional_programs import needs
 
 import labkit
-from labkit.clusters.providers.compose import base_backup, entrypoints
+from labkit.clusters.providers.compose import base_backup, entrypoints, saved_settings
 from labkit.clusters.waiting import wait_until
+from labkit.course.failover_evidence import describe_failover
 from labkit.errors import BadInput, ClusterError, Declined
 
 pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(900)]
@@ -74,14 +75,9 @@ def write_record_of_0_6_0(stack, record):
 
 
 def run_cycle(stack, after_failover=lambda: None):
-    """Run the manual's program with the workload "insert". Its pauses last until 30 more rows are written."""
+    """Run the manual's program with the workload "insert"."""
     old, audits, slots = stack.primary(), [], "SELECT slot_name FROM pg_replication_slots ORDER BY 1"
     slots_before = old.sql(slots)
-
-    def wait_for_rows(_):
-        count = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::int"
-        wanted = old.sql(count).iloc[0, 0] + 30
-        wait_until(lambda: old.sql(count).iloc[0, 0] > wanted, READY_S, "more rows", interval_s=0.2)
 
     def record(audit):
         audits.append((variables["writes"].run, audit))
@@ -89,11 +85,11 @@ def run_cycle(stack, after_failover=lambda: None):
         stack.primary().sql("CREATE TABLE discarded ()")
         after_failover()
 
-    variables = {"labkit": labkit, "stack": stack, "register": "insert", "pause": wait_for_rows, "print": record}
-    program = CYCLE.replace(', table="users", column="id"', "").replace("time.sleep", "pause")
+    variables = {"labkit": labkit, "stack": stack, "register": "insert", "print": record}
+    program = CYCLE.replace(', table="users", column="id"', "")
     exec(program.replace("vus=10", "rate=50, connections=2"), variables)
     (run, asynchronous), (_, quorum) = audits
-    assert 20 <= asynchronous.lost < asynchronous.acknowledged
+    assert 30 <= asynchronous.lost < asynchronous.acknowledged
     assert quorum.passed, quorum
     assert stack.lost_commits == 0
     assert stack.primary() is old
@@ -241,11 +237,23 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
             assert not re.search("switchover|partition|labkit psql", str(refused.value))
         stack.node("db-replica-2").configure({"application_name": "it's Я \\ %s"})
         settings = project.psql("db-replica-2", "SELECT pg_read_file('postgresql.auto.conf')")
+        old.configure({"synchronous_commit": "local"})
+        setup = stack.replication_setup(defaults=False)
+        assert not re.search("sslsni|gss|wal_keep_size +0", repr(setup))
+        saved_settings.save_replication_settings(stack)
+        stack.synchronous("off")
+        saved_settings.save_replication_settings(stack)  # keeps the pending record
         stack.node("db-replica-2").disconnect()
         labkit.compose(project.name)
         assert ".reconnect()" in "".join(capsys.readouterr())
         old.kill()
         new = stack.failover("db-replica-1")
+        evidence = describe_failover(stack, new)
+        assert "-- db-replica-1\nSELECT pg_promote(false);" in evidence
+        assert re.search(r'-- db-replica-2\nALTER SYSTEM SET "primary_conninfo" = .*host=db-replica-1', evidence)
+        assert "selected new timeline ID: 2" in evidence
+        assert not re.search(r"password=[^*]|sslsni", evidence)
+        assert not saved_settings.restore_replication_settings(stack)
         new.sql("CREATE TABLE promoted ()")
         failed_over = stack.roles()
         write_record_of_0_6_0(stack, stack._records.read_failover())
@@ -285,6 +293,8 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
         assert {project.psql(node.name, tables) for node in stack.nodes} == {"meanwhile user"}
         assert project.psql(old.name, "SELECT count(*) FROM pg_replication_slots") == "0"
         assert project.psql("db-replica-2", "SELECT pg_read_file('postgresql.auto.conf')") == settings
+        assert stack.replication_setup(defaults=False).equals(setup)
+        assert not stack._records.read_settings()[1]
         assert base_backup.BaseBackup(old.control)._volume not in docker("volume", "ls", "--quiet")
 
         def rebuild(password):

@@ -132,7 +132,7 @@ def test_index_homework_inserts_people_and_plots_both_series(
 def test_quorum_commit_loses_no_acknowledged_row(awkward: Project) -> None:
     variables: dict[str, Any] = {}
     run_program(SETUP, variables, name_project(awkward))
-    run_program(WRITES, variables, {"sleep(10)": "sleep(2)"})
+    run_program(WRITES, variables, {})
     audit, new = variables["audit"], variables["new"]
     assert audit.passed, audit
     assert audit.lost == 0 < audit.acknowledged
@@ -160,7 +160,8 @@ def test_asynchronous_replication_loses_exactly_the_rows_that_the_table_lacks(tm
 
         variables: dict[str, Any] = {"disconnect_replicas": disconnect_replicas}
         run_program(SETUP, variables, name_project(project))
-        changes = {'("ANY", 1)': '("off")', "time.sleep(10)": "disconnect_replicas()", '"users"': '"user"'}
+        wait = "writes.wait_for_acknowledged(30)"
+        changes = {'("ANY", 1)': '("off")', wait: "disconnect_replicas()", '"users"': '"user"'}
         run_program(WRITES, variables, changes)
         audit = variables["audit"]
         missing = set(map(str, audit.acknowledged_keys)) - read_keys(project, variables["new"].name)
