@@ -12,7 +12,7 @@ from typing import Any
 from labkit._internal.progress import print_notice
 from labkit.clusters import sql
 from labkit.clusters.providers.compose.cluster import ComposeCluster
-from labkit.course.backend_api import API_PARAMETERS, BackendApi
+from labkit.course.backend_api import API_PARAMETERS, SEEDED_LOGIN, BackendApi
 from labkit.course.backend_location import locate_backend
 from labkit.course.openapi import FIRST_NAME, LAST_NAME, LOGIN_NAME, PASSWORD, Route, make_value, match_names
 from labkit.course.rejected_requests import explain_failure, get_status, send_checked
@@ -27,12 +27,13 @@ __all__ = ["API_PARAMETERS", "BackendApi", "find_api"]
 
 _SHORT_BODY = {"first_name": "{first}", "second_name": "{last}{n}", "password": "secret"}
 _COURSE_FIELDS = ("first_name", "second_name", "birthdate", "biography", "city", "password")
-_SEEDED_LOGIN = {"id": None, "password": "secret"}
 _SEARCH_NAMES = (
     *(("first_name", "last_name"), ("first_name", "second_name"), ("firstName", "lastName")),
     *(("firstName", "secondName"), ("firstname", "lastname"), ("name", "surname")),
 )
 _UNAUTHORIZED = (302, 401, 403)
+_TOKEN_FIELD = "(?!.*(refresh|[cx]srf)).*(token|jwt|access|session(id)?|key)"
+_REGISTER_ATTEMPTS = 20  # for a backend that adds the row, and then misses it on a lagging replica
 
 
 def find_api(stack: ComposeCluster, given: Mapping[str, Any]) -> BackendApi:
@@ -42,15 +43,15 @@ def find_api(stack: ComposeCluster, given: Mapping[str, Any]) -> BackendApi:
     if wrong := [name for name, value in texts.items() if value and not isinstance(value, str)]:
         raise BadInput([f"{name}: expected text, or None to let the lab find it" for name in wrong])
     with stack.primary().session() as connection:
-        trial = _Trial(stack, connection, api)
-        trial.find_registration()
-        trial.find_search(trial.find_session())
-    if problems := trial.list_problems():
+        finder = _ParameterFinder(stack, connection, api)
+        finder.find_registration()
+        finder.find_search(finder.find_session())
+    if problems := finder.list_problems():
         raise BadInput(problems)
     return api
 
 
-class _Trial:
+class _ParameterFinder:
     """The search for one backend's parameters. Each step leaves its result in `api`, or its error in `failures`."""
 
     def __init__(self, stack: ComposeCluster, connection: sql.Connection, api: BackendApi) -> None:
@@ -67,13 +68,19 @@ class _Trial:
         """Explain the failures, except those that only follow from an earlier one."""
         problems = list(self.key_problems)
         for role, error in self.failures.items():
-            if not problems or role == "register" or get_status(error) not in _UNAUTHORIZED:
+            is_guessed_login = role == "login" and "login_json" not in self.api.given
+            if not problems or role == "register" or not (is_guessed_login or get_status(error) in _UNAUTHORIZED):
                 problems.append(explain_failure(role, error, self.routes))
         return problems
 
     def _list_choices(self, parameter: str, choices: list[Any]) -> list[Any]:
         distinct = {repr(choice): choice for choice in choices}
         return [self.api.given[parameter]] if parameter in self.api.given else list(distinct.values())
+
+    def _list_read_paths(self, role: str, path: str) -> list[str]:
+        plural = path.replace("/user/", "/users/")
+        variants = [path, plural, path.replace("/get/", "/"), plural.replace("/get/", "/")]
+        return self._list_choices(f"{role}_path", [path] if role in self.routes else variants)
 
     @contextlib.contextmanager
     def _attempt(self, role: str) -> Iterator[None]:
@@ -99,7 +106,9 @@ class _Trial:
         """Find a body that is accepted twice, because an empty unique field is accepted once."""
         api, route = self.api, self.routes.get("register", Route(""))
         unique = match_names(LOGIN_NAME, self.table.columns)
-        bodies = [{name: make_value({}, name) for name in (*_COURSE_FIELDS, *extra)} for extra in (unique, ())]
+        columns = match_names(f"{FIRST_NAME}|{LAST_NAME}|birth(day|date)|gender|sex|city", self.table.columns)
+        field_lists = [(*_COURSE_FIELDS, *unique), _COURSE_FIELDS, (*columns, *unique, "password")]
+        bodies = [{name: make_value({}, name) for name in names} for names in field_lists]
         fits_short_body = not set(unique) & set(self.table.unique)
         if route.fields:
             bodies = [make_value(route.schema, with_optional=each) for each in (False, True)]
@@ -108,7 +117,8 @@ class _Trial:
         bodies.insert(0 if fits_short_body else len(bodies), dict(_SHORT_BODY))
         (first_xid,) = sql.fetch_row(self.connection, "SELECT txid_snapshot_xmin(txid_current_snapshot())")
         session = http(api.url)
-        for api.register_json in self._list_choices("register_json", bodies):
+        for body in self._list_choices("register_json", bodies):
+            api.register_json = body
             with self._attempt("register"):
                 try:
                     first = self._register(session)
@@ -125,10 +135,15 @@ class _Trial:
         """Register one user. Return the body that was sent, and the response."""
         request = session.post(self.api.register_path, self.api.users.sample(), json=self.api.register_json)
         template = request.prepare_for_load().template
-        response = send_once(session.origin, template, number=(number := b"%d" % choose_first_unique_number()))
-        if not response.ok:
-            raise Rejected(f"register gets status {response.status}: {response.excerpt}", response)
-        return template.body.render([0], [number])[0] if template.body else b"{}", response
+        count_sql = f"SELECT count(*) FROM {self.table.name}"
+        for _ in range(_REGISTER_ATTEMPTS):
+            count, number = self.connection.execute(count_sql).fetchone(), b"%d" % choose_first_unique_number()
+            if (response := send_once(session.origin, template, number=number)).ok:
+                return template.body.render([0], [number])[0] if template.body else b"{}", response
+            if self.connection.execute(count_sql).fetchone() == count:
+                raise Rejected(f"register gets status {response.status}: {response.excerpt}", response)
+        advice = "it does add the row; if the backend reads that row from a replica, move the reads to the primary"
+        raise Rejected(f"register gets status {response.status}: {response.excerpt}\n    {advice}", response)
 
     def _find_key(self, registrations: list[tuple[bytes, ApiResponse]], first_xid: int) -> None:
         """Find a field of the responses, or else of the requests, whose values are in two new rows of the table."""
@@ -151,7 +166,7 @@ class _Trial:
                 with contextlib.suppress(BadInput):  # no such column, or one of another type
                     column = key_lookup.find_key_column(self.connection, table.name, name)
                     rows = key_lookup.look_up_keys(self.connection, column, keys).values()
-                    if sum((row.xmin - first_xid) % 2**32 < 2**31 for row in rows) == 2:
+                    if sum((row.xmin - first_xid) % 2**32 < 2**31 for row in rows) == 2:  # both rows are new
                         api.propose(key_column=name, key_field=field, sent_key_field=sent_field)
                         self.id_column = column.column if field else self.id_column
                         self._sample_users()
@@ -182,19 +197,17 @@ class _Trial:
     def _log_in(self) -> HttpApi:
         """Find the login's body and token. Return a session, which is anonymous if every login fails."""
         api, route = self.api, self.routes.get("login", Route(""))
-        bodies = self._list_choices("login_json", [dict(_SEEDED_LOGIN), *self._list_logins()])
+        bodies = self._list_choices("login_json", [dict(SEEDED_LOGIN), *self._list_logins()])
         encodings = [route.is_form, not route.is_form]
-        for index, (api.is_form_login, api.login_json) in enumerate(itertools.product(encodings, bodies)):
-            if index == 1 < len(bodies):
+        for index, (is_form, body) in enumerate(itertools.product(encodings, bodies)):
+            api.is_form_login, api.login_json = is_form, body
+            if index == 1 and len(bodies) > 1:
                 del self.failures["login"]  # The seeded user's password was only a guess.
             with self._attempt("login"):
                 try:
                     return api.log_in()
                 except Rejected as error:
-                    names = match_names(
-                        "(?!.*(refresh|[cx]srf)).*(token|jwt|access|session(id)?|key)",
-                        _list_fields(error.response.body),
-                    )
+                    names = match_names(_TOKEN_FIELD, _list_fields(error.response.body))
                     if not (error.response.ok and names):
                         raise
                     api.propose(token_field=[*match_names("access.*", names), *names][0])
@@ -217,16 +230,20 @@ class _Trial:
             pairs = dict.fromkeys(":".join(body.values()) for body in self._list_logins())
             choices += [{"basic_auth": pair, "login_path": "", "login_json": {}} for pair in pairs]
         initial = {name: getattr(api, name) for choice in choices for name in choice}
+        with contextlib.suppress(LabkitError, StopIteration):
+            paths = self._list_read_paths("get", api.get_path)
+            api.get_path = next(path for path in paths if session.get(path, api.users).send().status != 404)
         own_id = str(api.users.iloc[0, 0]) if None in api.login_json.values() else "{new.id}"
         paths = self._list_choices("get_path", [api.get_path, api.get_path.replace("{id}", own_id)])
-        for index, (api.get_path, choice) in enumerate(itertools.product(paths, choices)):
-            api.propose(**initial | choice)
+        for index, (path, choice) in enumerate(itertools.product(paths, choices)):
+            api.propose(get_path=path, **(initial | choice))
             with self._attempt("get"):
                 candidate = api.log_in() if index else session
+                lag_s = 0.5 if api.login_path and choice is choices[0] else 0  # A replica may lack the new token.
                 for user in (api.users.head(1), api.users.drop_duplicates(api.users.columns[0]).tail(1)):
-                    send_checked(candidate.get(api.fill(api.get_path), user, name="get-user"))
+                    send_checked(candidate.get(api.fill(api.get_path), user, name="get-user"), retry_s=lag_s)
                 if "{" not in api.fill(api.get_path):
-                    _warn("get-user reads only one user's profile")
+                    print_notice("Warning: get-user reads only one user's profile.", in_hand_in=True)
                 return candidate
             if get_status(self.failures["get"]) not in _UNAUTHORIZED:
                 break
@@ -242,26 +259,26 @@ class _Trial:
         documented |= dict.fromkeys(surnames[:1], "{last}")
         queries = [*filter(None, [documented]), *({first: "{first}", last: "{last}"} for first, last in _SEARCH_NAMES)]
         queries = self._list_choices("search_query", [{}] if re.search("[?{]", api.search_path) else queries)
-        accepted: list[tuple[bool, int, Any]] = []
+        accepted: list[tuple[bool, int, str, Any]] = []  # whether it found nobody; its prefix length, path and query
         is_selective = False
-        lengths = [2] if "users_sql" in api.given else [2, 3, 100]
-        for letters, api.search_query in itertools.product(lengths, queries):
+        sizes = [2] if "users_sql" in api.given else [2, 3, 100]
+        for letters, path, query in itertools.product(sizes, self._list_read_paths("search", api.search_path), queries):
+            api.search_path, api.search_query = path, query
             self._sample_users(letters)
             with self._attempt("search"):
                 path, user = api.fill(api.paths["search-users"]), api.users.head(1)
                 response = send_checked(session.get(path, user, name="search-users"))
-                accepted.append((not _has_rows(response), letters, api.search_query))
+                accepted.append((not _has_rows(response), letters, api.search_path, query))
                 nonsense = session.get(path, user.assign(last="Zzqx")).send()
                 if is_selective := _has_rows(response) and not ("{last}" in path and _has_rows(nonsense)):
                     break
         if accepted and not is_selective:
-            _, letters, api.search_query = min(accepted, key=lambda each: each[0])
+            _, letters, api.search_path, api.search_query = min(accepted, key=lambda each: each[0])
             self._sample_users(letters)
             self.failures.pop("search", None)
-            _warn("search-users does not seem to filter by surname; check search_query")
-        if not api.login_path and not any(
-            get_status(error) in _UNAUTHORIZED for role, error in self.failures.items() if role != "login"
-        ):
+            print_notice("Warning: search-users seems to ignore the surname; check search_query.", in_hand_in=True)
+        statuses = {get_status(error) for role, error in self.failures.items() if role != "login"}
+        if not api.login_path and statuses.isdisjoint(_UNAUTHORIZED):
             self.failures.pop("login", None)  # no request needs it
 
 
@@ -277,7 +294,3 @@ def _has_rows(response: ApiResponse) -> bool:
         values = [document := response.json(), *(find_field(document, name) for name in list_json_fields(document))]
         return response.ok and any(isinstance(value, list) and value for value in values)
     return False
-
-
-def _warn(text: str) -> None:
-    print_notice(f"Warning: {text}.", in_hand_in=True)

@@ -20,6 +20,7 @@ API_PARAMETERS = (
     *("token_header", "basic_auth", "get_path", "search_path", "search_query", "register_path", "register_json"),
     *("key_field", "sent_key_field"),
 )
+SEEDED_LOGIN = {"id": None, "password": "secret"}  # None stands for the first sampled user's id
 _NEW_USER_FIELD = re.compile(r"\{new\.([\w.-]+)\}")
 
 

@@ -1,8 +1,9 @@
-"""Finds a project's backend and the paths of its routes, with GET requests only."""
+"""Finds a project's backend and the paths of its routes. Registers no user."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -13,6 +14,7 @@ import pandas as pd
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.project import find_address
 from labkit.clusters.waiting import becomes_true_within
+from labkit.course.backend_api import SEEDED_LOGIN, BackendApi
 from labkit.course.openapi import COURSE_PATHS, Route, fetch_routes, match_names, probe
 from labkit.errors import BadInput, LabkitError, LoadError
 from labkit.kit.http_api import HttpApi, http
@@ -25,19 +27,19 @@ _OTHER_IMAGE = re.compile(
 _OTHER_PORTS = (2181, 2379, 3301, 3306, 5432, 5433, 5672, 6379, 6432, 9092, 11211, 27017)
 
 
-def _list_urls(stack: ComposeCluster) -> list[str] | None:
-    """List the published ports that may be the backend's; None if not even a stopped service has one."""
-    urls, has_ports = [], False
+def _list_urls(stack: ComposeCluster) -> tuple[list[str], bool]:
+    """Return the published ports that may be the backend's, and whether it may run on the host instead."""
+    urls, may_be_on_host = [], True
     for service in stack.containers.values():
         container = service.container()
         config, host_config = container.attrs["Config"], container.attrs["HostConfig"]
         ports = config.get("ExposedPorts") if host_config["NetworkMode"] == "host" else host_config["PortBindings"]
         for port in (int(name.removesuffix("/tcp")) for name in ports or () if name.endswith("/tcp")):
             if port not in _OTHER_PORTS and not _OTHER_IMAGE.fullmatch(config["Image"]):
-                has_ports = True
+                may_be_on_host &= "haproxy" in config["Image"]  # HAProxy often balances only the database.
                 if container.status == "running" and (address := find_address(container, port)):
                     urls.append(("http://[{}]:{}" if ":" in address[0] else "http://{}:{}").format(*address))
-    return sorted(urls, key=lambda url: url != _DEFAULT_URL) if has_ports else None
+    return sorted(urls, key=lambda url: url != _DEFAULT_URL), may_be_on_host
 
 
 def locate_backend(
@@ -48,8 +50,8 @@ def locate_backend(
     failures: dict[str, str] = {}
 
     def is_found() -> bool:
-        urls = [given["url"]] if "url" in given else _list_urls(stack)
-        for url in [_DEFAULT_URL] if urls is None else urls:  # Without a service, the backend runs on the host.
+        urls, may_be_on_host = ([given["url"]], False) if "url" in given else _list_urls(stack)
+        for url in [*urls, _DEFAULT_URL] if may_be_on_host else urls:
             routes: dict[str, Route] = {}
             try:
                 routes = fetch_routes(api := http(url))
@@ -57,12 +59,16 @@ def locate_backend(
                     routes = fetch_routes(http(api.origin.url))
                 choices = _list_paths(url, routes, users)
                 served = next((each for prefix, each in choices.items() if _serves(api, prefix, each, users)), None)
-                if served or "url" in given or {"register", "get"} <= routes.keys() or _serves(api, "", given, users):
-                    found.append((served or next(iter(choices.values())), routes))
-                    return True
-                failures[url] = f"{url} has no known routes for users"
-                if url == _DEFAULT_URL and urls and probe(api.get("/")).status in (401, 403):
-                    found.append((choices[""], routes))  # a last resort: its login hides which routes exist
+                paths = served or next(iter(choices.values()))
+                is_known = served or "url" in given or {"register", "get"} <= routes.keys()
+                is_known = is_known or _serves(api, "", given, users)
+                failures[url] = f"{url} does not seem to serve this project's users"
+                # The last resort is a server whose login hides which routes exist.
+                is_candidate = is_known or (url == _DEFAULT_URL and probe(api.get("/")).status in (401, 403))
+                if is_candidate and (url in urls or _knows_users(given, paths, users)):
+                    found.append((paths, routes))
+                    if is_known:
+                        return True
             except LabkitError as error:
                 failures[url] = str(error)
                 if "url" in given and isinstance(error, LoadError):  # It may respond only on its own routes.
@@ -73,6 +79,23 @@ def locate_backend(
     if not found:
         raise BadInput("\n    ".join(["found no backend; start it, or set url to its address", *failures.values()]))
     return found[-1]
+
+
+def _knows_users(given: Mapping[str, Any], paths: Mapping[str, str], users: pd.DataFrame) -> bool:
+    """Return whether a server outside the project returns sampled users' names, or logs in an existing user."""
+    api = BackendApi(given)
+    api.propose(**paths, users=users, login_json=SEEDED_LOGIN)
+
+    def returns_names(user: pd.DataFrame) -> bool:
+        text = json.dumps(probe(http(api.url).get(api.get_path, user)).json(), ensure_ascii=False)
+        return all(f': "{name}'.rstrip("%") in text for name in user.iloc[0][["first", "last"]])
+
+    with contextlib.suppress(LabkitError, ValueError, KeyError):
+        if all(returns_names(users.iloc[[row]]) for row in range(min(5, len(users)))):
+            return True
+    with contextlib.suppress(LabkitError):
+        return bool(api.login_path and not api.login_url and api.log_in())
+    return False
 
 
 def _list_paths(url: str, routes: Mapping[str, Route], users: pd.DataFrame) -> dict[str, dict[str, str]]:

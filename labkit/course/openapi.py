@@ -110,9 +110,9 @@ def _resolve(document: Any, node: Any, depth: int = 8) -> dict[str, Any]:
         target = target.get(name, {})
     choices = [each for each in node.get("anyOf", node.get("oneOf", [])) if each.get("type") != "null"]
     fields = {name: _resolve(document, each, depth - 2) for name, each in node.get("properties", {}).items()}
-    merged = (
-        node | {"properties": fields} | {key: _resolve(document, node[key], depth - 1) for key in {"items"} & {*node}}
-    )
+    merged = node | {"properties": fields}
+    if "items" in node:
+        merged["items"] = _resolve(document, node["items"], depth - 1)
     for part in (target if "$ref" in node else None, node.get("schema"), *node.get("allOf", []), *choices[:1]):
         other = _resolve(document, part, depth - 1)
         fields |= other.get("properties", {})
@@ -138,12 +138,11 @@ def make_value(schema: dict[str, Any], name: str = "", *, with_optional: bool = 
         if (value := find_field(schema, source)) not in (None, "") and ("{n}" not in text or length > max_length):
             return value
     if "array" in kind:
-        return [make_value(schema.get("items", {}))] * max(1, schema.get("minItems", 1))
+        return [make_value(schema.get("items", {}))] * min(schema.get("minItems") or 1, 20)
     if "integer" in kind or "number" in kind:
-        return min(
-            max(30 if match_names("age|limit|.*size", [name]) else 1, schema.get("minimum", 0)),
-            schema.get("maximum", 10**9),
-        )
+        number = 30 if match_names("age|limit|.*size", [name]) else 1
+        return min(max(number, schema.get("minimum", 0)), schema.get("maximum", 10**9))
     if length > max_length:
         text = text.replace("{n}", "labkit-4")[:max_length]
-    return True if "boolean" in kind else {} if "object" in kind else text + "a" * (schema.get("minLength", 0) - length)
+    padding = "a" * min(schema.get("minLength", 0) - length, 1000)
+    return True if "boolean" in kind else {} if "object" in kind else text + padding

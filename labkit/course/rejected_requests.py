@@ -23,10 +23,14 @@ _PARAMETERS = {
 }
 
 
-def send_checked(request: ApiRequest) -> ApiResponse:
-    """Send a request. Raises Rejected unless it succeeds."""
-    if not (response := request.send()).ok:
-        raise Rejected(f"{request.name} gets status {response.status}: {response.excerpt}", response)
+def send_checked(request: ApiRequest, retry_s: float = 0) -> ApiResponse:
+    """Send a request, and resend it for `retry_s` if a replica may lack its token or its new row. Raises Rejected."""
+    deadline = time.monotonic() + retry_s
+    while not (response := request.send()).ok:
+        may_be_lag = _RETRY_S.get(response.status) or (response.status == 500 and not request.read_only)
+        if not may_be_lag or time.monotonic() >= deadline:
+            raise Rejected(f"{request.name} gets status {response.status}: {response.excerpt}", response)
+        time.sleep(0.05)
     return response
 
 
@@ -58,7 +62,7 @@ def wait_for_backend(define: Callable[[], list[ApiRequest]], deadline_s: float =
     first_seen: dict[int, float] = {}
 
     def is_decided() -> bool:
-        failures[:], requests[:] = [], []
+        failures[:], requests[:], start = [], [], time.monotonic()
         try:
             requests.extend(define())
         except LabkitError as error:
@@ -66,11 +70,11 @@ def wait_for_backend(define: Callable[[], list[ApiRequest]], deadline_s: float =
         for request in requests:
             try:
                 for _ in range(_TRIAL_REQUESTS):
-                    send_checked(request)
+                    send_checked(request, retry_s=min(deadline_s, 2))
             except LabkitError as error:
                 failures.append((_ROLES.get(request.name, ""), error))
         now, statuses = time.monotonic(), [get_status(error) for _, error in failures]
-        return all(each in _RETRY_S and now - first_seen.setdefault(each, now) >= _RETRY_S[each] for each in statuses)
+        return all(now - first_seen.setdefault(each, start) >= _RETRY_S.get(each, float("inf")) for each in statuses)
 
     waited = "" if becomes_true_within(is_decided, deadline_s, 0.25) else f"waited {deadline_s:g} s for the backend: "
     if not failures:

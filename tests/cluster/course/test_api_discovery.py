@@ -44,6 +44,8 @@ APIS = {
                      "/accounts /auth/token /accounts/{key} /accounts/find", "/openapi.json", key="data.user.id",
                      login="username=email", token="data.accessToken", auth="X-Key", search="givenName familyName",
                      traits="form scheme long-search", base="/social"),
+    "plural": Backend("first_name last_name birth_date:date email:email password",
+                      "/user/register /login /users/{id} /users/search", login="email=email", auth="bearer"),
     "keyless": Backend("first_name:letters second_name:letters biography password",
                        key="", token="cookie", auth="Cookie", base="/api/v1"),
 }
@@ -152,6 +154,35 @@ def test_backend_is_found_among_published_ports(servers, start, monkeypatch):
         with pytest.raises(labkit.BadInput, match="url"):
             find_api(stack, {})
     assert seen == {"GET"}
+
+
+@pytest.mark.parametrize("proof", ["first_name = 'Anna'", "password = 'secret'"])
+def test_server_on_the_host_gets_no_registration_until_it_knows_the_users(servers, start, monkeypatch, proof):
+    monkeypatch.setattr(backend_location, "_DEFAULT_URL", url := start(backend := Backend(traits="names"))["url"])
+    monkeypatch.setattr(backend_location, "_STARTUP_S", 0)
+    stack = SimpleNamespace(primary=servers.primary, containers={})
+    servers.primary().sql("""UPDATE "App"."Users" SET first_name = 'Vera'""")
+    for given in ({}, {"login_path": ""}):
+        with pytest.raises(labkit.BadInput, match="set url"):
+            find_api(stack, given)
+    assert backend.posts == {"/login"}
+    servers.primary().sql(f'UPDATE "App"."Users" SET {proof}')
+    assert find_api(stack, {}).url == url
+
+
+def test_registration_that_reads_a_lagging_replica_is_sent_again(servers, start):
+    assert wait_for_backend(find_api(servers, start(Backend(traits="lagging"))).define_writes)
+
+
+def test_wait_keeps_a_token_until_the_replica_has_it():
+    statuses = []
+
+    def log_in():
+        statuses[:] = [401]
+        return [labkit.http(url).get("/user")]
+
+    with serve(lambda *_: (statuses.pop() if statuses else 200, {})) as url:
+        assert wait_for_backend(log_in)
 
 
 def test_wait_outlasts_a_restart_but_not_a_rejection():
