@@ -28,6 +28,7 @@ _PARSER.validateLink = lambda url: bool(url)  # type: ignore[method-assign]  # t
 _DISPLAY_FORMULA = re.compile(r"(?s)\$\$(?:(?!\n\n)[^`])+?\$\$|\\begin(\{\w+\*?\})[^`]+?\\end\1")
 _INLINE_FORMULA = re.compile(r"(?<![\w\\])\$(?![\s)])[^$`\n]+(?<! )\$(?!\w)")
 _SYMBOL = re.compile(r"\$[\\^_][^$`\s]+\$")  # beside a digit, as in 3$\times$, the plugin sees a price
+_HEADING_TOKENS = {"heading_open", "inline", "heading_close", "hr"}
 _ADVICE = 'show a picture instead, as with Plotly\'s fig.show("png"), or paste a screenshot into a Markdown cell'
 
 
@@ -44,6 +45,13 @@ def _parse_formula(state: Any, silent: bool) -> bool:
 
 
 _PARSER.inline.ruler.before("math_inline", "formula", _parse_formula)
+
+
+def _is_answer(cell: Any) -> bool:
+    """Return whether a cell is untagged Markdown with more than headings and horizontal rules."""
+    if cell.cell_type != "markdown" or cell.metadata.get("tags"):
+        return False
+    return bool({token.type for token in _PARSER.parse(cell.source)} - _HEADING_TOKENS)
 
 
 class HandInPreprocessor:
@@ -73,7 +81,7 @@ class HandInPreprocessor:
 
     def _check_answer(self, question: Any, following: list[Any]) -> bool:
         """Return whether to keep a question, and warn if it is unanswered."""
-        if any(c.cell_type == "markdown" and c.source.strip() and not c.metadata.get("tags") for c in following):
+        if any(map(_is_answer, following)):
             return True
         if (original := question.metadata.get("labkit", {}).get("question")) is None:
             self._warn("kept a question that may be unanswered: no Markdown cell of yours follows it")

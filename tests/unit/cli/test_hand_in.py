@@ -16,6 +16,7 @@ from fixtures.hand_ins import compare_hand_in, render_hand_in, render_on_github,
 from nbformat.v4 import new_code_cell, new_markdown_cell, new_notebook, new_output
 
 from labkit._internal.full_text_frame import FullTextFrame
+from labkit.course import outline
 
 
 def code(*outputs, source="x"):
@@ -259,6 +260,17 @@ def test_only_unanswered_questions_are_left_out(export):
     cells = question("A?"), question("B?", " b"), question("C?"), new_markdown_cell("c"), question("D?")
     assert render_hand_in(export(*cells, new_markdown_cell(""))).text.split() == ["B?", "b", "C?", "c"]
     assert re.findall(r"(?m)^cell (\d)", export.stderr) == ["1", "5"]
+    cells = question("A?"), new_markdown_cell("## Next"), question("B?"), new_markdown_cell("## Answer\nb")
+    assert render_hand_in(export(*cells)).text.split() == ["Next", "B?", "Answer", "b"]
+
+
+@pytest.mark.parametrize("lab", [1, 2, 4])
+def test_all_questions_of_an_untouched_lab_are_unanswered(export, lab):
+    cells = nbformat.read(outline.list_lab_notebooks()[lab - 1], as_version=4).cells
+    export(*(cell if cell.cell_type == "markdown" else code(picture(b"chart")) for cell in cells))
+    assert (
+        export.stderr.count("unanswered question") == sum("question" in c.metadata.get("tags", []) for c in cells) > 0
+    )
 
 
 @pytest.mark.parametrize("level", [0, 1, 2])
