@@ -22,6 +22,7 @@ def describe_failover(stack: ComposeCluster, promoted: Node) -> str:
         for name, statements in itertools.groupby(stack._failover_statements, lambda statement: statement[0]):
             lines += [f"-- {name}", *(f"{cursor.mogrify(_mask(query), params)};" for _, query, params in statements)]
     log = promoted.log("^LOG:")
+    log["message"] = [message.partition("\n")[0] for message in log["message"]]  # without STATEMENT lines
     if len(requests := log.index[log["message"] == "received promote request"]):  # none if the log is translated
         log = log[(log.index >= requests[-1]) & log["message"].str.contains(_PROMOTION)]
     entries = [f"{row['time']!s:.23} {promoted.name} LOG:  {row['message']}" for _, row in log.tail(20).iterrows()]

@@ -28,7 +28,7 @@ from labkit.clusters.providers.compose.replication import get_control
 from labkit.clusters.system import containerization
 from labkit.course import api_discovery, failover_evidence, read_check, rejected_requests
 from labkit.course.example_stack import compose_example
-from labkit.errors import BadInput, ClusterError, Declined, RunNotFound
+from labkit.errors import BadInput, ClusterError, Declined, RunNotFound, WaitTimeout
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.load_tests import load_test
 from labkit.kit.measuring.notebook_runs import SERIES_NAMES
@@ -44,6 +44,10 @@ _READ_TARGETS = {"before": "primary", "after": "replicas"}
 _MOVE_PARAMETERS = {"before": "move_reads_back", "after": "move_reads"}
 _SKIP_CHECK = make_text_remedy("if a cache serves the reads, set check_reads = False to go on with a warning")
 _FIX_REQUESTS = make_text_remedy("check that the backend runs, and correct the lab's parameters")
+_RESTORE_BACKEND = make_text_remedy(
+    "if a kill has ended the backend, or if a registration or login reads from a replica, start the backend with "
+    "its reads on the primary, by hand or with move_reads_back, and run this cell again"
+)
 _RUN_ON_HOST = (
     "the command ran in labkit's container, which may not see your project's folder; "
     'in JupyterLab, set {} = "", and run the command on the host when the lab asks you to'
@@ -64,6 +68,7 @@ class StackLab:
         self._unfinished_steps: set[str] = set()
         self._evidence: dict[str, list[object]] = {}
         self._current_mode = ""
+        self._parameters: Mapping[str, Any] = {}
 
     def start_example(self) -> None:
         """Start the example afresh, unless the lab measures the user's project."""
@@ -95,9 +100,16 @@ class StackLab:
         """Check the stack, restore the settings that an aborted run left, and find the parameters that are None."""
         self.check_stack(stack)
         saved_settings.restore_replication_settings(stack)
+        self._parameters = parameters  # not a copy: the user may set move_reads_back after an error
+        self._move_reads_back()
         api = api_discovery.find_api(stack, {name: parameters.get(name) for name in api_discovery.API_PARAMETERS})
         print_notice(str(api))
         return api
+
+    def _move_reads_back(self) -> None:
+        """Prepare the backend for writes: a registration may read from a replica, and a kill may end the backend."""
+        if command := self._parameters.get("move_reads_back"):
+            _run_command("move_reads_back", command)
 
     @contextlib.contextmanager
     def read_step(self, step: str, move_reads: str, move_reads_back: str = "") -> Iterator[None]:
@@ -109,6 +121,9 @@ class StackLab:
             self.direct_reads(_READ_TARGETS[step], move_reads)
         yield
         self._unfinished_steps.remove(step)
+        with contextlib.suppress(RunNotFound):
+            if (run := self.open_run(step)).answer.problems and run.table()["errors"].any():
+                print_notice("This load is not valid. If the backend is overloaded, lower `vus` and repeat both loads.")
 
     def check_reads(self, stack: Cluster, requests: Sequence[ApiRequest], step: str, *, stop: bool) -> pd.DataFrame:
         """Return the nodes that serve each request. If they are wrong for the step, warn, or `stop` with Declined."""
@@ -162,11 +177,17 @@ class StackLab:
             self.check_requests(run)
             started = run.record.epoch.utc
         self.check_stack(stack)
+        self._move_reads_back()
+        old = stack.primary()
         self._current_mode, self._evidence[mode] = mode, []
         if mode != "keep":
             saved_settings.save_replication_settings(stack)
         try:
-            yield stack.primary()
+            yield old
+        except (BadInput, WaitTimeout) as error:
+            if stack.roles().get(old.name):
+                error.remedies += (_RESTORE_BACKEND,)
+            raise
         finally:
             if not saved_settings.restore_replication_settings(stack) and not self._is_example:
                 print_notice("The undo of the failover, or the lab's next run, will restore your replication settings.")
@@ -218,7 +239,7 @@ class StackLab:
 
     @staticmethod
     def wait_for_backend(define: Callable[[], list[ApiRequest]], deadline_s: float = 60.0) -> list[ApiRequest]:
-        """Return the requests of `define` once each succeeds five times in a row. Raises BadInput at the deadline."""
+        """Return the requests of `define` once each succeeds five times. Raises BadInput at the deadline."""
         return rejected_requests.wait_for_backend(define, deadline_s)
 
     @staticmethod

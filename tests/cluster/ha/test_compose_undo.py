@@ -252,7 +252,7 @@ def test_failed_undo_rolls_back_killed_undo_resumes_and_the_manual_rebuilds(tmp_
         assert "-- db-replica-1\nSELECT pg_promote(false);" in evidence
         assert re.search(r'-- db-replica-2\nALTER SYSTEM SET "primary_conninfo" = .*host=db-replica-1', evidence)
         assert "selected new timeline ID: 2" in evidence
-        assert not re.search(r"password=[^*]|sslsni", evidence)
+        assert not re.search(r"password=[^*]|sslsni|STATEMENT", evidence)
         assert not saved_settings.restore_replication_settings(stack)
         new.sql("CREATE TABLE promoted ()")
         failed_over = stack.roles()
