@@ -48,6 +48,10 @@ _RESTORE_BACKEND = make_text_remedy(
     "if a kill has ended the backend, or if a registration or login reads from a replica, start the backend with "
     "its reads on the primary, by hand or with move_reads_back, and run this cell again"
 )
+_SETTINGS_PENDING = (
+    "The lab's replication settings are still in place. After a failover, `stack.undo_failover(discard_writes=True)` "
+    "restores yours; without one, the lab's next run does."
+)
 _RUN_ON_HOST = (
     "the command ran in labkit's container, which may not see your project's folder; "
     'in JupyterLab, set {} = "", and run the command on the host when the lab asks you to'
@@ -132,7 +136,8 @@ class StackLab:
             f"\n  - {row.Index}: {row.served_by} (scans per request: primary {row.primary}, replicas {row.replicas})"
             for row in table[table["served_by"] != target].itertuples()
         ):
-            reason = f"{step} the move, the {target} must serve each query; these were served elsewhere:{rows}"
+            reason = f"the wrong nodes served these queries:{rows}\n"
+            reason += f"{step.capitalize()} the move, the {target} must serve each query"
             if stop:
                 move = f"make the backend read from the {target}, by hand or with {_MOVE_PARAMETERS[step]}"
                 raise Declined(reason, remedy=[make_text_remedy(f"{move}, and run this cell again"), _SKIP_CHECK])
@@ -190,7 +195,7 @@ class StackLab:
             raise
         finally:
             if not saved_settings.restore_replication_settings(stack) and not self._is_example:
-                print_notice("The undo of the failover, or the lab's next run, will restore your replication settings.")
+                print_notice(_SETTINGS_PENDING)
 
     describe_failover = staticmethod(failover_evidence.describe_failover)
 
