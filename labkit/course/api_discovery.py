@@ -12,6 +12,7 @@ from typing import Any
 from labkit._internal.progress import print_notice
 from labkit.clusters import sql
 from labkit.clusters.providers.compose.cluster import ComposeCluster
+from labkit.clusters.waiting import becomes_true_within
 from labkit.course.backend_api import API_PARAMETERS, SEEDED_LOGIN, BackendApi
 from labkit.course.backend_location import locate_backend
 from labkit.course.openapi import FIRST_NAME, LAST_NAME, LOGIN_NAME, PASSWORD, Route, make_value, match_names
@@ -214,9 +215,17 @@ class _ParameterFinder:
                     return api.log_in()
         return http(api.url)
 
+    def _discard_dead_connections(self, session: HttpApi) -> None:
+        """Read until status 500 stops: after a node's restart, each of the backend's pooled connections fails once."""
+        with contextlib.suppress(LabkitError):
+            request = session.get(self.api.get_path, self.api.users)
+            becomes_true_within(lambda: request.send().status != 500, 2, 0.001)
+
     def find_session(self) -> HttpApi:
         """Find the credentials with which get-user serves other users, or else the user's own profile."""
+        self._discard_dead_connections(http(self.api.url))
         api, session = self.api, self._log_in()
+        self._discard_dead_connections(session)
         needs_login = any(api.given.get(name) for name in ("login_path", "login_json", "login_url"))
         choices: list[dict[str, Any]] = [{"token_header": "Authorization"}]
         if "login" not in self.failures:

@@ -108,7 +108,7 @@ def _resolve(document: Any, node: Any, depth: int = 8) -> dict[str, Any]:
     target = document
     for name in node.get("$ref", "").split("/")[1:]:
         target = target.get(name, {})
-    choices = [each for each in node.get("anyOf", node.get("oneOf", [])) if each.get("type") != "null"]
+    choices = [each for each in node.get("anyOf") or node.get("oneOf") or () if each.get("type") != "null"]
     fields = {name: _resolve(document, each, depth - 2) for name, each in node.get("properties", {}).items()}
     merged = node | {"properties": fields}
     if "items" in node:

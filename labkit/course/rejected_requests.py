@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Callable, Mapping
 
@@ -44,14 +45,15 @@ def explain_failure(role: str, error: LabkitError, routes: Mapping[str, Route]) 
     if isinstance(error, Rejected):
         lines = [error.reason, f"sent: {error.response.request_excerpt}"]
     if route := routes.get(role):
-        lines.append(f"the OpenAPI document expects {route.base_path}{route.path}")
+        path = re.sub(r"{\w+}$", "{id}", route.path) if role == "get" else route.path  # as get_path needs it
+        lines.append(f"the OpenAPI document expects {route.base_path}{path}")
         for name, schema in route.fields.items():
             kind = schema.get("enum") or schema.get("format") or schema.get("type", "any")
             lines.append(f"  {name}: {kind}{', required' if name in route.schema.get('required', ()) else ''}")
     if get_status(error) in (302, 401, 403) and role != "login":
         advice = f'set token_header (such as "x-token"), basic_auth ("user:password") or login_path, or {advice}'
     elif not 0 < get_status(error) < 500:
-        advice = f"check url and the backend's log, or {advice}"
+        advice = f"check url and the backend's log, restart the backend if a node has restarted, or {advice}"
     return "\n    ".join([*lines, advice])
 
 

@@ -122,7 +122,7 @@ def test_all_rejections_are_explained_at_once(servers, start):
         find_api(servers, given | {"register_json": {"nick": "Ann", "password": "hunter2"}})
     register, get, search = raised.value.problems
     assert all(word in register for word in ("Ann", "invalid data", "birthdate", "register_json"))
-    assert all(word in get for word in ("/u/1", "/api/v1/user/get/", "get_path"))
+    assert all(word in get for word in ("/u/1", "/api/v1/user/get/{id}", "get_path"))
     assert all(word in search for word in ("q=Or", "second_name", "search_query"))
     assert "hunter2" not in register
 
