@@ -10,9 +10,9 @@ if [ ! -e "$file" ]; then
   for user in labkit_admin labkit_app labkit_replication; do
     echo "*:*:*:$user:$(od -An -v -N24 -tx1 /dev/urandom | tr -d ' \n')"
   done >"$file.$$"
-  mv "$file.$$" "$file"
+  mv -f "$file.$$" "$file"
 fi
 # The service's user in its container may read the file; on this machine only the owner may enter the folder.
 sed -n '/:labkit_app:/p' "$file" >"$file.d/$$"
 chmod 444 "$file.d/$$"
-mv "$file.d/$$" "$file.d/labkit_app"
+mv -f "$file.d/$$" "$file.d/labkit_app"

@@ -71,7 +71,13 @@ def main(arguments: Sequence[str]) -> int:
         finally:
             _leave_joined_networks()
             if any(clusters.glob("*/cluster.json")):
-                subprocess.run(["labkit", "down", "--all"], stdout=sys.stderr, check=False, start_new_session=True)
+                subprocess.run(
+                    ["labkit", "down", "--all"],
+                    stdin=subprocess.DEVNULL,
+                    stdout=sys.stderr,
+                    check=False,
+                    start_new_session=True,
+                )
 
 
 def _switch_to_clone_owner() -> Path:

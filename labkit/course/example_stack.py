@@ -35,7 +35,8 @@ def copy_example_stack(work_folder: Path) -> None:
 
 
 def _require_compose() -> None:
-    if not shutil.which("docker") or subprocess.run(["docker", "compose", "ls"], capture_output=True).returncode:
+    command = ["docker", "compose", "ls"]
+    if not shutil.which("docker") or subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True).returncode:
         raise ProviderUnavailable("this lab needs a running Docker engine with Compose; labs 1 and 2 do not")
 
 

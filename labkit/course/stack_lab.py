@@ -367,7 +367,9 @@ class StackLab:
 
 def _run_command(parameter: str, command: str) -> None:
     with tempfile.TemporaryFile("a+", errors="replace") as log:  # a backend in the background would hold a pipe open
-        status = subprocess.run(command, shell=True, check=False, stdout=log, stderr=log).returncode
+        status = subprocess.run(
+            command, stdin=subprocess.DEVNULL, shell=True, check=False, stdout=log, stderr=log
+        ).returncode
         log.seek(0)
         if output := log.read().strip():
             print_notice("\n".join(map(StackLab.mask, output.splitlines())))

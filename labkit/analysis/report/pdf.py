@@ -39,6 +39,7 @@ def print_to_pdf(page: Path) -> Path:
         try:
             process = subprocess.run(
                 [program, *options, page.resolve().as_uri()],
+                stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
                 timeout=_DEADLINE_S,

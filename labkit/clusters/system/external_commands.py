@@ -17,5 +17,11 @@ def build_english_locale_env() -> dict[str, str]:
 def run_and_capture(*command: str | Path, deadline_s: float = 30.0) -> subprocess.CompletedProcess[str]:
     """Run a program as the current user and capture its output. Raises OSError, or SubprocessError if it fails."""
     return subprocess.run(
-        command, env=build_english_locale_env(), capture_output=True, text=True, timeout=deadline_s, check=True
+        command,
+        stdin=subprocess.DEVNULL,
+        env=build_english_locale_env(),
+        capture_output=True,
+        text=True,
+        timeout=deadline_s,
+        check=True,
     )

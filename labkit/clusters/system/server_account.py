@@ -101,7 +101,7 @@ class ServerAccount:
     def can_access(self, path: Path) -> bool:
         """Return whether this user can enter a folder or execute a program, by running `test -x` as that user."""
         arguments = self.subprocess_arguments(["/bin/sh", "-c", 'test -x "$1"', "sh", str(path)])
-        return subprocess.run(**arguments, cwd="/", check=False).returncode == 0
+        return subprocess.run(**arguments, stdin=subprocess.DEVNULL, cwd="/", check=False).returncode == 0
 
 
 @functools.cache
@@ -112,7 +112,9 @@ def _find_setpriv_prefix(uid: int, gid: int) -> tuple[str, ...]:
     """
     prefix = (_SETPRIV, f"--reuid={uid}", f"--regid={gid}", "--clear-groups", "--")
     try:
-        subprocess.run([*prefix, "/bin/sh", "-c", ":"], cwd="/", capture_output=True, check=True)
+        subprocess.run(
+            [*prefix, "/bin/sh", "-c", ":"], stdin=subprocess.DEVNULL, cwd="/", capture_output=True, check=True
+        )
     except (OSError, subprocess.SubprocessError):
         return ()
     return prefix

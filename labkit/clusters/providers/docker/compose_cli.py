@@ -47,6 +47,7 @@ def read_compose_version(command: Sequence[str]) -> str:
     """Return the version that a Compose command reports; empty if the command is not Compose."""
     result = subprocess.run(
         [*command, "version", "--short"],
+        stdin=subprocess.DEVNULL,
         env=external_commands.build_english_locale_env(),
         capture_output=True,
         text=True,
@@ -59,7 +60,13 @@ def run_compose(command: Sequence[str], environment: Mapping[str, str]) -> str:
     """Run Compose, and return its standard output. Raises ClusterError with the end of its output."""
     try:
         result = subprocess.run(
-            command, env=environment, capture_output=True, text=True, check=False, timeout=DEADLINE_S
+            command,
+            stdin=subprocess.DEVNULL,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=DEADLINE_S,
         )
     except subprocess.TimeoutExpired as error:
         raise ClusterError(

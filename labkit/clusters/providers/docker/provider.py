@@ -309,7 +309,7 @@ def _ensure_passwords(name: str, is_new: bool) -> None:
             remedy=_suggest_lost_password_remedies(name),
         )
     script = paths.configs_folder() / "postgresql" / "passwords.sh"
-    subprocess.run(["sh", str(script), str(file)], check=True)
+    subprocess.run(["sh", str(script), str(file)], stdin=subprocess.DEVNULL, check=True)
 
 
 def _read_passwords(name: str) -> dict[str, str]:

@@ -46,7 +46,9 @@ class ClusterTemplate:
         servers.mkdir(parents=True)
         servers.chmod(0o711)
         # cp keeps owners and modes, and is quicker than Python.
-        subprocess.run(["cp", "-Rp", *(str(node.folder) for node in kept), str(servers)], check=True)
+        subprocess.run(
+            ["cp", "-Rp", *(str(node.folder) for node in kept), str(servers)], stdin=subprocess.DEVNULL, check=True
+        )
         ports = local_ports.find_free_ports(len(kept), 0, [])
         nodes = [NodeState(n.name, port, servers / n.name, ready=True) for n, port in zip(kept, ports, strict=True)]
         for node in nodes:

@@ -445,7 +445,7 @@ class EmbeddedServer:
         """
         with files.create_folder_atomically(folder, f"a copy of {self.state.name}") as target:
             command = ["cp", "-Rp", f"{self.state.data_directory}/.", str(target)]
-            result = subprocess.run(command, capture_output=True, text=True, check=False)
+            result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
             if result.returncode:
                 reason = f"its data cannot be copied: {result.stderr.strip().splitlines()[-1]}"
                 raise ClusterError(reason, node=self.state.name)
@@ -473,7 +473,13 @@ class EmbeddedServer:
         """
         command = ["/bin/sh", "-ec", script]
         result = subprocess.run(
-            command, cwd=self.state.data_directory, capture_output=True, text=True, check=False, timeout=20
+            command,
+            stdin=subprocess.DEVNULL,
+            cwd=self.state.data_directory,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=20,
         )
         if result.returncode:
             raise ClusterError(result.stderr.strip() or f"exit {result.returncode}", node=self.state.name)

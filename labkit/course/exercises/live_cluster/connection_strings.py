@@ -199,6 +199,7 @@ def _query_port(cluster: Cluster, conninfo: str) -> subprocess.CompletedProcess[
     try:
         return subprocess.run(
             [binaries.find_psql_at_least(16), "--dbname", conninfo, "-XAtwc", "SELECT inet_server_port()"],
+            stdin=subprocess.DEVNULL,
             env=os.environ | {name: str(value) for name, value in variables.items()},
             capture_output=True,
             text=True,
