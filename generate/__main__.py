@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +14,11 @@ from labkit._internal import paths
 PROJECT_ROOT = paths.project_folder()
 _PAGES = ("README.md", "CONTRIBUTING.md", "data/*.md", "docs/**/*.md")
 """The pages that are searched for generated regions. Any region may appear on any of them."""
+_UNNUMBERED_LESSONS = (
+    *("concurrency_sweep", "durability_matrix", "failover", "max_throughput", "measuring_honestly", "quorum_commit"),
+    *("read_scaling", "streaming_replication", "the_promotion_that_crashed", "where_replicas_help"),
+)
+"""The lessons that earlier releases shipped without a number."""
 
 
 def render_files() -> Iterator[tuple[Path, str]]:
@@ -34,15 +38,22 @@ def render_files() -> Iterator[tuple[Path, str]]:
         yield paths.notebooks_folder() / lesson, notebooks.render_notebook(lesson)
 
 
-def list_preset_symlinks() -> dict[Path, Path | None]:
-    """Map each preset symlink in configs/ to its target in an experiment's folder, or to None if it is obsolete."""
-    presets = paths.configs_folder() / "experiments"
-    targets: dict[Path, Path | None] = {link: None for link in presets.glob("*/*.yaml") if link.is_symlink()}
-    for experiment in declarations.load_experiments():
-        for kind in ("quick", "sample"):
+def list_copies() -> dict[Path, Path | None]:
+    """Map each copy of a preset or a lesson to its original, or to None if the copy is obsolete.
+
+    These are not symlinks, because Git for Windows checks out a symlink as a text file that holds the target's name.
+    """
+    presets, lessons = paths.configs_folder() / "experiments", paths.notebooks_folder()
+    originals: dict[Path, Path | None] = {}
+    for kind in ("quick", "sample"):
+        originals.update(dict.fromkeys((presets / kind).glob("*.yaml")))
+        for experiment in declarations.load_experiments():
             for name, file in declarations.find_presets(experiment, kind).items():
-                targets[presets / kind / f"{name}.yaml"] = Path(os.path.relpath(file, presets / kind))
-    return targets
+                originals[presets / kind / f"{name}.yaml"] = file
+    originals[presets / "quick.yaml"] = originals[presets / "quick" / "read-scaling.yaml"]
+    for name in _UNNUMBERED_LESSONS:
+        originals[lessons / f"{name}.ipynb"] = next(lessons.glob(f"[0-9][0-9]_{name}.ipynb"))
+    return originals
 
 
 @click.command()
@@ -55,13 +66,13 @@ def main(check: bool) -> None:
             stale.append(path)
             if not check:
                 path.write_text(text, encoding="utf-8")
-    for link, file in list_preset_symlinks().items():
-        if not link.is_symlink() or link.readlink() != file:
-            stale.append(link)
+    for copy, original in list_copies().items():
+        if original is None:
+            raise click.ClickException(f"{copy} has no original: move it into its experiment's folder, or delete it")
+        if not copy.exists() or copy.read_bytes() != original.read_bytes():
+            stale.append(copy)
             if not check:
-                link.unlink(missing_ok=True)
-                if file:
-                    link.symlink_to(file)
+                copy.write_bytes(original.read_bytes())
     for path in stale:
         click.echo(f"{'out of date' if check else 'written'}: {path.relative_to(PROJECT_ROOT)}")
     if check and stale:

@@ -21,7 +21,7 @@ def own_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LABKIT_DATA", os.fspath(tmp_path))
 
 
-def test_wheel_includes_py_typed_and_the_files_that_a_checkout_symlinks() -> None:
+def test_wheel_includes_py_typed_and_the_copies_of_lessons_and_presets() -> None:
     assert paths.project_folder().name == "_project"
     assert Path(labkit.__file__).with_name("py.typed").exists()
     notebook, preset = (

@@ -1,1 +1,4 @@
-../../../labkit/experiments/read_consistency/quick.yaml
+# Fewer policies and no faults, in less than a minute; rare anomalies may not occur.
+#   labkit run read-consistency -f configs/experiments/quick/read-consistency.yaml
+policies: primary-only,round-robin,sticky-replica,token-wait
+scenarios: steady

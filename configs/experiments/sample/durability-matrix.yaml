@@ -1,1 +1,2 @@
-../../../labkit/experiments/durability_matrix/sample.yaml
+# A sample of durability-matrix for data/sample: every mode and level, with five trials of each of two faults. About 20 minutes.
+kills: 5

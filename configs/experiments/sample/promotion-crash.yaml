@@ -1,1 +1,2 @@
-../../../labkit/experiments/promotion_crash/sample.yaml
+# A sample of promotion-crash for data/sample: every set-up.
+causes: deleted,mounted,immutable,sticky,unwritable,foreign

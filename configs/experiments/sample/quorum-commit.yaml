@@ -1,1 +1,2 @@
-../../../labkit/experiments/quorum_commit/sample.yaml
+# A sample of quorum-commit for data/sample, at its defaults.
+rounds: 4

@@ -1,1 +1,2 @@
-../../../labkit/experiments/streaming_replication/sample.yaml
+# A sample of streaming-replication for data/sample, with the defaults except for a lower WAL limit for the slot.
+slot_keep_mb: 32
