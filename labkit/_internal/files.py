@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import os
 import shutil
 import time
@@ -11,10 +12,12 @@ from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
+from labkit._internal import paths
 from labkit._internal.missing_packages import NEEDS_POSIX
 from labkit._internal.remedies import make_env_variable_remedy
 from labkit.errors import BadInput, LabkitError
 
+MIRRORED_LOCKS = ".locks"  # a subfolder of the clusters' folder
 _RETRY_INTERVAL_S = 0.05
 HAS_LOCKS = find_spec("fcntl") is not None  # Windows lacks fcntl; labkit only reads runs there.
 _NOT_INHERITED: set[int] = set()
@@ -93,30 +96,50 @@ def hold_lock(
     """
     if not HAS_LOCKS:
         raise LabkitError(NEEDS_POSIX)
-    try:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    except OSError as error:
-        remedy = make_env_variable_remedy("LABKIT_DATA", "a writable folder")
-        raise LabkitError(f"the folder {file.parent} cannot be used ({error.strerror})", remedy=remedy) from error
-    try:
-        deadline = time.monotonic() + deadline_s
-        while not _try_flock(descriptor):
-            if time.monotonic() >= deadline:
-                raise refusal(os.pread(descriptor, 1000, 0).decode(errors="replace").strip() or "unknown")
-            time.sleep(_RETRY_INTERVAL_S)
-        os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, f"{holder or os.getpid()}\n".encode(errors="replace"), 0)
-        with drop_descriptor_on_fork(descriptor):
-            yield
-    finally:
-        os.close(descriptor)
+    deadline = time.monotonic() + deadline_s
+    with contextlib.ExitStack() as opened:
+        descriptors = []
+        for path in _list_lock_files(file):
+            try:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                descriptors.append(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600))
+            except OSError as error:
+                remedy = make_env_variable_remedy("LABKIT_DATA", "a writable folder")
+                reason = f"the folder {path.parent} cannot be used ({error.strerror})"
+                raise LabkitError(reason, remedy=remedy) from error
+            opened.callback(os.close, descriptors[-1])
+            opened.enter_context(drop_descriptor_on_fork(descriptors[-1]))
+            while not _try_flock(descriptors[-1]):
+                if time.monotonic() >= deadline:
+                    raise refusal(os.pread(descriptors[0], 1000, 0).decode(errors="replace").strip() or "unknown")
+                time.sleep(_RETRY_INTERVAL_S)
+        os.ftruncate(descriptors[0], 0)
+        os.pwrite(descriptors[0], f"{holder or os.getpid()}\n".encode(errors="replace"), 0)
+        yield
+
+
+def _list_lock_files(file: Path) -> list[Path]:
+    """Return `file`, and its mirror in the clusters' folder if that was moved, as it is in the lab's container.
+
+    On a folder that Docker Desktop shares from macOS, two processes can both get an exclusive flock. A volume is safe.
+    `file` itself is still locked, to exclude the processes that do not know the mirror.
+    """
+    if not os.environ.get(paths.CLUSTERS_VARIABLE):
+        return [file]
+    clusters, resolved = paths.clusters_folder(), file.parent.resolve() / file.name
+    mirrors = clusters / MIRRORED_LOCKS
+    is_writable = os.access(mirrors if os.path.lexists(mirrors) else clusters, os.W_OK)
+    if not is_writable or resolved.is_relative_to(clusters):
+        return [file]
+    return [file, mirrors / hashlib.sha256(bytes(resolved)).hexdigest()]
 
 
 def is_locked(file: Path) -> bool:
     """Return whether a process holds the lock; False if the file is missing or is a symlink."""
-    if not HAS_LOCKS or file.is_symlink():
-        return False
+    return HAS_LOCKS and not file.is_symlink() and any(map(_has_exclusive_flock, _list_lock_files(file)))
+
+
+def _has_exclusive_flock(file: Path) -> bool:
     try:
         descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
     except FileNotFoundError:

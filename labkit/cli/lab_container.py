@@ -146,6 +146,9 @@ def _claim_clusters_folder(storage: Path, *, wait: bool) -> Iterator[Path]:
                 shutil.rmtree(folder, ignore_errors=True)  # left by a container that was killed
                 stack.callback(shutil.rmtree, folder, ignore_errors=True)
             folder.mkdir(0o711, exist_ok=True)
+            (storage / "locks").mkdir(0o700, exist_ok=True)
+            with contextlib.suppress(FileExistsError):  # all containers share the clone, and therefore its locks
+                (folder / files.MIRRORED_LOCKS).symlink_to(storage / "locks")
             yield folder
             return
     raise LabkitError(f"{in_use}, after {deadline_s:g} s of waiting; `docker ps` lists it")
