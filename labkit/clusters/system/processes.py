@@ -24,7 +24,7 @@ import psutil
 from labkit._internal import interrupts
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
-from labkit.clusters.system.external_commands import FIXED_LOCALE
+from labkit.clusters.system.external_commands import FIXED_LOCALE, run_without_terminal
 from labkit.clusters.system.owner_access import retry_as_owner
 from labkit.clusters.system.server_account import ServerAccount
 from labkit.errors import WaitTimeout
@@ -78,17 +78,14 @@ def run_as_server_account(
     extra: Mapping[str, str] | None = None,
     deadline_s: float | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a program as `account` and return its result, whatever its exit status. Raises OSError, TimeoutExpired."""
-    return subprocess.run(
-        **account.subprocess_arguments(argv),
-        cwd=folder,
-        env=build_server_environment(extra),
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=deadline_s,
-    )
+    """Run a program as `account` and return its result, whatever its exit status. Raises OSError, TimeoutExpired.
+
+    Pass `deadline_s` for a program that may ask for a password, such as repmgr: it then runs without a terminal.
+    """
+    options = account.subprocess_arguments(argv) | {"cwd": folder, "env": build_server_environment(extra)}
+    if deadline_s is not None:
+        return run_without_terminal(**options, deadline_s=deadline_s)
+    return subprocess.run(**options, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 
 def build_server_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:

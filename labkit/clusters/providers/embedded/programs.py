@@ -7,22 +7,19 @@ import hashlib
 import numbers
 import os
 import re
-import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from labkit._internal import interrupts
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit._internal.secret_masking import redact_passwords
 from labkit.clusters.node import DATABASE, ROLE_NAMES, Node
 from labkit.clusters.providers.embedded.server import EmbeddedServer, require_embedded_server
-from labkit.clusters.system import processes, server_account_files
+from labkit.clusters.system import external_commands, processes, server_account_files
 from labkit.errors import BadInput, ClusterError, WaitTimeout
 
 # An argument is a connection string alone, or follows `--option=` or `-d`.
@@ -143,42 +140,17 @@ def _run(server: EmbeddedServer, command: Sequence[str], node: Node, deadline_s:
         "PGDATABASE": DATABASE,
         "PGPASSFILE": str(_write_passfile(server, logins)),
     }
-    with contextlib.ExitStack() as cleanup, contextlib.ExitStack() as on_failure:
-        if threading.current_thread() is threading.main_thread():  # SIGTERM cannot interrupt any other thread
-            cleanup.enter_context(interrupts.raise_on_sigterm())
-        with interrupts.defer_interrupts():
-            process = subprocess.Popen(
-                **server.account.subprocess_arguments(command),
-                cwd=server.state.folder,
-                env=processes.build_server_environment(defaults),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                encoding="utf-8",
-                errors="replace",
-                start_new_session=True,
-            )
-            cleanup.enter_context(process)
-            on_failure.callback(_end_process_group, process)
-        try:
-            output, messages = process.communicate(timeout=deadline_s)
-        except subprocess.TimeoutExpired:
-            reason = f"timed out after {deadline_s:g} s waiting for {Path(command[0]).name}, which was stopped"
-            raise WaitTimeout(reason, node=node.name, remedy=make_text_remedy("pass a larger `deadline_s`")) from None
-        on_failure.pop_all()
-    return process.returncode, output, messages
-
-
-def _end_process_group(process: subprocess.Popen[str]) -> None:
-    """End a program and its children. Send SIGINT first, so that psql and pg_dump cancel their query on the server."""
     try:
-        with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
-            os.killpg(process.pid, signal.SIGINT)
-            process.wait(2.0)
-    finally:
-        with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS refuses a group of zombies
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
+        result = external_commands.run_without_terminal(
+            **server.account.subprocess_arguments(command),
+            cwd=server.state.folder,
+            env=processes.build_server_environment(defaults),
+            deadline_s=deadline_s,
+        )
+    except subprocess.TimeoutExpired:
+        reason = f"timed out after {deadline_s:g} s waiting for {Path(command[0]).name}, which was stopped"
+        raise WaitTimeout(reason, node=node.name, remedy=make_text_remedy("pass a larger `deadline_s`")) from None
+    return result.returncode, result.stdout, result.stderr
 
 
 def _suggest_remedies(server: EmbeddedServer, message: str) -> list[Remedy]:
