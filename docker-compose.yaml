@@ -10,7 +10,7 @@
 #   docker compose --profile '*' down           keeps the data; -v deletes it
 #
 # From the environment, all optional:
-#   LABKIT_PG_IMAGE     an image with PostgreSQL's programs, user postgres, sh and setpriv
+#   LABKIT_PG_IMAGE     an image with PostgreSQL's programs, user postgres, sh and util-linux's setpriv; not Alpine
 #   LABKIT_NODE_CPUS    CPUs each node may use, such as 0.25; 0: all
 #   LABKIT_NODE_MEMORY  memory each node may use, such as 1g; 0: all
 #   LABKIT_CLUSTER      name of the cluster: of its containers, volumes and network

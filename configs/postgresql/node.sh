@@ -4,7 +4,7 @@
 #   node.sh healthy   whether the server accepts queries in that role
 #
 # The data is created once: by initdb on the first node of a new cluster, on all others by pg_basebackup from the node
-# that is primary. The image must have PostgreSQL's programs on PATH, user postgres, sh, setpriv,
+# that is primary. The image must have PostgreSQL's programs on PATH, user postgres, sh, util-linux's setpriv,
 # and the locale C.UTF-8.
 set -eu
 
@@ -31,6 +31,9 @@ primary() {
 others_answer() { query --dbname 'host=nodes' -c 'SELECT 1' >/dev/null 2>&1; }
 
 as_root() {
+  if [ -e /etc/alpine-release ] || ! setpriv --version >/dev/null 2>&1; then
+    fail "this image is based on Alpine or BusyBox, or cannot run setpriv; set LABKIT_PG_IMAGE to one based on Debian, such as postgres:18"
+  fi
   # libpq requires a password file that no other user can read, whatever the owner of the secret.
   (umask 077 && cat /run/secrets/passwords >"$PGPASSFILE")
   chown postgres: "$PGPASSFILE" /run/labkit /var/lib/postgresql

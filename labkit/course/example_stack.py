@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 from labkit._internal import files, paths
+from labkit._internal.remedies import make_text_remedy
 from labkit.errors import ClusterError, ProviderUnavailable
 
 _FOLDER = Path("examples", "own_stack")
@@ -56,7 +57,7 @@ def compose_example(project: str, command: str, **variables: str) -> None:
     _require_compose()
     # Imported late, because `labkit lab` copies the example even without the package docker.
     from labkit.clusters.providers.docker import file_volumes, own_container, provider
-    from labkit.clusters.providers.docker.engine import Engine
+    from labkit.clusters.providers.docker.engine import Engine, suggest_port_remedies
 
     engine, folder, environment = Engine(), example_stack_folder(), os.environ | variables
     compose = ["docker", "compose", "--project-name", project, "--project-directory", str(folder.absolute())]
@@ -69,7 +70,9 @@ def compose_example(project: str, command: str, **variables: str) -> None:
     arguments = [*compose, *command.split()]
     done = subprocess.run(arguments, input=compose_file, cwd=folder, env=environment, capture_output=True, text=True)
     if done.returncode:
-        raise ClusterError(f"docker compose {command} failed", log_tail=done.stderr[-2000:])
+        other_port = make_text_remedy("choose another port with the parameter `url`, such as http://127.0.0.1:18080")
+        remedies = suggest_port_remedies(done.stderr, [other_port])
+        raise ClusterError(f"docker compose {command} failed", remedy=remedies, log_tail=done.stderr[-2000:])
     if is_teardown:
         file_volumes.remove_copies(engine, project)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import shutil
 import signal
 import subprocess
 import time
@@ -251,6 +252,23 @@ def test_unavailable_image_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch
     with pytest.raises(ProviderUnavailable, match=r"there-is-no-such-image.*LABKIT_PG_IMAGE"):
         DockerProvider().up(ClusterSpec(name=f"{NAME}-none", replicas=0))
     assert f"{NAME}-none" not in DockerProvider().list_cluster_names()
+
+
+@needs("busybox")
+def test_image_with_busybox_is_refused_by_name(
+    docker_engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = f"{NAME}-small"
+    shutil.copy(str(shutil.which("busybox")), tmp_path)
+    (tmp_path / "Dockerfile").write_text(f"FROM {docker_engine}\nCOPY busybox /usr/local/bin/setpriv\n")
+    subprocess.run(["docker", "build", "--quiet", "--tag", name, tmp_path], check=True, timeout=300)
+    monkeypatch.setenv(IMAGE_VARIABLE, name)
+    try:
+        with pytest.raises(ProviderUnavailable, match=r"Alpine.*LABKIT_PG_IMAGE"):
+            DockerProvider().up(ClusterSpec(name=name, replicas=0))
+        assert name not in DockerProvider().list_cluster_names()
+    finally:
+        subprocess.run(["docker", "rmi", name], check=True, timeout=300)  # fails if a container was left behind
 
 
 def test_unreachable_engine_error_suggests_the_embedded_provider(

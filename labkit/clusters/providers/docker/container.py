@@ -76,7 +76,8 @@ class ContainerControl:
         if container.status not in ("running", "paused"):
             self._prepare_start(container)
         mark_effect()
-        with engine.translate_errors(self.name, self.cluster):
+        # labkit can recreate only its own clusters on other ports.
+        with engine.translate_errors(self.name, self.cluster if isinstance(self, ContainerServer) else ""):
             if container.status == "paused":
                 container.unpause()
             elif container.status != "running":

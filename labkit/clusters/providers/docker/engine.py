@@ -170,6 +170,20 @@ class Engine:
                         ],
                     ) from error
 
+    def check_server_image(self, image: str) -> None:
+        """Raise ProviderUnavailable if an image lacks the tools that configs/postgresql/node.sh needs."""
+        command = ["sh", "-c", "[ ! -e /etc/alpine-release ] && setpriv --version"]
+        options: dict[str, Any] = {"labels": {SIDECAR_LABEL: "", "com.docker.compose.project": ""}, **_NO_NETWORK}
+        with translate_errors(), contextlib.ExitStack() as cleanup:
+            sidecar = self._client.containers.create(image, entrypoint=command, **options)
+            cleanup.callback(sidecar.remove, force=True, v=True)
+            sidecar.start()
+            if sidecar.wait()["StatusCode"]:
+                raise ProviderUnavailable(
+                    f"the image {image} is not supported: it is based on Alpine or BusyBox, or cannot run setpriv",
+                    remedy=make_env_variable_remedy("LABKIT_PG_IMAGE", "an image based on Debian, such as postgres:18"),
+                )
+
     def read_capacity(self) -> EngineCapacity:
         """Return the CPUs and memory of the engine's host, and whether its kernel can limit them."""
         with translate_errors():
@@ -392,7 +406,9 @@ def translate_errors(node: str | None = None, cluster: str = "") -> Iterator[Non
         raise ClusterError(f"{_format_api_error(error)}: it was removed", node=node, remedy=remedy) from error
     except APIError as error:
         reason = f"the Docker engine rejected the request: {_format_api_error(error)}"
-        raise ClusterError(reason, node=node, remedy=_suggest_remedies(error, cluster)) from error
+        recreate = [Remedy("recreate", "on other ports", name=cluster, provider="docker", base_port=0)]
+        remedies = suggest_port_remedies(_format_api_error(error), recreate if cluster else [])
+        raise ClusterError(reason, node=node, remedy=remedies) from error
     except (DockerException, requests.exceptions.RequestException) as error:
         reason = f"the Docker engine no longer responds ({error})"
         raise ProviderUnavailable(reason, node=node, remedy=make_text_remedy("start Docker and try again")) from error
@@ -482,9 +498,12 @@ def _format_api_error(error: APIError) -> str:
     return str(error.explanation or error).strip()
 
 
-def _suggest_remedies(error: APIError, cluster: str) -> list[Remedy]:
-    if "port is already allocated" in _format_api_error(error) or "address already in use" in _format_api_error(error):
-        stop = make_text_remedy("stop the process that holds the port")
-        recreate = Remedy("recreate", "on other ports", name=cluster, provider="docker", base_port=0)
-        return [stop, recreate] if cluster else [stop]
-    return []
+def suggest_port_remedies(docker_error: str, use_other_port: list[Remedy]) -> list[Remedy]:
+    """Return the remedies for an error of the engine or Compose; none unless a port could not be published."""
+    text = docker_error.lower()
+    remedies = [make_text_remedy("stop the process that holds the port"), *use_other_port]
+    if "forbidden by its access permissions" in text:
+        command = "netsh int ipv4 show excludedportrange protocol=tcp"
+        return [*remedies, make_text_remedy(f"avoid the ports that Windows has reserved, which `{command}` lists")]
+    phrases = ("port is already allocated", "address already in use", "ports are not available", "only one usage of")
+    return remedies if any(phrase in text for phrase in phrases) else []

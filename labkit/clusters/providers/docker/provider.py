@@ -63,7 +63,9 @@ class DockerProvider:
             shrink = Remedy("clean", "removes the replicas", purge=True, name=spec.name, provider="docker")
             startup_checks.check_replica_count(spec, len(existing), shrink)
             ports = _assign_ports(engine, spec, existing)
-            engine.ensure_image(read_image_name())
+            engine.ensure_image(image := read_image_name())
+            if image not in (DEFAULT_IMAGE, *(container.attrs["Config"]["Image"] for container in existing.values())):
+                engine.check_server_image(image)
             environment = self._build_compose_environment(spec.name, ports)
             _ensure_passwords(spec.name, is_new)
             try:
