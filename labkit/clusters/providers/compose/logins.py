@@ -18,8 +18,8 @@ _LOGIN_VARIABLES = (
     ("POSTGRES_USER", "POSTGRES_PASSWORD"),
     ("PATRONI_SUPERUSER_USERNAME", "PATRONI_SUPERUSER_PASSWORD"),
     ("PGUSER_SUPERUSER", "PGPASSWORD_SUPERUSER"),  # Spilo
-    ("", "POSTGRESQL_POSTGRES_PASSWORD"),  # Bitnami
-    ("POSTGRESQL_USERNAME", "POSTGRESQL_PASSWORD"),
+    ("", "POSTGRESQL_POSTGRES_PASSWORD POSTGRES_POSTGRES_PASSWORD"),  # Bitnami, whose first non-empty alias counts
+    ("POSTGRESQL_USERNAME POSTGRES_USERNAME POSTGRES_USER POSTGRESQL_USER", "POSTGRESQL_PASSWORD POSTGRES_PASSWORD"),
     ("PGUSER", "PGPASSWORD"),
 )
 _URL_LOGIN = re.compile(r"postgres[\w+]*://([^:/@\s]+):([^@\s]+)@([\w.-]+)")
@@ -42,10 +42,14 @@ def read_variable(container: Container, name: str) -> str:
     return environment.get(name, "")
 
 
+def _read_first_alias(container: Container, aliases: str) -> str:
+    return next((value for name in aliases.split() if (value := read_variable(container, name))), "")
+
+
 def list_server_logins(container: Container, server: Server) -> Iterator[Login]:
     """Yield the logins that a server's variables, secrets and Patroni configuration mention."""
-    for user_variable, password_variable in _LOGIN_VARIABLES:
-        user, password = read_variable(container, user_variable), read_variable(container, password_variable)
+    for user_aliases, password_aliases in _LOGIN_VARIABLES:
+        user, password = _read_first_alias(container, user_aliases), _read_first_alias(container, password_aliases)
         if user or password:
             yield Login(user or DEFAULT_USER, password)
     if superuser := (server.patroni_settings.get("authentication") or {}).get("superuser"):

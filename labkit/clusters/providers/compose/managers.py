@@ -15,7 +15,8 @@ from labkit.errors import Declined, WaitTimeout
 
 Task = Literal["promotion", "upstream", "synchronous", "restart"]
 PROMOTION_DEADLINE_S = 120.0
-_PROGRAM = re.compile(r"(?:\S*python[\d.]*\s+(?:-\w\s+)*)?(?:\S*/)?(patroni|pg_autoctl|repmgrd|stolon-keeper)\b")
+# Under an emulator, the interpreter appears twice: as the executable, and as argv[0].
+_PROGRAM = re.compile(r"(?:\S*python[\d.]*\s+(?:-\w\s+)*)*(?:\S*/)?(patroni|pg_autoctl|repmgrd|stolon-keeper)\b")
 _NAMES = {"patroni": "Patroni", "pg_autoctl": "pg_auto_failover", "repmgrd": "repmgr", "stolon-keeper": "Stolon"}
 _TASKS: dict[Task, str] = {
     "promotion": "chooses the primary",

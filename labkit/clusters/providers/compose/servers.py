@@ -18,20 +18,25 @@ from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.engine import Container
 from labkit.errors import ClusterError
 
-_CHECKPOINTER = re.compile(r"^postgres: (.*: )?checkpointer")
+_EMULATOR = re.compile(r"^(\S*/)?(rosetta|qemu[\w-]*|\w+-binfmt(-P)?) +")
+_SERVER_PROCESS = re.compile(r"postgres: (.*: )?checkpointer|\S*bin/post(gres|master)( |$)")
+"""Under Rosetta or QEMU, a server's processes have no titles, and keep the postmaster's command line."""
 _STARTER = re.compile(r"patroni|pg_autoctl|repmgrd|^\S*postgres( |$)")
 """The processes of a running container whose server may be down or starting."""
-_DATA_VARIABLES = ("PGDATA", "PATRONI_POSTGRESQL_DATA_DIR", "POSTGRESQL_DATA_DIR")
+_DATA_VARIABLES = ("PGDATA", "PATRONI_POSTGRESQL_DATA_DIR", "POSTGRESQL_DATA_DIR", "POSTGRES_DATA_DIR")
 _MAX_SCRIPT_BYTES = 2**17
 DIRECTORY_BIT = 1 << 31  # Docker reports file modes as Go defines them
-_PORT_VARIABLES = ("PGPORT", "POSTGRESQL_PORT_NUMBER")
+_PORT_VARIABLES = ("PGPORT", "POSTGRESQL_PORT_NUMBER", "POSTGRES_PORT_NUMBER")
 # A server process works in the data directory, and pg_control begins with the system identifier. In a container, even
 # root cannot see the working directory of another user's process, so the script may print only the user's ID.
 _DESCRIBE_SERVER = """
-set -- $(grep -la '^postgres: .*checkpointer' /proc/[0-9]*/cmdline 2>/dev/null)
-process=${1%/cmdline}
-stat -c %u "$process" || exit
-if cd -P "$process/cwd" 2>/dev/null; then pwd; sed -n 4p postmaster.pid; od -An -tx1 -N8 global/pg_control; fi"""
+for file in $(grep -laE '^postgres: .*checkpointer|bin/post(gres|master)' /proc/[0-9]*/cmdline 2>/dev/null); do
+  owner=$(stat -c %u "${file%/*}" 2>/dev/null) && [ "$owner" != 0 ] && user=$owner || continue
+  cd -P "${file%/*}/cwd" 2>/dev/null && [ -e postmaster.pid ] || continue
+  echo "$user"; pwd; sed -n 4p postmaster.pid; exec od -An -tx1 -N8 global/pg_control
+done
+echo "${user:?}"
+"""
 
 
 @dataclass(frozen=True)
@@ -75,13 +80,18 @@ def find_servers(containers: Mapping[str, Container]) -> dict[str, Server]:
 
 
 def list_commands(container: Container) -> list[str]:
-    """Return the container's configured command and the command lines of its processes."""
+    """Return the container's configured command and the command lines of its processes, without any emulator."""
     commands = [" ".join([container.attrs["Path"], *container.attrs["Args"]])]
     if container.status in ("running", "paused"):
         with contextlib.suppress(ClusterError), engine.translate_errors():  # the container may have exited meanwhile
             top: Any = container.top()
-            commands += [process[-1] for process in top["Processes"] or ()]
+            commands += [_EMULATOR.sub("", process[-1]) for process in top["Processes"] or ()]
     return commands
+
+
+def has_server_process(commands: Sequence[str]) -> bool:
+    """Return whether a result of `list_commands` shows a PostgreSQL server."""
+    return any(map(_SERVER_PROCESS.match, commands[1:]))
 
 
 def _read_patroni_settings(container: Container, commands: Iterable[str]) -> Mapping[str, Any]:
@@ -119,7 +129,7 @@ def _make_absolute(container: Container, path: str) -> str:
 
 
 def _inspect_running_server(container: Container, commands: Sequence[str]) -> Server | None:
-    if container.status != "running" or not any(map(_CHECKPOINTER.match, commands)):
+    if container.status != "running" or not has_server_process(commands):
         return None
     with contextlib.suppress(ClusterError, ValueError):  # the server may have exited meanwhile
         lines = engine.execute_in_container(container, ["sh", "-c", _DESCRIBE_SERVER], "").splitlines()
