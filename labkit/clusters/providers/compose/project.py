@@ -9,7 +9,7 @@ from typing import Any
 
 from labkit._internal.progress import print_notice
 from labkit._internal.remedies import make_text_remedy
-from labkit.clusters.providers.compose.project_paths import PROJECT_LABEL, match_projects
+from labkit.clusters.providers.compose.project_paths import PROJECT_LABEL, match_projects, translate_mount_source
 from labkit.clusters.providers.docker import own_container
 from labkit.clusters.providers.docker.engine import SERVICE_LABEL, Container, Engine, translate_errors
 from labkit.clusters.system.containerization import read_default_gateway
@@ -104,7 +104,9 @@ class ProjectEngine(Engine):
             if self._runs_labkit(container.id, " ".join(container.attrs["Args"])):
                 continue
             labels = container.labels
-            if SERVICE_LABEL in labels and labels.get("com.docker.compose.oneoff") != "True":
+            # Compose keeps the container of a failed or pending `pre_start` hook, with its service's labels.
+            is_temporary = labels.get("com.docker.compose.oneoff") == "True" or "com.docker.compose.hook" in labels
+            if SERVICE_LABEL in labels and not is_temporary:
                 number = labels.get("com.docker.compose.container-number", "1")
                 by_name[labels[SERVICE_LABEL] if number == "1" else f"{labels[SERVICE_LABEL]}-{number}"] = container
         self._container_ids.update({(cluster, name): str(container.id) for name, container in by_name.items()})
@@ -184,6 +186,7 @@ def find_path_on_host(container: Container, path: str) -> str:
         with translate_errors():
             options = container.client.api.inspect_volume(mount["Name"]).get("Options") or {}
         source = options.get("device", "") if "bind" in options.get("o", "") else ""
+    source = source and translate_mount_source(source, mount["Destination"], container.labels)
     return f"{source}{path.removeprefix(mount['Destination'])}" if source else ""
 
 

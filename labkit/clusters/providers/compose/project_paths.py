@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import posixpath
 import re
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 PROJECT_LABEL = "com.docker.compose.project"
 _DRIVE = re.compile(r"(?i)(?:([a-z]):|(?:/mnt|/run/desktop/mnt/host)?/([a-z]))(/.*|$)")
@@ -39,6 +40,26 @@ def match_projects(
         if normalized in wanted or (is_in_home and path.startswith("~")):
             matches.add(name)
     return sorted(matches)
+
+
+def translate_mount_source(source: str, destination: str, labels: Mapping[str, str]) -> str:
+    """Return the user's path for a bind mount's source, which may be a path in Docker Desktop's virtual machine.
+
+    A path in WSL2 appears only as its SHA-256 hash. If the labels do not reveal that path, return a placeholder.
+    """
+    for name, value in labels.items():
+        if name.startswith("desktop.docker.io/") and name.endswith("/Target") and value == destination:
+            source = labels.get(f"{name.removesuffix('Target')}Source", source)
+    if "/docker-desktop-bind-mounts/" in source:
+        project = PurePosixPath(labels.get(f"{PROJECT_LABEL}.working_dir", ""))
+        for path in map(str, (project, project / posixpath.basename(destination), *project.parents)):
+            if source.endswith(hashlib.sha256(path.encode()).hexdigest()):
+                return path
+        is_clone = destination == "/lab" and project.is_absolute()  # as labkit's docker-compose.yaml mounts it
+        return str(project) if is_clone else f"<the source of the mount {destination}>"
+    if drive := re.fullmatch(r"(?:/run/desktop/mnt/host|/host_mnt)/([a-z])(/.*|)", source):
+        return f"{drive[1].upper()}:{drive[2]}"
+    return re.sub("^/host_mnt/", "/", source)
 
 
 def _list_paths(labels: Mapping[str, str]) -> list[str]:
