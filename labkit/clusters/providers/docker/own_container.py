@@ -30,6 +30,8 @@ from labkit.errors import ClusterError
 
 _JOINED_OPTION = "labkit.joined"
 """The driver option that marks an endpoint as labkit's. labkit never leaves a network that the user has connected."""
+_JOINED_ALIAS = "labkit-joined"
+"""The same mark for Podman, which drops an endpoint's driver options but keeps its aliases."""
 _LOCK_FOLDER = Path("/tmp")  # not TMPDIR or the data folder, in which the container's processes may differ
 _lock_descriptors: dict[str, int] = {}
 _mutex = threading.RLock()
@@ -112,6 +114,8 @@ def _connect(own: Container, network: str) -> None:
     # A negative priority keeps the default route, and with it the published ports, on the container's first network.
     # The SDK cannot set it. Engines before Docker 28 ignore it, and choose the network whose name sorts first.
     endpoint = {"GwPriority": -1, "DriverOpts": {_JOINED_OPTION: "true"}}
+    if network != "bridge":  # Docker refuses aliases in its default network
+        endpoint["Aliases"] = [_JOINED_ALIAS]
     # Docker would assign the lowest free address, which may be the fixed `ipv4_address` of a stopped container.
     # It accepts a requested address only in a network that can have such fixed addresses.
     requested = [{"IPAMConfig": {"IPv4Address": ip}} for ip in _list_last_free_addresses(api.inspect_network(network))]
@@ -191,7 +195,7 @@ def _leave_at_exit(own: Container, pid: int) -> None:
 
 
 def _is_joined(endpoint: Mapping[str, Any]) -> bool:
-    return _JOINED_OPTION in (endpoint.get("DriverOpts") or ())
+    return _JOINED_OPTION in (endpoint.get("DriverOpts") or ()) or _JOINED_ALIAS in (endpoint.get("Aliases") or ())
 
 
 def _open_lock(own: Container, network: str) -> int:
