@@ -142,7 +142,8 @@ def _read_logging_configuration(node: Node) -> tuple[dict[str, str], float]:
     settings = {name: control.read_setting(name) for name in LOGGING_SETTINGS}
     if not isinstance(control, EmbeddedServer):
         paths = [f"{control.data_directory_path}/{name}" for name in (*_DATA_DIRECTORY_FILES, "postgresql.conf")]
-        return settings, max(map(float, control.run_program("stat", "--format=%.3Y", *paths).split()))
+        times = control.run_program("stat", "-c", "%Y %y", *paths)  # BusyBox prints a fraction only for %y
+        return settings, max(float("".join(parts)) for parts in re.findall(r"(?m)^(\d+) .*(\.\d{3})", times))
     files = [control.data_directory / name for name in _DATA_DIRECTORY_FILES]
     files += [control.state.folder / name for name in ("postgresql.conf", "experiment.conf")]
     try:
