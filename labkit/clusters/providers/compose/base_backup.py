@@ -18,6 +18,7 @@ from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.data_directory import ServerControlWithFiles, build_sidecar_options
 from labkit.clusters.providers.compose.project import read_environment
 from labkit.clusters.providers.docker import engine
+from labkit.clusters.providers.docker.sidecar_image import find_sidecar_image
 from labkit.errors import ClusterError
 
 _SUCCESS = "labkit: the script has succeeded"
@@ -73,7 +74,8 @@ class BaseBackup:
         self._volume = f"labkit-undo-{hashlib.sha256(owner.encode()).hexdigest()[:12]}"
 
     def check_is_possible(self, replicas: Sequence[ServerControlWithFiles]) -> None:
-        """Raise ClusterError if the primary has tablespaces, or if a disk lacks the space for the copies."""
+        """Raise ClusterError if the primary has tablespaces or no usable image, or if a disk lacks the space."""
+        self._primary.check_image()
         size_kib, _, docker_free_kib, tablespaces = self._measure(self._primary)
         if tablespaces:
             raise ClusterError("labkit cannot copy a server that has tablespaces", node=self._primary.name)
@@ -131,6 +133,7 @@ class BaseBackup:
         container = control.container()
         assert container.client is not None
         paths = {"DATA": control.data_directory_path, "MOUNTED": "/".join(control.list_mounted_entries())}
+        options["image"] = find_sidecar_image(container) or find_sidecar_image(self._primary.container())
         with engine.translate_errors(control.name):
             sidecar = container.client.containers.create(
                 command=["-ec", f"exec 2>&1{script}\necho {_SUCCESS}"],

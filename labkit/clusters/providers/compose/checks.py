@@ -17,15 +17,19 @@ from labkit.clusters import disconnection, node_log, replay_blockers, server_log
 from labkit.clusters.node import Node, query_role_or_none
 from labkit.clusters.providers.compose import entrypoints, managers, replication, replication_access, servers
 from labkit.clusters.providers.compose.containers import WITHOUT_RM
-from labkit.clusters.providers.compose.data_directory import AUTO_CONF, ServerControlWithFiles
+from labkit.clusters.providers.compose.data_directory import AUTO_CONF, RESTORE_IMAGE, ServerControlWithFiles
 from labkit.clusters.providers.compose.project import LISTED_PROJECT, find_mount, list_host_names, read_environment
 from labkit.clusters.providers.compose.records import StackRecords
 from labkit.clusters.providers.compose.replication import get_control
-from labkit.clusters.providers.docker.engine import Container
-from labkit.errors import ClusterError
+from labkit.clusters.providers.docker.engine import SERVICE_LABEL, Container, execute_in_container
+from labkit.errors import ClusterError, Declined
 
 UNDO_CALL = "`undo_failover(discard_writes=True)`"
 GO_BACK = "`undo_failover()` goes back to the old primary, at the cost of all writes since the failover"
+_MIN_OPEN_FILES = 2048  # each of 1,000 users needs a socket, and may need another to the next server
+_ADVISED_OPEN_FILES = 16384
+# A row of /proc/net/tcp or tcp6 in the state LISTEN, except on 127.0.0.11, which is Docker's DNS server.
+_LISTENING_SOCKET = re.compile(r": (?!0B00007F)\w+:\w+ \w+:0000 0A ")
 _OVERRIDDEN_CALLS = {
     "primary_conninfo": "it cannot follow a new primary",
     "primary_slot_name": "`disconnect()` cannot change it",
@@ -66,6 +70,7 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
                 found += _find_anonymous_volume(control)
                 found += _find_job_problems(control, others)
                 found += _inspect_entrypoint(control, is_replica=control.has_standby_signal())
+                found += _find_dropped_image(control)
         except ClusterError as error:
             found.append(Problem(node.name, f"it could not be checked: {error.reason}", "call `check()` again"))
         return found
@@ -73,6 +78,7 @@ def find_problems(nodes: Sequence[Node], *, failover_only: bool = False) -> list
     with ThreadPoolExecutor(8) as pool:
         roles = dict(zip(nodes, pool.map(query_role_or_none, nodes), strict=True))
         problems = [problem for found in pool.map(inspect, nodes) for problem in found]
+        problems += filter(None, pool.map(_find_low_file_limit, others, others.values()))
     if failover_only:  # its callers report the number of primaries and replicas themselves
         return [problem for problem in problems if problem.stops_failover]
     if len(nodes) == 1:
@@ -86,6 +92,33 @@ def _list_other_containers(nodes: Sequence[Node]) -> dict[str, Container]:
     """Return the stack's containers that are not among `nodes`, including services that have run once and exited."""
     control, names = get_control(nodes[0]), {node.name for node in nodes}
     return {name: each for name, each in control._engine.containers(control.cluster).items() if name not in names}
+
+
+def _find_low_file_limit(name: str, container: Container) -> Problem | None:
+    """Return a problem if a container accepts connections, and none of its processes may open enough files.
+
+    Go, Java and Node.js raise their own soft limit. PostgreSQL needs no high one: it has a process per connection.
+    """
+    text = ""
+    with contextlib.suppress(ClusterError):  # the container may be stopped or frozen, or have no shell
+        text = execute_in_container(container, ["sh", "-c", "cat /proc/[0-9]*/limits /proc/net/tcp*; true"], "")
+    limit = max(map(int, re.findall(r"Max open files +(\d+)", text)), default=_MIN_OPEN_FILES)
+    has_clients = container.attrs["HostConfig"].get("PortBindings") or _LISTENING_SOCKET.search(text)
+    if limit >= _MIN_OPEN_FILES or not has_clients or servers.has_server_process(servers.list_commands(container)):
+        return None
+    remedy = f"recreate the container with `--ulimit nofile={_ADVISED_OPEN_FILES}`"
+    if "com.docker.compose.config-hash" in container.labels:  # the other labels may come from the image
+        recreation = f"docker compose up -d --no-deps {container.labels[SERVICE_LABEL]}"
+        remedy = f"add `ulimits: {{nofile: {_ADVISED_OPEN_FILES}}}` to the service, and run `{recreation}`"
+    return Problem(name, f"its limit on open files is {limit:,}, which is too low if it serves 1,000 users", remedy)
+
+
+def _find_dropped_image(control: ServerControlWithFiles) -> Iterator[Problem]:
+    try:
+        control.check_image()
+    except Declined as error:
+        problem = f"{error.reason}, so labkit can neither count lost commits nor undo a failover"
+        yield Problem(control.name, problem, RESTORE_IMAGE)
 
 
 def _find_job_problems(control: ServerControlWithFiles, others: Mapping[str, Container]) -> Iterator[Problem]:
@@ -205,7 +238,8 @@ def find_replaced_data(control: ServerControlWithFiles) -> Iterator[Problem]:
 def _is_set_up_as_replica(container: Container, hosts: set[str]) -> bool:
     environment = read_environment(container)
     is_finished_job = container.status == "exited" and container.attrs["State"]["ExitCode"] == 0
-    if is_finished_job or environment.keys().isdisjoint(("PGDATA", "POSTGRESQL_REPLICATION_MODE")):
+    server_variables = ("PGDATA", "POSTGRESQL_REPLICATION_MODE", "POSTGRES_REPLICATION_MODE")
+    if is_finished_job or environment.keys().isdisjoint(server_variables):
         return False
     return entrypoints.sets_up_replica(container) and bool(hosts & entrypoints.list_mentioned_hosts(container))
 

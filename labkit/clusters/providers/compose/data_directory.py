@@ -18,9 +18,11 @@ from labkit.clusters.providers.compose.containers import ServerControl
 from labkit.clusters.providers.compose.project import LISTED_PROJECT, find_mount, read_environment
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.docker.engine import Container
+from labkit.clusters.providers.docker.sidecar_image import find_sidecar_image
 from labkit.errors import ClusterError, Declined
 
 AUTO_CONF = "postgresql.auto.conf"
+RESTORE_IMAGE = "build or pull that tag with this major version again; the container needs no restart"
 # A sidecar removes itself after this time, in case labkit is killed.
 _SIDECAR_LIFETIME_S = 600
 # A sidecar sees only volumes, so check that it sees the data directory. $1 is the folder of PostgreSQL's programs.
@@ -35,6 +37,7 @@ class ServerControlWithFiles(ServerControl):
 
     _sidecars: dict[str | None, Container] | None = None  # by the ID of the server's container
     _server_command: tuple[str, tuple[int, list[str]]] | None = None  # with the container's start time
+    _matching_image: str | None = None  # the ID of a rebuilt image that has the server's major version
 
     @property
     def data_directory_path(self) -> str:
@@ -152,8 +155,27 @@ class ServerControlWithFiles(ServerControl):
             )
         with self.reuse_sidecar() as sidecars:
             if container.id not in sidecars:
+                self.check_image()
                 sidecars[container.id] = _start_sidecar(container)
             return engine.execute_in_container(sidecars[container.id], command, str(owner))
+
+    def check_image(self) -> None:
+        """Raise Declined unless a sidecar's image has the major version in PG_VERSION, which pg_waldump needs."""
+        container = self.container()
+        if (image := find_sidecar_image(container)) in (container.attrs["Image"], self._matching_image):
+            return
+        major, version = self.read_file("PG_VERSION", 0, 8).decode().strip(), ""
+        if image:
+            command = ["sh", "-c", 'PATH="$0:$PATH"; postgres -V || true', self.find_programs_folder()]
+            with engine.translate_errors(self.name), contextlib.ExitStack() as cleanup:
+                sidecar = _start_sidecar(container)
+                cleanup.callback(sidecar.remove, force=True, v=True)
+                version = engine.execute_in_container(sidecar, command, "")
+        if re.findall(r"\(PostgreSQL\) (\d+)", version) != [major]:
+            tag = container.attrs["Config"]["Image"]
+            reason = f"Docker has dropped its image, and {tag} no longer has PostgreSQL {major}"
+            raise Declined(reason, node=self.name, remedy=make_text_remedy(RESTORE_IMAGE))
+        self._matching_image = image
 
     @contextlib.contextmanager
     def reuse_sidecar(self) -> Iterator[dict[str | None, Container]]:
@@ -201,7 +223,7 @@ class ServerControlWithFiles(ServerControl):
 def build_sidecar_options(container: Container) -> dict[str, Any]:
     """Return the SDK's options for a sidecar with the image and volumes of `container`, which removes itself."""
     return {
-        "image": container.attrs["Image"],
+        "image": find_sidecar_image(container),
         "volumes_from": [str(container.id)],
         # An image that Compose has built carries the service's labels, and the sidecar is not that service.
         "labels": {"com.docker.compose.oneoff": "True", engine.SIDECAR_LABEL: str(container.name)},
