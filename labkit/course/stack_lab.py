@@ -362,7 +362,7 @@ class StackLab:
             with contextlib.suppress(RunNotFound, IndexError):
                 audit_row = self.open_run(mode).audits().query("leading").iloc[0]
                 rows[mode] = audit_row.to_dict() | {"time": f"{audit_row['time']:%Y-%m-%d %H:%M} UTC"}
-        return pd.DataFrame(rows, index=["time", "node", "acknowledged", "lost"], columns=modes).T
+        return pd.DataFrame(rows, index=["acknowledged", "lost", "node", "time"], columns=modes).T
 
 
 def _run_command(parameter: str, command: str) -> None:

@@ -230,10 +230,11 @@ assert stack.primary().name == survivor.name
 assert labkit.StackLab(project, url, mode, allow_undo=False, example="").tabulate_losses().equals(losses)
 """
     with running(UNPUBLISHED, tmp_path / "stack", backend=True) as project:
-        own = {"project": project.name, "check_reads": False}
+        own = {"project": project.name, "check_reads": False, "move_reads_back": f"echo >>{tmp_path}/moves"}
         run_with_papermill(notebook, checks, tmp_path, move_reads=":", vus=2, duration_s=3, writers=2, write_s=1, **own)
     report = check_hand_in(tmp_path / "out.ipynb", 2)
-    assert "Warning: after the move" in report
+    assert "Warning: the wrong nodes served" in report
+    assert (tmp_path / "moves").read_text().count("\n") == 5  # the discovery, the first load, and three experiments
     assert list_losses(report) == [(True, "freshest replica"), (False, "promoted node")]
 
 
