@@ -17,6 +17,7 @@ from labkit.clusters.providers.config_files import EXPERIMENT_FILE
 from labkit.clusters.providers.docker import engine, file_volumes, stats
 from labkit.clusters.providers.docker.engine import Container, Engine
 from labkit.clusters.providers.docker.engine_kernel import EngineKernel
+from labkit.clusters.providers.docker.sidecar_image import find_sidecar_image
 from labkit.errors import ClusterError, WaitTimeout
 
 VOLUME_MOUNT_POINT = "/var/lib/postgresql"
@@ -61,7 +62,7 @@ class ContainerControl:
         """Return a reader of the engine's kernel; None if labkit runs on it too, as in a container or under WSL2."""
         if self._engine.kernel_release in ("", platform.release()):
             return None
-        return EngineKernel(self._engine, self.container().attrs["Image"])
+        return EngineKernel(self._engine, find_sidecar_image(self.container()))
 
     # --- NodeControl ----------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from labkit.clusters.providers.docker import compose_cli
 from labkit.clusters.providers.docker.engine import SIDECAR_LABEL, Container, Engine, translate_errors, write_file
+from labkit.clusters.providers.docker.sidecar_image import find_sidecar_image
 from labkit.errors import ClusterError
 
 _COPY_LABEL = "labkit.files"
@@ -62,7 +63,7 @@ def refresh_copy(engine: Engine, container: Container, target: str, source: Path
     for mount in container.attrs["Mounts"]:
         is_copy = mount["Destination"] == target and "_files-" in (mount.get("Name") or "")
         if is_copy and (tree := _read_folder(source)) != _download_folder(container, target):
-            _fill_volumes(engine, container.attrs["Image"], {mount["Name"]: tree})
+            _fill_volumes(engine, find_sidecar_image(container), {mount["Name"]: tree})
 
 
 def remove_copies(engine: Engine, project: str) -> None:
