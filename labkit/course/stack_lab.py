@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import subprocess
 import tempfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -25,7 +24,7 @@ from labkit.clusters.providers.compose import checks, managers, saved_settings
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
-from labkit.clusters.system import containerization
+from labkit.clusters.system import containerization, external_commands
 from labkit.course import api_discovery, failover_evidence, read_check, rejected_requests
 from labkit.course.example_stack import compose_example
 from labkit.errors import BadInput, ClusterError, Declined, RunNotFound, WaitTimeout
@@ -367,9 +366,7 @@ class StackLab:
 
 def _run_command(parameter: str, command: str) -> None:
     with tempfile.TemporaryFile("a+", errors="replace") as log:  # a backend in the background would hold a pipe open
-        status = subprocess.run(
-            command, stdin=subprocess.DEVNULL, shell=True, check=False, stdout=log, stderr=log
-        ).returncode
+        status = external_commands.run_without_terminal(command, shell=True, stdout=log, stderr=log).returncode
         log.seek(0)
         if output := log.read().strip():
             print_notice("\n".join(map(StackLab.mask, output.splitlines())))
