@@ -31,8 +31,10 @@ class SupportsTimestampedLog(Protocol):
     """A node whose log Docker keeps, with a timestamp for each line."""
 
     def read_timestamped_log(self, lines: int, since_s: float | None = None) -> list[tuple[float, str]]:
-        """Return the last lines, unmasked, each with its time in epoch seconds. Raises ClusterError."""
+        """Return the last lines, unmasked, with Unix times on the engine's clock. Raises ClusterError."""
         ...
+
+    def read_clock_offset_s(self) -> float: ...
 
 
 @runtime_checkable
@@ -55,6 +57,7 @@ def read_raw_tail(node: NodeWithLog, lines: int = 20, since_s: float | None = No
     if not isinstance(node.control, SupportsTimestampedLog):
         return node.control.log_tail(lines)
     with contextlib.suppress(ClusterError):  # for example, under the logging driver "none"
+        since_s = since_s and since_s + node.control.read_clock_offset_s()
         return "\n".join(line for _, line in node.control.read_timestamped_log(lines, since_s))
     return ""
 

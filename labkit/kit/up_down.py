@@ -194,6 +194,8 @@ def down(name: str = "lab", *, provider: str = EMBEDDED.name, purge: bool = Fals
 class _HasExitTime(Protocol):
     def read_exit_time(self) -> float: ...
 
+    def read_clock_offset_s(self) -> float: ...
+
 
 def read_last_use_time(name: str, provider: ProviderName) -> float:
     """Return when a stopped cluster was last used, in seconds since the epoch. Raises OSError, ClusterError.
@@ -211,5 +213,6 @@ def read_last_use_time(name: str, provider: ProviderName) -> float:
             ]
     existing = cluster_provider.find(name)
     nodes = existing.nodes if existing else []
-    exit_times = [node.control.read_exit_time() for node in nodes if isinstance(node.control, _HasExitTime)]
+    controls = [node.control for node in nodes if isinstance(node.control, _HasExitTime)]
+    exit_times = [control.read_exit_time() - control.read_clock_offset_s() for control in controls]
     return max([*exit_times, *(file.stat().st_mtime for file in activity_files)])

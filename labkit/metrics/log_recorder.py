@@ -157,13 +157,14 @@ def _collect_entries(
             if follower.omitted_bytes:
                 problem = f"the log was truncated: {follower.omitted_bytes:,} bytes from its middle are not stored"
         elif node and isinstance(node.control, node_log.SupportsTimestampedLog):
-            lines = node.control.read_timestamped_log(_MAX_CONTAINER_LINES, since_s)
+            offset_s = node.control.read_clock_offset_s()
+            lines = node.control.read_timestamped_log(_MAX_CONTAINER_LINES, since_s + offset_s)
             first, size = len(lines), 0
             while first and (size := size + len(lines[first - 1][1])) <= MAX_BYTES_PER_NODE:
                 first -= 1
             if first or len(lines) >= _MAX_CONTAINER_LINES:
                 problem = f"the log was truncated: only its last {len(lines) - first:,} lines are stored"
-            epoch_unix_ns = time.time_ns() - run.now_ns()
+            epoch_unix_ns = time.time_ns() - run.now_ns() + round(offset_s * 1e9)
             entries = [
                 (round(lines[first + entry.line_number][0] * 1e9) - epoch_unix_ns, entry)
                 for entry in parse_entries(line for _, line in lines[first:])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import functools
 import platform
 import time
 from collections.abc import Callable, Mapping
@@ -55,8 +56,15 @@ class ContainerControl:
         return self._engine.container(self.cluster, self.name)
 
     def read_exit_time(self) -> float:
-        """Return the Unix time at which the container last exited. Raises ClusterError."""
+        """Return the Unix time at which the container last exited, on the engine's clock. Raises ClusterError."""
         return dt.datetime.fromisoformat(self.container().attrs["State"]["FinishedAt"]).timestamp()
+
+    def read_clock_offset_s(self) -> float:
+        """Return how far the engine's clock is ahead of labkit's, as in a virtual machine. Raises ClusterError."""
+        with engine.translate_errors(self.name):
+            sent_s, stamp, received_s = time.time(), self._engine.client.info()["SystemTime"], time.time()
+        engine_s = dt.datetime.fromisoformat(stamp).timestamp()
+        return 0.0 if sent_s <= engine_s <= received_s else engine_s - (sent_s + received_s) / 2
 
     def find_separate_kernel(self) -> KernelReader | None:
         """Return a reader of the engine's kernel; None if labkit runs on it too, as in a container or under WSL2."""
@@ -97,7 +105,7 @@ class ContainerControl:
         return "\n".join([*_describe_kill(container, self._out_of_memory_hint), *text.splitlines()])
 
     def read_timestamped_log(self, lines: int, since_s: float | None = None) -> list[tuple[float, str]]:
-        """Return the last lines of the container's log, each with its time in epoch seconds. Raises ClusterError."""
+        """Return the last lines of the container's log, with Unix times on the engine's clock. Raises ClusterError."""
         container = self._engine.find_container(self.cluster, self.name)
         if container is None:
             return []
@@ -152,7 +160,20 @@ class ContainerControl:
 
     @property
     def unmeasured_metrics(self) -> Mapping[str, str]:
-        return stats.explain_unmeasured_metrics(self._stats.newest_reading()) if self.running() else {}
+        if not self.running():
+            return {}
+        return stats.explain_unmeasured_metrics(self._drop_uncounted_io(self._stats.newest_reading()))
+
+    def _drop_uncounted_io(self, reading: stats.StatsReading) -> stats.StatsReading:
+        """Remove empty I/O statistics if cgroup v2 lacks the io controller: they do not mean 0 bytes then."""
+        if reading.get("blkio_stats", {}).get("io_service_bytes_recursive") or self._has_io_controller:
+            return reading
+        return {key: value for key, value in reading.items() if key != "blkio_stats"}
+
+    @functools.cached_property
+    def _has_io_controller(self) -> bool:
+        with engine.translate_errors(self.name):  # The API has no field for this.
+            return not any("No io.max" in warning for warning in self._engine.client.info().get("Warnings") or ())
 
     def read_resource_usage(self) -> ResourceUsage:
         """Return the container's resource usage since its start. Raises ClusterError if it is not running."""
@@ -177,7 +198,8 @@ class ContainerControl:
         if self._cpu_limit_container_id != reading.get("id"):
             self._cpu_limit = self.cpu_limit() or float(self._engine.read_capacity().cpus)
             self._cpu_limit_container_id = str(reading.get("id"))
-        return stats.parse_usage(reading, self._cpu_limit, read_at_ns)
+        is_local = self._engine.kernel_release == platform.release()
+        return stats.parse_usage(self._drop_uncounted_io(reading), self._cpu_limit, read_at_ns, is_local=is_local)
 
     def _measure_data_directory(self, path: str, user: str) -> Mapping[str, int]:
         # Ignore du's errors: it exits with 1 if the server removes a file while du is running.

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 from labkit.clusters.capabilities import ResourceUsage
@@ -16,19 +19,23 @@ STALE_AFTER_S = 5.0
 """The age at which a reading is stale. Docker sends one reading per second."""
 NO_BLOCK_IO_REASON = (
     "the engine's kernel has counted no block I/O for this container; with cgroup v1 newer kernels count none until "
-    "some container has an I/O limit"
+    "some container has an I/O limit, and cgroup v2 needs the io controller, which a rootless engine often lacks"
 )
+_SYSFS_DEVICES = Path("/sys/dev/block")
+_VOLUME_MAJORS = {9, *range(234, 255), *range(384, 512)}  # md, and the dynamic numbers of device-mapper and virtio
 _NO_MEMORY_REASON = "the engine reports no memory usage, as without the memory controller of cgroups"
 _NO_MEMORY_BREAKDOWN_REASON = "the engine reports only a container's total memory, which includes its page cache"
 _NO_THROTTLING_REASON = "the engine does not report the time for which a container was throttled"
 
 
-def parse_usage(reading: StatsReading, cpu_limit: float | None = None, read_at_ns: int | None = None) -> ResourceUsage:
+def parse_usage(
+    reading: StatsReading, cpu_limit: float | None = None, read_at_ns: int | None = None, *, is_local: bool = False
+) -> ResourceUsage:
     """Convert a reading of the stats API, from cgroup v1 or v2, into the node's resource usage since its start.
 
     memory_bytes is anonymous plus shared memory, which only swapping could free. cached_bytes is the page cache.
     `docker stats` shows their sum plus kernel memory, minus the inactive part of the cache. Podman has no such
-    breakdown, so its memory_bytes is the container's total.
+    breakdown, so its memory_bytes is the container's total. `is_local` means that the engine runs on labkit's kernel.
     """
     cpu = reading["cpu_stats"]
     memory_stats = reading.get("memory_stats", {})
@@ -44,8 +51,8 @@ def parse_usage(reading: StatsReading, cpu_limit: float | None = None, read_at_n
         cpu_s=cpu["cpu_usage"]["total_usage"] / 1e9,
         memory_bytes=(memory_stats.get("usage") or None) if anonymous_bytes is None else anonymous_bytes,
         cached_bytes=_sum_counters(memory, f"{total}inactive_file", f"{total}active_file"),
-        read_bytes=sum_block_io_bytes(reading, "read"),
-        written_bytes=sum_block_io_bytes(reading, "write"),
+        read_bytes=sum_block_io_bytes(reading, "read", is_local=is_local),
+        written_bytes=sum_block_io_bytes(reading, "write", is_local=is_local),
         # A partitioned container has no network interface, and so no traffic counters.
         received_bytes=sum(network["rx_bytes"] for network in networks) if networks else None,
         sent_bytes=sum(network["tx_bytes"] for network in networks) if networks else None,
@@ -68,11 +75,42 @@ def explain_unmeasured_metrics(reading: StatsReading) -> dict[str, str]:
     return {field: reason for field, reason in reasons.items() if getattr(usage, field) is None}
 
 
-def sum_block_io_bytes(reading: StatsReading, operation: str) -> int | None:
-    """Return the bytes read from or written to all block devices; None if the kernel does not count them."""
-    entries = reading.get("blkio_stats", {}).get("io_service_bytes_recursive") or []
-    values = [int(entry["value"]) for entry in entries if entry["op"].lower() == operation]
-    return sum(values) if values else None
+def sum_block_io_bytes(reading: StatsReading, operation: str, *, is_local: bool = False) -> int | None:
+    """Return the bytes read from or written to all disks; None if the kernel does not count them.
+
+    The kernel counts the I/O of a volume, such as one of LVM, again for each device below it. Skip such volumes.
+    """
+    devices: dict[tuple[int, int], Counter[str]] = defaultdict(Counter)
+    for entry in reading.get("blkio_stats", {}).get("io_service_bytes_recursive") or []:
+        devices[entry["major"], entry["minor"]][entry["op"].lower()] += int(entry["value"])
+    if not devices:  # On cgroup v2, io.stat is empty until the first I/O.
+        is_cgroup_v2 = "anon" in (reading.get("memory_stats", {}).get("stats") or {})
+        return 0 if is_cgroup_v2 and "blkio_stats" in reading else None
+    disks = _find_disks(devices) if is_local and _SYSFS_DEVICES.is_dir() else _infer_disks(devices)
+    return sum(devices[disk][operation] for disk in disks)
+
+
+def _find_disks(devices: Collection[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """Yield the devices that sysfs does not show on top of another one, or on top of its partition."""
+    folders = {(major, minor): (_SYSFS_DEVICES / f"{major}:{minor}").resolve() for major, minor in devices}
+    for device, folder in folders.items():
+        below = map(Path.resolve, folder.glob("slaves/*"))
+        if all({lower, lower.parent}.isdisjoint(folders.values()) for lower in below):
+            yield device
+
+
+def _infer_disks(devices: Mapping[tuple[int, int], Counter[str]]) -> Iterable[tuple[int, int]]:
+    """Return the devices of another kernel, without those whose numbers or repeated counters indicate a volume."""
+    # The minor number of a virtio disk is a multiple of 16, whereas volumes are numbered consecutively.
+    volume_majors = {major for major, minor in devices if major in _VOLUME_MAJORS and minor % 16}
+    disks = [device for device in devices if device[0] not in volume_majors] or list(devices)
+    for volume in sorted(device for device in disks if device[0] in _VOLUME_MAJORS):
+        others = [devices[disk] for disk in disks if disk[0] != volume[0]]
+        for below in (*others, sum(others, Counter[str]())):  # A volume may span several disks.
+            if all(math.isclose(devices[volume][op], below[op], rel_tol=0.02) for op in ("read", "write")):
+                disks.remove(volume)
+                break
+    return disks
 
 
 def _sum_counters(memory: Mapping[str, int], *names: str) -> int | None:
