@@ -41,6 +41,7 @@ services:
       TOKEN_KEY: ${TOKEN_KEY:-example-token-key}
       READ_FROM: ${READ_FROM:-primary} # or replicas
     ports: ["127.0.0.1:${BACKEND_PORT:-8080}:8080"]
+    ulimits: {nofile: 16384} # one open file for each client; from Docker Engine 29, the default is 1,024
     dns_opt: ["ndots:1"] # the name of a dead node is not looked up outside
     healthcheck:
       test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/8080"]

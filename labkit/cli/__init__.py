@@ -20,7 +20,7 @@ from typing import Any
 import click
 import psutil
 
-from labkit._internal import distribution, interrupts
+from labkit._internal import distribution, interrupts, open_files
 from labkit.cli import error_text, help_text
 from labkit.errors import LabkitError
 
@@ -54,6 +54,7 @@ class _RootGroup(click.Group):
         """
         gc.set_threshold(50_000, 10, 10)
         atexit.register(gc.freeze)
+        open_files.raise_open_file_limit()
         return super().__call__(*args, **kwargs)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

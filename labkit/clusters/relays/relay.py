@@ -26,7 +26,6 @@ import contextlib
 import ctypes
 import json
 import random
-import resource
 import signal
 import socket
 import struct
@@ -40,7 +39,7 @@ from typing import Literal
 
 import uvloop
 
-from labkit._internal import files
+from labkit._internal import files, open_files
 from labkit.clusters.relays import connection_owner, port_owner
 
 ROUTES_FILE, RULES_FILE, APPLIED_RULES_FILE = "links.doors.json", "links.rules.json", "links.obeyed"
@@ -485,8 +484,6 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    with contextlib.suppress(ValueError, OSError):  # macOS reports a hard limit that it does not grant
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    open_files.raise_open_file_limit()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(main())

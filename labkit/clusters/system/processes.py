@@ -21,7 +21,7 @@ from pathlib import Path
 
 import psutil
 
-from labkit._internal import interrupts
+from labkit._internal import interrupts, open_files
 from labkit.clusters.capabilities import SignalTiming
 from labkit.clusters.system import procfs, shared_memory
 from labkit.clusters.system.external_commands import FIXED_LOCALE, run_without_terminal
@@ -57,6 +57,7 @@ def launch_detached(
 
     The program's environment is `build_server_environment()` plus the variables in `extra`.
     """
+    open_files.raise_open_file_limit()  # PgBouncer and Envoy keep the limit that they inherit
     with log.open("ab") as output, interrupts.defer_interrupts():
         process = subprocess.Popen(
             **account.subprocess_arguments(argv),

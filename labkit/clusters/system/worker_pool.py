@@ -18,6 +18,7 @@ from multiprocessing import context, reduction, spawn, util
 from multiprocessing.process import BaseProcess
 from typing import Any, ParamSpec, TypeVar
 
+from labkit._internal import open_files
 from labkit._internal.missing_packages import refuse_import_on_windows
 
 refuse_import_on_windows(__name__)
@@ -80,6 +81,7 @@ class WorkerPool(ProcessPoolExecutor):
     """A pool of `processes` workers, each of which first calls `initializer(*arguments)`."""
 
     def __init__(self, processes: int, initializer: Callable[..., object] | None = None, *arguments: object) -> None:
+        open_files.raise_open_file_limit()
         super().__init__(processes, MULTIPROCESSING_CONTEXT, initializer, arguments)  # type: ignore[arg-type]
 
     def submit(self, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> Future[R]:

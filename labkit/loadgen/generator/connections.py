@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple
 
+from labkit._internal import open_files
 from labkit._internal.remedies import Remedy, make_text_remedy
 from labkit.errors import LoadError
 from labkit.loadgen.generator import records
@@ -363,15 +364,12 @@ def open_all_connections(pools: Sequence[NodeConnectionPool], poller: Poller, by
 def _raise_open_file_limit(connections: int) -> None:
     """Raise RLIMIT_NOFILE, up to the hard limit, to fit this many connections. Raises LoadError if they do not fit."""
     needed = connections + _OTHER_FILES
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if resource.RLIM_INFINITY not in (soft, hard) and needed > hard:
-        reason = f"{connections:,} connections exceed this machine's limit of {hard:,} open files per process"
+    open_files.raise_open_file_limit()
+    if needed > (limit := resource.getrlimit(resource.RLIMIT_NOFILE)[0]):
+        reason = f"{connections:,} connections exceed this machine's limit of {limit:,} open files per process"
         raise LoadError(
             reason, remedy=[Remedy("open_files", number=needed), make_text_remedy("use more load generators")]
         )
-    preferred = needed + 3 * connections  # Leave room for abandoned connections and their cancel requests.
-    if soft != resource.RLIM_INFINITY and preferred > soft:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(needed, min(preferred, hard)), hard))
 
 
 def _describe_connect_failure(pool: NodeConnectionPool) -> str:

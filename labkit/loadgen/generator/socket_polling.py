@@ -17,6 +17,7 @@ WAIT_GRANULARITY_NS = 1_000_000
 """The maximum time by which `Poller.wait` overshoots its timeout, unless `exact` is set."""
 
 _SLEEP_STEP_S = 0.00005
+_FD_SETSIZE = 1024  # select() accepts only lower descriptors
 _SET_TIMERSLACK, _GET_TIMERSLACK = 29, 30
 
 
@@ -40,7 +41,7 @@ class EpollPoller:
     def __init__(self) -> None:
         self._epoll = select.epoll()  # type: ignore[attr-defined, unused-ignore]  # macOS has no epoll
         self.register, self.modify, self.unregister = self._epoll.register, self._epoll.modify, self._epoll.unregister
-        self.close = self._epoll.close
+        self.close, self.fileno = self._epoll.close, self._epoll.fileno
 
     def wait(self, timeout_s: float, exact: bool = False) -> list[tuple[int, int]]:
         if exact and timeout_s > 0:
@@ -90,4 +91,8 @@ def minimise_timer_slack() -> Iterator[None]:
 
 def create_poller() -> Poller:
     """Create the best poller available on this system."""
-    return EpollPoller() if hasattr(select, "epoll") else PollPoller()
+    if hasattr(select, "epoll"):
+        if (poller := EpollPoller()).fileno() < _FD_SETSIZE:
+            return poller
+        poller.close()
+    return PollPoller()

@@ -26,6 +26,7 @@ from typing import TextIO
 import uvicorn
 import uvloop
 
+from labkit._internal import open_files
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput, LabkitError
 from labkit.loadgen.service.app import list_prepared_statements, make_app
@@ -52,6 +53,7 @@ class _AnnouncingServer(uvicorn.Server):
 
 def main() -> int:
     """Serve until SIGTERM, Ctrl-C or the parent's exit, and return the exit code."""
+    open_files.raise_open_file_limit()
     status_out = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(2, 1)  # send all other output to stderr, so that stdout carries only the status line
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s", level=logging.INFO)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import select
+import multiprocessing.connection
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -64,7 +64,7 @@ def run_service(spec: ServiceSpec, log: Path | None = None) -> Iterator[RunningS
 
 def _read_status(stdout: IO[bytes], log: Path | None) -> dict[str, Any]:
     """Read the JSON line in which the service reports its URL or its startup error. Raises ClusterError."""
-    if not select.select([stdout], [], [], _START_TIMEOUT_S)[0]:
+    if not multiprocessing.connection.wait([stdout.fileno()], _START_TIMEOUT_S):
         raise ClusterError(
             f"timed out after {_START_TIMEOUT_S:g} s waiting for the service to start", log_tail=_read_log_tail(log)
         )

@@ -11,6 +11,7 @@ import signal
 import sys
 from pathlib import Path
 
+from labkit._internal import open_files
 from labkit.clusters.system import server_account_files
 from labkit.errors import LabkitError
 from labkit.loadgen.routing.balancers import workdir
@@ -18,6 +19,7 @@ from labkit.loadgen.routing.balancers.health_checks import serve_health_checks
 
 
 def main() -> None:
+    open_files.raise_open_file_limit()
     settings = json.loads(sys.stdin.readline())
     try:
         serve_health_checks({int(port): conninfo for port, conninfo in settings["health"].items()})

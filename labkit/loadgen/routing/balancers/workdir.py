@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import json
-import select
+import multiprocessing.connection
 import shutil
 import signal
 import subprocess
@@ -168,7 +168,7 @@ def run_sidecar(directory: BalancerWorkdir, health: Mapping[int, str]) -> Iterat
 
 
 def _wait_for_sidecar(stdout: IO[bytes], directory: BalancerWorkdir) -> None:
-    if not select.select([stdout], [], [], _START_TIMEOUT_S)[0]:
+    if not multiprocessing.connection.wait([stdout.fileno()], _START_TIMEOUT_S):
         raise ClusterError(
             f"timed out after {_START_TIMEOUT_S:g} s waiting for the health checks of {directory.balancer.name}"
         )
