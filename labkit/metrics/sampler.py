@@ -407,6 +407,11 @@ class Sampler:
             self._failing.remove(probe)
             self._record_event(ProbeRecovered(node=probe.node, probe=probe.name))
         if not self._cpu_only:
+            for node, metric, _ in result if isinstance(result, TimestampedReadings) else ():
+                if metric in ("read_bytes_total", "written_bytes_total") and (node, metric) not in self._sampled:
+                    # On cgroup v1, only a container's first I/O shows that the kernel counts it. It was 0 until now.
+                    earlier_ns = self._counters.get((node, PROCESS_CPU_SECONDS), ((), ()))[0]
+                    self._buffer += [(at_ns, (node, metric, 0.0)) for at_ns in earlier_ns]
             self._buffer += [(t_ns, reading) for reading in result]
             self._sampled.update((node, metric) for node, metric, _ in result)
         with self._counters_lock:

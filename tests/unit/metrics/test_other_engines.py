@@ -15,7 +15,10 @@ import pytest
 from labkit.clusters import node_log
 from labkit.clusters.providers.docker import stats
 from labkit.clusters.providers.docker.container import ContainerControl
+from labkit.clusters.waiting import wait_until
 from labkit.metrics.log_recorder import record_server_logs
+from labkit.metrics.sampler import Sampler
+from labkit.metrics.server_probe import ResourceUsageProbe
 from labkit.results import json_files, layout
 from labkit.results.store import RunStore
 
@@ -77,6 +80,17 @@ def test_io_is_unknown_without_the_io_controller() -> None:
     engine = make_engine({})
     engine.client.info.return_value = {"Warnings": ["WARNING: No io.max (rbps) support"]}
     assert read_written_bytes(engine) is None
+
+
+def test_first_burst_counts_on_cgroup_v1(tmp_path: Path) -> None:
+    run, engine = RunStore(tmp_path).create("load-test", {}), make_engine({})
+    readings = iter([engine.read_container_stats() | {"memory_stats": {}}])
+    after = make_engine({"8:0": 32}).read_container_stats()
+    engine.read_container_stats = Mock(side_effect=lambda _: next(readings, after))
+    probe = ResourceUsageProbe("pg1", ContainerControl(engine, "shop", "pg1"), fresh=True)
+    with Sampler([], run, 0.05, probes=[probe]):
+        wait_until(lambda: engine.read_container_stats.call_count > 2, 60, "three readings")
+    assert run.table("samples").query("metric == 'written_bytes_total'")["value"].tolist()[:2] == [0, 32]
 
 
 @pytest.mark.parametrize("offset_s", [0, -30, 30, -86_400])
