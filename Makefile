@@ -17,7 +17,7 @@ PARTS ?= together
 ALONE    = $(if $(filter alone,$(PARTS)),bench-speed)
 TOGETHER = $(if $(filter together,$(PARTS)),$(PYTEST),@true)
 
-# What `make coverage` measures, as arguments of pytest; empty means all tests.
+# The tests of `make test-more` and `make coverage`, as arguments of pytest; empty means all tests.
 TESTS ?=
 
 # Always cache bytecode, so that the many test processes do not each recompile labkit and its tests.
@@ -75,7 +75,7 @@ test: install-dev $(ALONE)
 
 # CI leaves out the tests that are marked `before_release`.
 test-more: install-dev $(ALONE)
-	$(TOGETHER) -m 'not ($(QUICK))$(if $(CI), and not before_release)'
+	$(TOGETHER) -m 'not ($(QUICK))$(if $(CI), and not before_release)' $(TESTS)
 
 test-all: install-dev
 	$(PYTEST)

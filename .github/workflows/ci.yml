@@ -4,16 +4,50 @@ on:
   pull_request:
 
 jobs:
-  everything:
+  linux:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [checks, clusters, load, notebooks]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    container:
+      image: debian:bookworm # .ci/packages names the packages of this release
+      # --privileged: the job runs a Docker engine, and tests create mount and network namespaces.
+      # --init: the runner's PID 1 is `tail`, which would leave killed servers as zombies.
+      # --shm-size: the default is 64 MB. The tests keep their clusters in /dev/shm if it has more than 8 GB free.
+      # --volume: overlayfs cannot hold another overlayfs, and has no block device for the disk metrics.
+      options: >-
+        --privileged --init --cgroupns=private --shm-size=12g
+        --volume /var/lib/docker --volume /tmp --volume /var/tmp
+    env:
+      LANG: C.UTF-8
     steps:
+      # Without git, actions/checkout downloads an archive instead of a repository.
+      - name: Install the tools that Debian's image lacks
+        run: |
+          apt-get update -qq
+          DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+            ca-certificates curl git make netbase npm procps python3 python3-venv
+          # The workspace belongs to the runner's user, and the job runs as root.
+          git config --system --add safe.directory '*'
       - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
-      # Root, for it installs an engine and a stand-in image where they are missing.
-      - run: sudo --preserve-env=PATH,CI .ci/run
+          persist-credentials: false
+      # The runner mounts its own engine's socket. That engine would resolve bind mounts and publish ports on the runner,
+      # where the tests cannot reach them. Without the socket, .ci/docker starts an engine inside this container.
+      - name: Unmount the runner's Docker socket
+        run: |
+          if mountpoint -q /run/docker.sock; then umount /run/docker.sock; fi
+          rm -f /run/docker.sock
+      # With cgroup v2, a cgroup that contains processes cannot enable controllers for its children.
+      - name: Delegate the cgroup controllers to the job's engine
+        run: |
+          cd /sys/fs/cgroup
+          mkdir job
+          xargs -n 1 <cgroup.procs >job/cgroup.procs || true # a listed process may have exited
+          sed -E 's/[a-z_]+/+&/g' cgroup.controllers >cgroup.subtree_control
+      - run: .ci/run ${{ matrix.part }}
 
   macos:
     runs-on: macos-15
