@@ -18,6 +18,8 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 from labkit.ha.failover import FailoverSteps, Policy
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def replication(cluster: Cluster, node: str) -> str:
     with cluster.node(node).session() as connection:

@@ -15,6 +15,8 @@ from labkit.clusters.node import Node
 from labkit.clusters.waiting import wait_until
 from labkit.ha.failover import FailoverSteps, Policy, Refused, offline_state
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 def files(node: Node) -> SupportsOfflineFileAccess:
     assert isinstance(node.control, SupportsOfflineFileAccess)

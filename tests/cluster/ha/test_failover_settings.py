@@ -9,7 +9,7 @@ from fixtures.clusters import MakeCluster, commits, insert, lose_disk, restart, 
 from fixtures.command_line import on_own
 from fixtures.each_provider import docker_before_release
 
-from labkit._internal.sync_replication_setting import SyncCommitLevel, SyncReplicationSetting
+from labkit._internal.sync_replication_setting import SyncReplicationSetting
 from labkit.clusters import fault_injection, sql, sync_replication
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, explain_why_not_following_primary
@@ -77,17 +77,14 @@ def test_quorum_is_not_proven_after_synchronous_commit_was_reset_on_the_primary(
     assert pg2.role() == "replica"
 
 
-@pytest.mark.parametrize("level", ["local", "off"])
-def test_rejoin_restores_synchronous_standbys_at_levels_local_and_off(
-    make_cluster: MakeCluster, level: SyncCommitLevel
-) -> None:
+def test_rejoin_restores_synchronous_standbys_at_a_level_that_waits_for_none(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(replicas=1)
     pg1, pg2 = cluster.nodes
-    cluster.synchronous("ANY", 1, level, deadline_s=20)
+    cluster.synchronous("ANY", 1, "local", deadline_s=20)
     fault_injection.inject_fault(pg1, "kill")
     assert on_own("failover").exit_code == 0
-    assert f"replication is ANY 1, {level}" in on_own("rejoin", "pg1").stdout
-    wanted = SyncReplicationSetting("ANY", 1, level)
+    assert "replication is ANY 1, local" in on_own("rejoin", "pg1").stdout
+    wanted = SyncReplicationSetting("ANY", 1, "local")
     wait_until(lambda: sync_setting(pg1) == sync_setting(pg2) == wanted, 20, "both to have it")
 
 

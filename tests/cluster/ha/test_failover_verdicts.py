@@ -83,30 +83,45 @@ def run_command(_):
     return tuple(json.loads(done.stdout)[key] for key in ("primary", "lost_commits", "unreplicated_commits"))
 
 
-# state -> replicas, setup, and the verdict: the new primary, lost_commits and unreplicated_commits
+# state -> its setup, and the verdict: the new primary, lost_commits and unreplicated_commits
 STATES = {
-    "asynchronous": (1, partial(commit_without_replica, synchronous=False), ("pg2", 5, 5)),
-    "local commits": (1, partial(commit_without_replica, synchronous=True), ("pg2", 0, 5)),
-    "partitioned": (1, partition_primary, ("pg2", 5, 5)),
-    "recovery target": (1, commit_beyond_recovery_target, REFUSED),
-    "outdated manual promotion": (2, commit_after_manual_promotion, REFUSED),
+    "asynchronous": (partial(commit_without_replica, synchronous=False), ("pg2", 5, 5)),
+    "local commits": (partial(commit_without_replica, synchronous=True), ("pg2", 0, 5)),
+    "partitioned": (partition_primary, ("pg2", 5, 5)),
 }
 
 
-@pytest.mark.parametrize("fail_over", [call_method, run_command, run_steps])
-@pytest.mark.parametrize("state", STATES)
+@pytest.mark.parametrize(
+    ("state", "fail_over"),
+    [
+        ("asynchronous", call_method),
+        ("asynchronous", run_command),
+        ("local commits", run_command),
+        ("local commits", run_steps),
+        ("partitioned", run_command),
+        ("partitioned", run_steps),
+    ],
+)
 def test_verdict_does_not_depend_on_the_entry_point(make_cluster, state, fail_over):
-    replicas, set_up, expected = STATES[state]
+    """The method only wraps the steps, so each state needs one of the two."""
+    set_up, expected = STATES[state]
+    cluster = make_cluster(replicas=1)
+    set_up(cluster)
+    assert (fail_over(cluster), rows(cluster.primary())) == (expected, 1)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "set_up"), [(1, commit_beyond_recovery_target), (2, commit_after_manual_promotion)]
+)
+def test_refusal_does_not_depend_on_the_entry_point(make_cluster, replicas, set_up):
     cluster = make_cluster(replicas=replicas)
     set_up(cluster)
-    roles, verdict = cluster.roles(), REFUSED
-    with contextlib.suppress(Refused):
-        verdict = fail_over(cluster)
-    assert verdict == expected
-    if verdict == REFUSED:
-        assert cluster.roles() == roles
-    else:
-        assert rows(cluster.primary()) == 1
+    roles = cluster.roles()
+    assert run_command(cluster) == REFUSED
+    for fail_over in (call_method, run_steps):
+        with pytest.raises(Refused):
+            fail_over(cluster)
+    assert cluster.roles() == roles
 
 
 def test_resetting_the_recovery_target_keeps_every_commit(make_cluster):

@@ -12,32 +12,12 @@ WALKS = 1
 """`make walks` takes as many as there is time for."""
 
 KNOWN = {
-    "a request to promote outlasts the failover": (
-        "3 nodes; kill the primary; pg2 hangs, and is told to promote; labkit failover"
-    ),
-    "the level is lower than the list of replicas needs": (
-        "2 nodes; commits wait for ANY 1, local; kill the primary; labkit failover; labkit rejoin pg1"
-    ),
-    "the last commit alone is missed": (
-        "2 nodes; writers rest; pg2 receives nothing more; kill the primary; labkit failover"
-    ),
-    "the only replica missed a failover": (
-        "2 nodes; kill the primary; labkit failover; start pg1; kill the primary; labkit failover"
-    ),
-    "a backend outlives its postmaster": "2 nodes; a long statement; kill the postmaster of pg1; labkit failover",
     "the old primary needs WAL that is gone": (
         "2 nodes; commits wait for ANY 1, on; kill the primary; labkit failover; WAL is recycled; labkit rejoin pg1"
-    ),
-    "commits were acknowledged while the setting was cleared": (
-        "2 nodes; commits wait for ANY 1, on; pg2 receives nothing more; "
-        "a commit is acknowledged by no replica; kill the primary; labkit failover"
     ),
     "a reader blocks the first candidate": (
         "3 nodes; writers rest; a reader blocks the replay of pg3; a reader blocks the replay of pg2; "
         "kill the primary; labkit failover"
-    ),
-    "the first candidate crashes during its promotion": (
-        "3 nodes; writers rest; pg2 cannot create a WAL segment; stop pg1; labkit failover"
     ),
     "a failover is aborted while a replica is dead": (
         "3 nodes; commits wait for ANY 2, on; stop pg1; labkit failover, ended before its side effect 4; labkit up; "
@@ -51,7 +31,10 @@ KNOWN = {
         "2 nodes; a subscriber is added; the subscriber alone acknowledges commits; kill the primary; labkit failover"
     ),
 }
-"""State that once violated an invariant -> the shortest walk that reaches it, as `make walks` prints it."""
+"""State that once violated an invariant -> the shortest walk that reaches it, as `make walks` prints it.
+
+A state that has its own scenario in test_failover_*.py needs no walk.
+"""
 
 
 def run_walks(*arguments: str) -> str:

@@ -13,6 +13,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS
 from labkit.analysis.statistics import compare
 from labkit.clusters.waiting import wait_until
 from labkit.experiments import explain_statements
+from labkit.kit.measuring import interleaved_time_slices
 from labkit.kit.measuring.prepared_load import PreparedLoad
 from labkit.loadgen.generator.generator_pool import GeneratorPool
 
@@ -98,17 +99,24 @@ def test_default_run_interleaves_arms_records_all_metrics_and_skips_an_impossibl
 @pytest.mark.parametrize(
     ("statement", "more", "reason"),
     [
-        ("SELECT pg_sleep(0.1);", {"vus": 4}, "too long"),
         ("SELECT pg_sleep(CASE WHEN random() < 0.04 THEN 0.2 ELSE 0 END);", {"connections": 8}, "too long"),
         ("SELECT 1;", {"think_s": 0.1}, "think time"),
     ],
 )
-def test_arms_are_compared_by_rounds_instead_of_time_slices_for_slow_requests_or_think_time(
-    tmp_path, statement, more, reason
-):
+def test_rare_slow_requests_and_think_time_rule_out_turns(tmp_path, monkeypatch, statement, more, reason):
+    """The extra rounds are the same for every reason, so only the next test runs them."""
+    monkeypatch.setattr(interleaved_time_slices, "_plan_fallback_rounds", lambda *_: [])
     run = scripted(tmp_path, statement, **more)
     assert reason in run.record.interleaved[0].skipped
     assert any(reason in note for note in run.answer.notes)
+    assert not run.answer.rows[0].interleaved
+    assert run.passed, run.problem
+
+
+def test_arms_are_compared_by_rounds_instead_of_time_slices_for_slow_requests(tmp_path):
+    run = scripted(tmp_path, "SELECT pg_sleep(0.1);", vus=4)
+    assert "too long" in run.record.interleaved[0].skipped
+    assert any("too long" in note for note in run.answer.notes)
     row = run.answer.rows[0]
     assert (row.interleaved, len(row.rounds)) == (False, 7)
     assert run.passed, run.problem

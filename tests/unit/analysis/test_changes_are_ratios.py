@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 import pytest
+from fixtures.synthetic_runs import shares_samples
 
 import labkit
 from labkit._internal import paths
@@ -22,6 +23,7 @@ pytestmark = pytest.mark.slow
 SAMPLES = sorted((paths.project_folder() / "data" / "sample").glob("*/2*"))
 
 
+@shares_samples
 @pytest.mark.parametrize("path", SAMPLES, ids=lambda path: f"{path.parent.name}-{path.name[-6:]}")
 def test_every_change_of_a_sample_run_is_the_ratio_of_its_figures(path):
     summary = catalogue.build_summary(labkit.open_run(path))
@@ -71,6 +73,7 @@ def open_sample(experiment):
     return labkit.open_run(next(path for path in SAMPLES if path.parent.name == experiment))
 
 
+@shares_samples
 def test_routing_summary_and_table_show_the_same_rates_and_changes():
     run = open_sample("routing")
     costs = cost_per_route(run).query("condition == 'alike'").set_index("route")
@@ -81,6 +84,7 @@ def test_routing_summary_and_table_show_the_same_rates_and_changes():
         assert row.change == pytest.approx(costs["relative"][row.label])
 
 
+@shares_samples
 def test_commit_summary_chart_and_steps_use_the_latencies_of_the_table():
     run = open_sample("quorum-commit")
     p50 = quorum.load_round_results(run).groupby("label")["commit_p50_ms"].mean().to_dict()
@@ -110,6 +114,7 @@ def test_slight_cost_is_named_beside_a_setting_that_was_faster():
     assert "slightly longer in 1 of 2" in describe_sync_commit_cost(rows)[0]
 
 
+@shares_samples
 def test_cost_of_a_read_policy_is_the_ratio_of_the_rates_in_its_table():
     costs = compute_policy_costs(open_sample("read-consistency"))
     primary = costs.query("policy == 'primary-only'").set_index("scenario")["reads_per_s"]

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -94,6 +97,27 @@ def test_accepted_promotion_loses_no_acknowledged_commit(
     )
     if decision.chosen is not None and not decision.refusals:
         assert decision.chosen.highest_lsn >= acknowledged
+
+
+@pytest.mark.parametrize("level", ["off", "local", "remote_write", "on", "remote_apply"])
+@pytest.mark.parametrize("mode", ["ANY", "FIRST"])
+def test_quorum_is_proven_exactly_if_every_acknowledging_set_has_a_usable_replica(mode, level) -> None:
+    conditions = [{}, {"answers": False}, {"stray": True}, {"may_have_more": True}]
+    for k, faults in itertools.product((1, 2, 3), itertools.product(conditions, repeat=3)):
+        survivors = [SurveyedReplica(f"pg{i + 2}", received=100, **fault) for i, fault in enumerate(faults)]
+        acknowledging_sets = itertools.combinations(faults, 0 if level in ("off", "local") else k)
+        expected = all({} in replicas for replicas in acknowledging_sets)
+        assert rules.is_quorum_proven(survivors, SyncReplicationSetting(mode, k, level)) == expected, (k, faults)
+
+
+@pytest.mark.parametrize("level", ["off", "local", "remote_write", "on", "remote_apply"])
+@pytest.mark.parametrize("mode", ["ANY", "FIRST"])
+def test_capped_setting_keeps_its_level_and_is_restored_when_the_replicas_return(mode, level) -> None:
+    for k, followers in itertools.product((1, 2, 3), range(4)):
+        before = SyncReplicationSetting(mode, k, level)
+        capped = rules.cap_sync_setting(before, followers)
+        assert (capped.k, capped.level) == (min(k, followers), level)
+        assert rules.cap_sync_setting(choose_strictest_setting([capped, before]), 3) == before
 
 
 def test_synchronous_setting_is_capped_at_the_remaining_replicas() -> None:
