@@ -174,7 +174,7 @@ def ratios_to_baseline(values: npt.ArrayLike, *, at_once: bool = True) -> Interv
         / max(degrees_of_freedom, 1)
         * (pseudo_inverse**2).sum(axis=1)[len(measured) :]
     )
-    quantile = 1 - (1 - _QUANTILE) / (len(has_enough_rounds) if at_once else 1)
+    quantile = 1 - (1 - _QUANTILE) / (max(len(has_enough_rounds), 1) if at_once else 1)
     half_width = _nan_if_zero(scipy.special.stdtrit(max(degrees_of_freedom, 1), quantile) * error)
     return np.exp(estimate), np.exp(estimate - half_width), np.exp(estimate + half_width)
 

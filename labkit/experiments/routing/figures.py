@@ -17,6 +17,7 @@ from labkit.analysis.plots.style import (
     VERMILLION,
     FigureWithAltText,
     draw_message,
+    make_message_figure,
     new_figure,
     wrap_text,
 )
@@ -36,6 +37,8 @@ _CONDITIONS = {"alike": (BLUE, "replicas alike"), "slowed": (VERMILLION, "one sl
 def plot_steady_state_throughput(run: Run) -> FigureWithAltText:
     """Plot each route's requests/s relative to round-robin in normal operation, per workload, with 95 % CIs."""
     frame = cost_per_route(run)
+    if frame["route"].eq(ROUND_ROBIN).all():
+        return make_message_figure(f"No other route was measured to compare with {ROUND_ROBIN}.")
     frame = frame[frame["route"] != ROUND_ROBIN].assign(load=frame["workload"].str.partition(", ")[0])
     loads, routes = list(dict.fromkeys(frame["load"])), list(dict.fromkeys(frame["route"]))
     with new_figure(_ROW_HEIGHT_IN * 1.6 * len(routes) + 1.2) as sheet:

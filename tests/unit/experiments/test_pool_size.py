@@ -61,6 +61,13 @@ def theory_of(run: Run) -> list[str]:
     return list(pool_size.tabulate_queueing_model_fit(run).iloc[:, 0])
 
 
+def test_a_single_pool_size_is_drawn_but_not_called_sufficient(sweep: Sweep) -> None:
+    run = sweep({16: 200.0})
+    sizes = pool_size.find_smallest_sufficient_pool_size(pool_size.tabulate_throughput_by_round_and_size(run))
+    assert sizes == pool_size.SufficientPoolSize(None, 16, (16,))
+    assert list(figure(run).axes[0].lines[0].get_xdata()) == [16]
+
+
 def test_smallest_sufficient_pool_size_is_reported_and_matches_queueing_theory(sweep: Sweep) -> None:
     run = sweep(a_pool())
     assert re.search("4 per node.*64.*10 %", build_pool_size_follow_up(run).answer)

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from fixtures.run_records import a_host, a_host_cpu, a_load, a_server
+from fixtures.synthetic_runs import sample_of
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -197,3 +198,10 @@ def test_run_without_failure_trials_reports_that_none_was_tried(run_of: RunOf) -
     assert "No failure" in run_of({"round-robin": 1000, BALANCED: 800}).answer.adds
     for draw in (figures.plot_cpu_against_disruption, figures.plot_failure_timeline):
         assert "No failure" in draw(run).svg()
+
+
+def test_a_single_route_has_a_message_in_place_of_the_comparison() -> None:
+    run = sample_of("routing")
+    run.record.blocks = [block for block in run.blocks if block.arm == "round-robin"]
+    (ax,) = figures.plot_steady_state_throughput(run).axes
+    assert (len(ax.lines), len(ax.texts)) == (0, 1)
