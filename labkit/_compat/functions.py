@@ -14,6 +14,7 @@ import pandas as pd
 from labkit._internal.lsn import format_lsn
 from labkit._internal.sync_replication_setting import ASYNC, SyncReplicationSetting
 from labkit.analysis import frames
+from labkit.analysis.frames import metric_series
 from labkit.analysis.frames.interleaved_time_slices import _is_invalid
 from labkit.analysis.report import tables
 from labkit.analysis.statistics import intervals, scalability_law
@@ -38,10 +39,15 @@ INSTEAD = {
     "parse_names": "labkit._internal.sync_replication_setting.SyncReplicationSetting.from_standby_names",
     "read_cascading_replica_lag": "cluster.lag()",
     "read_parameter_defaults": "labkit.course.runtime.lesson_spec.Lesson.full_run_parameters",
+    "read_series": "run.resources() or run.per_second()",
     "scalability": "labkit.experiments.concurrency_sweep.findings.compute_usl_parameters",
     "upper_bound": "labkit.analysis.statistics.intervals.proportion_upper_bound(0, trials)",
 }
 """Removed function -> the replacement that its deprecation warning suggests. A constant's warning shows its value."""
+
+
+def read_series(run: Run, metric: Any, *, binned: bool = False) -> pd.DataFrame:
+    return metric_series.select_series(metric_series.read_rows(run, metric, binned=binned), metric)
 
 
 def upper_bound(trials: int) -> float:

@@ -38,7 +38,7 @@ from labkit.results.store import Run
 
 FloatArray = npt.NDArray[np.float64]
 PlotKey = tuple[str, str]  # the row and the column of a plot
-LinesByPlot = dict[PlotKey, dict[str, tuple[FloatArray, FloatArray]]]
+LinesByPlot = dict[PlotKey, dict[str, metric_series.Line]]
 
 MAX_POINTS = 300
 """The maximum number of points in a chart's line. Longer lines are downsampled."""
@@ -88,7 +88,7 @@ def over_time(
     for metric in (spec for spec in METRICS if not metrics or spec.name in metrics or spec.key in metrics):
         lines = load.build_metric_lines(metric)
         missing = load.find_missing_nodes(metric, lines)
-        values = np.concatenate([[], *(y for plot in lines.values() for _, y in plot.values())])
+        values = np.concatenate([[], *(line.y for plot in lines.values() for line in plot.values())])
         if np.nan_to_num(values).any():
             views[metric.name] = _build_panels(load, metric, lines)
         elif np.isfinite(values).any():
@@ -111,7 +111,7 @@ def build_overview_chart(run: Run) -> Chart:
     missing: dict[str, list[str]] = {}
     for metric in OVERVIEW_METRICS:
         lines = load.build_metric_lines(metric)
-        if metric.key == "errors" and not any((y > 0).any() for plot in lines.values() for _, y in plot.values()):
+        if metric.key == "errors" and not any((y > 0).any() for plot in lines.values() for _, y, _ in plot.values()):
             continue
         if lines:
             panels = _build_panels(load, metric, lines)
@@ -223,38 +223,31 @@ class _LoadTimeSeries:
     def _not_measured(self) -> pd.DataFrame:
         return pd.concat([frames.not_measured(run) for run in self.runs])
 
-    def _drop_other_processes(self, rows: pd.DataFrame, column: str, metric: MetricDefinition) -> pd.DataFrame:
-        rows = rows[~rows[column].isin(self.idle_containers)] if metric.is_per_node else rows
-        return rows[rows[column].isin(list(self.node_labels))] if self._servers_only and metric.is_per_node else rows
+    def _list_hidden_nodes(self, rows: pd.DataFrame) -> list[str]:
+        others = set(rows.get("node", ())) - {"host", *self.node_labels} if self._servers_only else ()
+        return [*self.idle_containers, *others]
 
     def find_missing_nodes(self, metric: MetricDefinition, lines: LinesByPlot) -> dict[str, list[str]]:
         """Return the nodes that have no line because the metric was not measured, grouped by reason."""
         rows = metric_series.select_sample_rows(self._not_measured, metric.columns, metric.nodes)
         drawn = {name for plot in lines.values() for name in plot}
-        return metric_series.group_nodes_by_reason(self._drop_other_processes(rows, "node", metric), drawn)
+        return metric_series.group_nodes_by_reason(rows, [*drawn, *self._list_hidden_nodes(rows)])
 
     def build_metric_lines(self, metric: MetricDefinition) -> LinesByPlot:
-        """Return the lines of one metric as {(grid row, grid column): {line name: (x values, y values)}}."""
-        lines: LinesByPlot = {}
+        """Return the lines of one metric for each plot that has any."""
         if self._lacks_requests(metric):
-            return lines
-        frame = self._drop_other_processes(self._read_series(metric), "line", metric)
-        xs, ys = frame["latency_ms" if metric.frame == "ecdf" else "second"].to_numpy(float), frame["value"].to_numpy()
-        groups: Any = frame.groupby(["workload", "arm", "run", "line"], sort=False).indices
-        for (workload, arm, group, line), rows in groups.items():
-            if plot_key := self._plot_keys.get((workload, arm, group)):
-                ordered = rows[np.argsort(xs[rows], kind="stable")]
-                lines.setdefault(plot_key, {})[line] = xs[ordered], ys[ordered]
-        return lines
+            return {}
+        frame = self._read_rows(metric)
+        loads: Any = frame.groupby(["workload", "arm", "run"], sort=False)
+        hidden, keys = self._list_hidden_nodes(frame), self._plot_keys
+        plots = {keys[load]: metric_series.choose_lines(rows, metric, hidden) for load, rows in loads if load in keys}
+        return {key: lines for key, lines in plots.items() if lines}
 
-    def _read_series(self, metric: MetricDefinition) -> pd.DataFrame:
-        if metric.frame == "ecdf":
-            return metric_series.select_series(self._read_latency_distribution(), metric)
-        if self._b:
-            return compare.together(lambda run: metric_series.read_series(run, metric), self._a, self._b)
-        return metric_series.read_series(self._a[0], metric).assign(run="A")
-
-    def _read_latency_distribution(self) -> pd.DataFrame:
+    def _read_rows(self, metric: MetricDefinition) -> pd.DataFrame:
+        if metric.frame != "ecdf" and self._b:
+            return compare.together(lambda run: metric_series.read_rows(run, metric), self._a, self._b)
+        if metric.frame != "ecdf":
+            return metric_series.read_rows(self._a[0], metric).assign(run="A")
         blocks = (block for run in self.runs for block in measured_blocks.read_measured_blocks(run))
         if self._b and any(block.successful_requests for block in blocks):
             return compare.tabulate_latency_ecdfs(self._a, self._b)
@@ -267,13 +260,13 @@ def _build_panels(load: _LoadTimeSeries, metric: MetricDefinition, lines: LinesB
     tones = assign_arm_colours(load.columns)
     has_time_axis = metric.frame != "ecdf"
 
-    def build_series(name: str, column: str, x: FloatArray, y: FloatArray) -> Series:
+    def build_series(name: str, column: str, line: metric_series.Line) -> Series:
         index = load.line_numbers.get(name, order.index(name))
         default_tone = TONES[index % len(TONES)] if name else tones[column]
         tone, shape = _NON_SERVER_STYLES.get(name) or (default_tone, _SHAPES[index % 3])
         if load.line_numbers and name in _NON_SERVER_STYLES:
             tone = "grey"  # The containers need the other colours.
-        x, y = downsample(*_break_at_gaps(x, y)) if has_time_axis else (x, y)
+        x, y = downsample(*_break_at_gaps(line.x, line.y)) if has_time_axis else (line.x, line.y)
         shape = "dots" if np.isfinite(y).sum() == 1 else shape
         return Series(labels.get(name, name), x.tolist(), y.tolist(), tone, shape)
 
@@ -282,7 +275,7 @@ def _build_panels(load: _LoadTimeSeries, metric: MetricDefinition, lines: LinesB
         has_rounds = any(len(round_ends) > 1 for round_ends in load.dividers.values())
         return Plot(
             arm_label(column),
-            [build_series(name, column, *plot_lines[name]) for name in order if name in plot_lines],
+            [build_series(name, column, plot_lines[name]) for name in order if name in plot_lines],
             (_TIME_AXIS if has_rounds else _CONTINUOUS_TIME_AXIS) if has_time_axis else _LATENCY_AXIS,
             Axis(unit=metric.unit),
             marks=load.faults[row, column] if has_time_axis else (),

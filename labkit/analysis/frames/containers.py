@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 
 import pandas as pd
 
@@ -25,12 +25,12 @@ def tabulate_mean_usage(run: Run) -> pd.DataFrame:
     return resources(run).groupby(["node", "metric"])["value"].mean().unstack()
 
 
-def list_idle_containers(runs: Iterable[Run]) -> list[str]:
+def list_idle_containers(runs: Sequence[Run]) -> list[str]:
     """List the containers that charts of these runs omit: all but the five busiest of each run, and any below 1 % CPU.
 
-    A container that is busy in one run, or that an operation names, is shown for all runs.
+    A container that is busy or a node in one run, or that an operation names, is shown for all runs.
     """
-    names, busy = set[str](), set[str]()
+    names, busy = set[str](), {node.name for run in runs for node in run.record.nodes}
     for run in (run for run in runs if run.record.containers):
         names.update(run.record.containers)
         cpu = tabulate_mean_usage(run).reindex(index=run.record.containers, columns=["cpu_percent"])["cpu_percent"]
@@ -45,7 +45,7 @@ def number_lines_of_runs(runs: Sequence[Run], colours: int) -> dict[str, int]:
     containers = sorted({name for run in runs for name in run.record.containers} - set(nodes), key=str.lower)
     sampled = {str(name) for run in runs for name in read_samples(run)["node"].unique()}
     slots = sorted(name for name in sampled if name.startswith(EXTERNAL_SUBSCRIBER_PREFIX))
-    return number_lines([*nodes, *containers, *slots], colours, hidden=set(list_idle_containers(runs)) - set(nodes))
+    return number_lines([*nodes, *containers, *slots], colours, hidden=list_idle_containers(runs))
 
 
 def number_lines(names: Sequence[str], colours: int, hidden: Collection[str] = ()) -> dict[str, int]:

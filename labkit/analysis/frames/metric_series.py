@@ -1,9 +1,11 @@
-"""The series of a metric: its lines over time, in the metric's unit. HTML charts and matplotlib only draw them."""
+"""The lines of a metric over time. `choose_lines` selects them; the HTML and matplotlib renderers only draw them."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
+import numpy as np
 import pandas as pd
 
 from labkit.analysis.frames import disk_write_counter, node_time_series
@@ -21,23 +23,41 @@ _SOURCES_WITHOUT_PROCFS = {
 _POINT_KEYS = ("workload", "arm", "run", "round", "second", "latency_ms")
 
 
-def read_series(run: Run, metric: MetricDefinition, *, binned: bool = False) -> pd.DataFrame:
-    """Return a metric of a run over time, with the columns workload, arm, round, second, line and value.
+class Line(NamedTuple):
+    """The points of one line, ordered by x. `y` is in the metric's unit, and NaN where there is no value."""
 
-    A resource metric has a point per sample. With `binned`, it has one per row of `run.resources()` instead.
-    """
-    if metric.frame == "per_second":
-        seconds = node_time_series.per_second(run)  # A failover trial has no columns for the wait and service times.
-        return select_series(seconds.reindex(columns=seconds.columns.union(list(metric.columns))), metric)
+    x: node_time_series.Float64Array
+    y: node_time_series.Float64Array
+    rounds: node_time_series.Float64Array
+
+
+def read_rows(run: Run, metric: MetricDefinition, *, binned: bool = False) -> pd.DataFrame:
+    """Return a run's rows for `choose_lines`: one per sample, or with `binned` one per row of `run.resources()`."""
+    keys = ["workload", "arm", "round", "second"]
+    if metric.frame == "per_second":  # A failover trial has no columns for the wait and service times.
+        return node_time_series.per_second(run).reindex(columns=[*keys, *metric.columns])
     if not binned:
-        return select_series(node_time_series.read_samples(run), metric)
-    keys = ["workload", "arm", "round", "second", "node"]
-    wide = node_time_series.bin_samples(run).reindex(columns=[*keys, *metric.columns])
-    return select_series(wide.melt(keys, var_name="metric"), metric)
+        return select_sample_rows(node_time_series.read_samples(run), metric.columns, metric.nodes)
+    wide = node_time_series.bin_samples(run).reindex(columns=[*keys, "node", *metric.columns])
+    return wide.melt([*keys, "node"], var_name="metric")
+
+
+def choose_lines(frame: pd.DataFrame, metric: MetricDefinition, hidden: Collection[str] = ()) -> dict[str, Line]:
+    """Return the lines of one plot by name, given its rows of the frame that `metric.frame` names.
+
+    There is a line for each node that is not `hidden`, or for each of `metric.lines`, or one with an empty name.
+    """
+    rows = select_series(frame, metric)
+    x = rows["latency_ms" if metric.frame == "ecdf" else "second"].to_numpy(float)
+    rounds = pd.factorize(rows["round"])[0] if "round" in rows else np.zeros(len(rows))
+    names, order = rows["line"].to_numpy(), np.argsort(x, kind="stable")
+    points = np.array([x, rows["value"], rounds])[:, order]
+    shown = [name for name in dict.fromkeys(names) if not (metric.is_per_node and name in hidden)]
+    return {name: Line(*points[:, names[order] == name]) for name in shown}
 
 
 def select_series(frame: pd.DataFrame, metric: MetricDefinition) -> pd.DataFrame:
-    """Return a metric as `read_series` does, given rows of the frame that `metric.frame` names."""
+    """Return the points of all lines of a metric, with the columns line and value, and the keys that `frame` has."""
     keys = [key for key in _POINT_KEYS if key in frame]
     line_by_column = dict(zip(metric.columns, metric.lines or [""] * len(metric.columns), strict=True))
     if metric.frame == "resources":

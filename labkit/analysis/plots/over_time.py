@@ -38,6 +38,7 @@ from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
 from labkit.analysis.plots.style import (
     BLACK,
+    DASHES,
     GREY,
     LINE_STYLES,
     FigureWithAltText,
@@ -50,7 +51,6 @@ from labkit.results.run_selection import RunReference, open_run
 from labkit.results.store import Run
 
 _DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
-_DASHES = ("-", "--", ":")
 _MARKERS, _MARKERS_PER_ROW = "osD^v", 15
 FAULT_COLOUR = "#b00020"
 _MARK_STYLES: dict[str, dict[str, Any]] = {
@@ -136,6 +136,11 @@ class _FigureColumn:
     @cached_property
     def resources(self) -> pd.DataFrame:
         return filter_rows(frames.by_node(self.run), **self.selection)
+
+    def read_rows(self, metric: MetricDefinition) -> pd.DataFrame:
+        if metric.frame == "per_second":
+            return self.requests.reindex(columns=["second", *metric.columns])
+        return filter_rows(metric_series.read_rows(self.run, metric, binned=True), **self.selection)
 
     @cached_property
     def faults(self) -> list[Annotation]:
@@ -228,14 +233,23 @@ def _create_axes_grid(rows: int, columns: Sequence[_FigureColumn]) -> Any:
 def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> None:
     legend: dict[str, Any] = {}
     top, headroom, line_chars = 0.0, 1.1, 40 if len(columns) > 1 else 64
-    line_numbers = containers.number_lines_of_runs([column.run for column in columns], len(LINE_STYLES))
+    runs = [column.run for column in columns]
+    numbers, hidden = containers.number_lines_of_runs(runs, len(LINE_STYLES)), containers.list_idle_containers(runs)
     for ax, column in zip(row, columns, strict=True):
-        lines = _style_lines(metric, column, line_numbers)
-        for name, (x, y, style) in lines.items():
-            sparse_style = {"marker": style.get("marker", "o"), "markevery": 1} if np.isfinite(y).sum() < 3 else {}
-            (legend[name],) = ax.plot(x, y, label=name, **style | sparse_style)
-            top = max(top, np.nanmax(y))
-        if not lines:
+        lines = metric_series.choose_lines(column.read_rows(metric), metric, hidden)
+        for index, (name, (x, y, _)) in enumerate(lines.items()):
+            style: dict[str, Any] = {"color": BLACK, "linestyle": DASHES[index % len(DASHES)]}
+            if metric.is_per_node:
+                # Put each node's markers at different x values, so that nodes with equal values all stay visible.
+                step, marker = max(1, len(x) // _MARKERS_PER_ROW), _MARKERS[numbers.get(name, index) % len(_MARKERS)]
+                style = node_style(name, numbers.get(name))
+                style.update(marker=marker, markevery=(index * step, len(lines) * step), markersize=5, clip_on=False)
+            if np.isfinite(y).sum() < 3:
+                style.update(marker=style.get("marker", "o"), markevery=1)
+            if not np.isnan(y).all():
+                (legend[name],) = ax.plot(x, y, label=name, **style)
+                top = max(top, np.nanmax(y))
+        if all(np.isnan(line.y).all() for line in lines.values()):
             _show_reason(ax, wrap_text(_explain_missing_metric(metric, column), line_chars))
         elif warning := wrap_text(metric_series.warn_about_metric([column.run], metric), line_chars):
             ax.text(0.02, 0.97, warning, va="top", color=FAULT_COLOUR, size=SMALL_FONT_PT, transform=ax.transAxes)
@@ -327,31 +341,6 @@ def _show_reason(ax: Axes, reason: str) -> None:
     """Show in an empty plot why it is empty. The reason may quote a server's error."""
     text = ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
     text.set_parse_math(False)
-
-
-def _style_lines(
-    metric: MetricDefinition, column: _FigureColumn, line_numbers: Mapping[str, int]
-) -> dict[str, tuple[Any, Any, dict[str, Any]]]:
-    """Return line name -> (x values, y values, matplotlib style), omitting idle containers and lines without data."""
-    lines = {}
-    if metric.frame == "per_second":
-        series = metric_series.select_series(column.requests.reindex(columns=["second", *metric.columns]), metric)
-    else:
-        series = filter_rows(metric_series.read_series(column.run, metric, binned=True), **column.selection)
-    if metric.is_per_node and column.run.record.containers:
-        series = series[series["line"].isin(list(line_numbers))]
-    groups = series.groupby("line", sort=False)
-    for index, (name, rows) in enumerate(groups):
-        style: dict[str, Any] = {"color": BLACK, "linestyle": _DASHES[index % len(_DASHES)]}
-        if metric.is_per_node:
-            # Put each node's markers at different x values, so that nodes with equal values all stay visible.
-            step = max(1, len(rows) // _MARKERS_PER_ROW)
-            marker = _MARKERS[line_numbers.get(str(name), index) % len(_MARKERS)]
-            marks = {"marker": marker, "markevery": (index * step, groups.ngroups * step)}
-            style = node_style(str(name), line_numbers.get(str(name))) | marks | {"markersize": 5, "clip_on": False}
-        if rows["value"].notna().any():
-            lines[str(name)] = rows["second"].to_numpy(), rows["value"].to_numpy(), style
-    return lines
 
 
 def _explain_missing_metric(metric: MetricDefinition, column: _FigureColumn) -> str:

@@ -17,6 +17,7 @@ from labkit.analysis.frames import metric_series
 from labkit.analysis.metric_definitions import METRICS_BY_KEY, MetricDefinition
 from labkit.analysis.plots.panel_grid import LINE_NUMBER, Panel
 from labkit.analysis.plots.style import (
+    DASHES,
     PLAIN_FORMATTER,
     arm_colour,
     darken_for_text,
@@ -25,20 +26,17 @@ from labkit.analysis.plots.style import (
     set_log_axis,
 )
 
-_TIME_LABEL = "measured time, s"
-_DASHES = ("-", "--", ":")
 _MAX_MARKED_POINTS = 400
 """A line with more points is drawn without markers, which would overlap and make the SVG much larger."""
 
 
-def _draw_line(frame: Any, ax: Axes, **style: Any) -> None:
+def _draw_line(line: metric_series.Line, ax: Axes, **style: Any) -> None:
     """Draw one line with a gap between rounds, because the other arms were measured in between."""
-    rounds, names = pd.factorize(frame["round"])
-    order = np.argsort(rounds, kind="stable")
-    ends = np.flatnonzero(np.diff(rounds[order])) + 1
-    x, y = (np.insert(frame[name].to_numpy(float)[order], ends, np.nan) for name in ("second", "value"))
-    is_sparse = len(frame) == len(names)
-    marker = "." if len(frame) <= _MAX_MARKED_POINTS else ""
+    order = np.argsort(line.rounds, kind="stable")
+    ends = np.flatnonzero(np.diff(line.rounds[order])) + 1
+    x, y = (np.insert(values[order], ends, np.nan) for values in (line.x, line.y))
+    is_sparse = len(line.x) == len(ends) + 1
+    marker = "." if len(line.x) <= _MAX_MARKED_POINTS else ""
     ax.plot(x, y, marker=marker, markersize=8 if is_sparse else 3, **style)
 
 
@@ -47,7 +45,7 @@ def _finish_axes(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
     span = frame.groupby("round", sort=False)["second"].agg(["min", "max"]).sort_values("min")
     for end, begin in zip(span["max"].iloc[:-1], span["min"].iloc[1:], strict=True):
         ax.axvline((end + begin) / 2, color="#c4c4c4", linewidth=0.7, zorder=0.5)
-    ax.set_xlabel(_TIME_LABEL)
+    ax.set_xlabel("measured time, s")
     ax.set_ylabel(label)
     # The panels share their axes but are drawn one at a time, so the limits must cover the earlier panels' data too.
     ax.set_xlim(0, _largest_finite(other.dataLim.x1 for other in ax.get_shared_x_axes().get_siblings(ax)) * 1.02)
@@ -62,14 +60,14 @@ def _largest_finite(limits: Iterable[float]) -> float:
 
 def _draw_metric(metric: MetricDefinition, frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the lines of a metric. `frame`: the `per_second` or `resources` rows of one workload and arm."""
-    series = metric_series.select_series(frame, metric)
+    lines = metric_series.choose_lines(frame, metric)
     line_numbers = dict(zip(frame["node"], frame[LINE_NUMBER], strict=True)) if LINE_NUMBER in frame else {}
-    for index, name in enumerate(metric_series.sort_lines(series["line"], metric)):
+    for index, name in enumerate(metric_series.sort_lines(lines, metric)):
         if metric.frame == "resources":
             style = node_style(name if metric.is_per_node else f"pg{index + 1}", line_numbers.get(name))
         else:
-            style = {"color": arm_colour(frame["arm"].iloc[0]), "linestyle": _DASHES[index]}
-        _draw_line(series[series["line"] == name], ax, label=name or None, **style)
+            style = {"color": arm_colour(frame["arm"].iloc[0]), "linestyle": DASHES[index]}
+        _draw_line(lines[name], ax, label=name or None, **style)
     if metric.name == "throughput":
         ax.yaxis.set_major_formatter(make_count_tick_formatter())
     label = metric.unit or "connections"
@@ -81,8 +79,8 @@ def _draw_metric(metric: MetricDefinition, frame: pd.DataFrame, ax: Axes) -> Axe
 def draw_pool_connections(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw a service's connections in use, and its open connections as a dotted line. `frame`: `resources` rows."""
     _draw_metric(METRICS_BY_KEY["pool_in_use"], frame, ax)
-    for node, samples in frame[frame["metric"] == "pool_size"].groupby("node"):
-        ax.plot(samples["second"], samples["value"], color=node_style(str(node))["color"], linewidth=1, linestyle=":")
+    for node, line in sorted(metric_series.choose_lines(frame, METRICS_BY_KEY["pool_size"]).items()):
+        ax.plot(line.x, line.y, color=node_style(node)["color"], linewidth=1, linestyle=":")
     return _finish_axes(frame, ax, "connections")
 
 

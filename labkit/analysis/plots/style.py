@@ -47,6 +47,7 @@ LINE_STYLES = [
     *zip(("#332288", "#882255", "#999933", "#663300", "#44AA99", "#444444"), ("-", "--", "-.") * 2, strict=True),
 ]
 """The colours and dashes of nodes and containers."""
+DASHES = ("-", "--", ":")
 _OTHER_ARM_COLOURS = [GREEN, PURPLE, ORANGE, SKY, BLACK]
 _MODE_COLOURS = {ASYNC: VERMILLION, "FIRST 1": ORANGE, "ANY 1": BLUE, "ANY 2": GREEN}
 _LEVEL_STYLES: dict[SyncCommitLevel, tuple[str, str]] = {
