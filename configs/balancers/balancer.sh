@@ -5,6 +5,7 @@
 set -eu
 here=/etc/labkit
 umask 077
+ulimit -Sn 16384 2>/dev/null || ulimit -Sn "$(ulimit -Hn)" # from Docker Engine 29, the soft limit is 1,024
 cd /tmp
 
 # The password of labkit_app, in the three forms in which the programs read it.

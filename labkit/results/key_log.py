@@ -7,6 +7,7 @@ connection or was still in flight, so its outcome is unknown. No headers or bodi
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -115,6 +116,13 @@ def read_logged_writes(run_path: Path) -> Iterator[LoggedWrite]:
             yield from _read_key_log(path)
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise digests.make_damage_error(path, "is not a valid key log") from error
+
+
+def read_acknowledgement_times(run_path: Path) -> Iterator[int]:
+    """Yield the time of each acknowledged write's response, in ns since the run's epoch. Skip damaged data."""
+    for path in layout.list_key_logs(run_path):
+        with contextlib.suppress(OSError, ValueError, KeyError, AttributeError), path.open("rb") as file:
+            yield from (record["t_ns"] for record in map(json.loads, file) if record.get("outcome") == "ok")
 
 
 def _read_key_log(path: Path) -> Iterator[LoggedWrite]:

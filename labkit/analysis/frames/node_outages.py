@@ -17,10 +17,11 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from labkit._internal.names import API, INSERT
 from labkit._internal.number_formatting import format_duration
+from labkit.analysis.frames import service_periods
 from labkit.analysis.frames.operation_effects import RECONNECT_NS, list_operation_effects
 from labkit.analysis.frames.per_run_cache import cache_per_run
 from labkit.analysis.frames.row_helpers import group_by
@@ -70,6 +71,7 @@ class _UnreachableSpan:
     noticed_ns: int
     to_ns: int
     timed_out: bool
+    is_excused: bool  # the server responded with an error, or was stalled on purpose
 
 
 @dataclass(frozen=True)
@@ -86,7 +88,7 @@ def find_outages(run: Run) -> list[NodeOutage]:
     """List the outages of nodes under load, except injected server stalls and the `routing` experiment's faults."""
     loads = [block for block in run.blocks if isinstance(block, LoadBlock)]
     blocks = [block for block in loads if not (isinstance(block, RouteBlock) and block.trouble)]
-    spans = list(_find_unreachable_spans(run)) if blocks else []
+    spans = [span for span in find_unreachable_spans(run) if not span.is_excused] if blocks else []
     if not spans and not run.events_of(UserOperation):
         return []
     outages: list[NodeOutage] = []
@@ -117,19 +119,37 @@ def describe_down_nodes(run: Run, nodes: Sequence[str] | None = None) -> str:
     return f"{' and '.join(down)} {'were' if down[1:] else 'was'} down" if down else ""
 
 
-def _find_unreachable_spans(run: Run) -> Iterator[_UnreachableSpan]:
+def find_unreachable_spans(run: Run) -> Iterator[_UnreachableSpan]:
+    """Yield the spans in which the sampler could not query a node, except while the node was only slow."""
     interval_ns = int(1e9 * float(run.parameters.get("sample_interval_s") or 1))
     events = [e for e in run.events_of(Event) if isinstance(e, ProbeFailed | ProbeRecovered) and e.probe == "server"]
     for number, event in enumerate(events):
-        if not isinstance(event, ProbeFailed) or _ERRORS_OF_LIVE_SERVER.search(event.reason):
+        if not isinstance(event, ProbeFailed):
             continue
         timed_out = bool(_TIMED_OUT.search(event.reason))
         earliest_ns = event.t_ns - interval_ns - (interval_ns + _PROBE_TIMEOUT_NS) * timed_out
         to_ns = next((later.t_ns for later in events[number + 1 :] if later.node == event.node), sys.maxsize)
-        if not any(
-            s.node == event.node and s.from_ns < to_ns and earliest_ns < s.to_ns for s in run.events_of(ServerStalled)
-        ):
-            yield _UnreachableSpan(event.node, earliest_ns, event.t_ns, to_ns, timed_out)
+        is_alive = bool(_ERRORS_OF_LIVE_SERVER.search(event.reason))
+        stalls = (stall for stall in run.events_of(ServerStalled) if stall.node == event.node)
+        is_stalled = any(stall.from_ns < to_ns and earliest_ns < stall.to_ns for stall in stalls)
+        span = _UnreachableSpan(event.node, earliest_ns, event.t_ns, to_ns, timed_out, is_alive or is_stalled)
+        if (timed_out or is_alive) and not _is_injected(run, event.node, earliest_ns, event.t_ns):
+            yield from _exclude_activity(run, span)
+        else:
+            yield span
+
+
+def _exclude_activity(run: Run, span: _UnreachableSpan) -> Iterator[_UnreachableSpan]:
+    """Yield the parts of a span in which the node served nobody for as long as the sampler waits."""
+    gaps, timeout_ns = service_periods.find_inactive_periods(run, span.node), _PROBE_TIMEOUT_NS
+    gaps = gaps.clip(span.noticed_ns - timeout_ns, span.to_ns)
+    loads = [block for block in run.blocks if isinstance(block, LoadBlock)]
+    for from_ns, to_ns in gaps[gaps[:, 1] - timeout_ns >= gaps[:, 0]].tolist():
+        overlap_ns = max((min(to_ns, load.to_ns) - max(from_ns, load.from_ns) for load in loads), default=0)
+        if from_ns + timeout_ns == span.noticed_ns and to_ns + timeout_ns >= span.to_ns:
+            yield span
+        elif not 0 < overlap_ns < timeout_ns:  # Otherwise the gap is the idle time before or after a load.
+            yield replace(span, earliest_ns=from_ns - timeout_ns, noticed_ns=from_ns + timeout_ns, to_ns=to_ns)
 
 
 def _list_times_under_load(run: Run, block: LoadBlock) -> list[Tenure]:

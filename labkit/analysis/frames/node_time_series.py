@@ -9,7 +9,7 @@ import numpy.typing as npt
 import pandas as pd
 
 from labkit._internal.names import EXTERNAL_SUBSCRIBER_PREFIX
-from labkit.analysis.frames import block_timeline, http_service, request_stats, request_table
+from labkit.analysis.frames import block_timeline, http_service, node_outages, request_stats, request_table
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.per_run_cache import cache_frame_per_run, cache_per_run
 from labkit.analysis.frames.resource_samples import resources, tabulate_resources_in_blocks
@@ -173,7 +173,10 @@ def _average_in_bins(middles: Float64Array, samples: pd.DataFrame | None, reach_
 
 
 def _is_down(run: Run, node: str, times_ns: Float64Array, probe: str = "server") -> npt.NDArray[np.bool_]:
-    """Return for each of `times_ns` whether the node was unresponsive to the sampler."""
+    """Return for each of `times_ns` whether the node was unresponsive to the sampler, and not just slow."""
+    if probe == "server":
+        spans = [span for span in node_outages.find_unreachable_spans(run) if span.node == node]
+        return np.array([any(span.noticed_ns < t_ns <= span.to_ns for span in spans) for t_ns in times_ns], bool)
     changes = [
         event
         for event in run.events_of(Event)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from dataclasses import dataclass
 
@@ -10,11 +11,15 @@ import numpy.typing as npt
 
 from labkit._internal.names import PRIMARY_ONLY
 from labkit.analysis.frames.per_run_cache import cache_per_run
+from labkit.results import key_log
 from labkit.results.schema import LoadBlock
+from labkit.results.schema.events import KeyedWritesTarget
 from labkit.results.store import Run
 
 MIN_GAP_NS = 50_000_000
 """A shorter gap between responses is too short for a server restart."""
+_MIN_SENT_BYTES_PER_S = 1000  # more than keepalives and attempts to reconnect
+_SAMPLE_MARGIN_NS = 750_000_000  # a node may have stopped early in its last active sampling interval
 
 Periods = npt.NDArray[np.int64]
 """An array with one row per period, (first time, last time), in chronological order and in ns since the run's epoch."""
@@ -83,6 +88,34 @@ def _read_block_service(run: Run, block: int) -> BlockService:
         {node: _merge_periods(np.concatenate(parts)) for node, parts in batches[ok].items()} for ok in (True, False)
     )
     return BlockService(successes, failures)
+
+
+@cache_per_run
+def find_inactive_periods(run: Run, node: str) -> Periods:
+    """Return the periods without evidence that a node was serving clients.
+
+    Evidence is a response of the node, an acknowledged HTTP write while it was the only primary, or a container that
+    both uses CPU and sends data. A paused container uses no CPU, and a partitioned one sends nothing.
+    """
+    loads = [block for block in run.blocks if isinstance(block, LoadBlock) and run.has_table("ops", block.block)]
+    active = [read_block_service(run, block).successes.get(node, _NO_PERIODS) for block in loads]
+    replaced_ns = sys.maxsize
+    if run.has_table("samples"):
+        samples, counters = run.table("samples"), ["cpu_seconds_total", "sent_bytes_total"]
+        roles = samples[(samples["node"] != node) & (samples["metric"] == "in_recovery")]
+        replaced_ns = min(roles["t_ns"][roles["value"] == 0], default=replaced_ns)
+        own = samples[(samples["node"] == node) & samples["metric"].isin(counters)].astype({"metric": str})
+        usage = own.pivot_table("value", "t_ns", "metric").reindex(columns=counters)
+        times, (cpu_s, sent) = usage.index.to_numpy(np.int64), np.diff(usage.to_numpy(float), axis=0).T
+        if (is_active := (cpu_s > 0) & (sent > _MIN_SENT_BYTES_PER_S * np.diff(times) / 1e9)).any():
+            periods = _merge_periods(np.column_stack([times[:-1], times[1:]])[is_active])
+            periods += [_SAMPLE_MARGIN_NS, -_SAMPLE_MARGIN_NS]
+            active.append(periods[periods[:, 0] <= periods[:, 1]])
+    if any(target.primary == node for target in run.events_of(KeyedWritesTarget)):
+        times = np.fromiter(key_log.read_acknowledgement_times(run.path), np.int64)
+        active.append(np.column_stack([times, times])[times < replaced_ns])
+    periods = _merge_periods(np.concatenate([np.array([[0, 0], [sys.maxsize, sys.maxsize]]), *active]))
+    return np.column_stack([periods[:-1, 1], periods[1:, 0]])
 
 
 def _merge_periods(periods: Periods) -> Periods:

@@ -19,6 +19,7 @@ from labkit._internal import files
 from labkit.clusters import private_folders
 from labkit.clusters.providers.compose import servers
 from labkit.clusters.providers.compose.data_directory import AUTO_CONF, ServerControlWithFiles
+from labkit.clusters.providers.compose.project import find_path_on_host
 from labkit.clusters.providers.docker import engine
 from labkit.clusters.providers.provider_metadata import COMPOSE
 from labkit.errors import ClusterError, Declined
@@ -135,8 +136,10 @@ class StackRecords:
 
 def read_promotion_time(control: ServerControlWithFiles, timeline: int) -> float:
     """Return the Unix time at which a node wrote or received the history file of a timeline; 0 if it has none."""
-    stat = engine.read_stat(control.container(), f"{control.data_directory_path}/pg_wal/{timeline:08X}.history")
-    return dt.datetime.fromisoformat(stat["mtime"]).timestamp() if stat else 0
+    container, path = control.container(), f"{control.data_directory_path}/pg_wal/{timeline:08X}.history"
+    stat = engine.read_stat(container, path)
+    offset_s = 0 if find_path_on_host(container, path) else control.read_clock_offset_s()  # the host dates its files
+    return dt.datetime.fromisoformat(stat["mtime"]).timestamp() - offset_s if stat else 0
 
 
 def record_promotion(
