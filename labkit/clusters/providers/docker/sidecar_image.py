@@ -11,5 +11,5 @@ def find_sidecar_image(container: Container) -> str:
     assert container.client is not None
     for reference in (container.attrs["Image"], container.attrs["Config"]["Image"]):
         with contextlib.suppress(ClusterError), translate_errors():
-            return str(container.client.api.inspect_image(reference)["Id"])
+            return str(container.client.images.get(reference).id)
     return ""
