@@ -121,7 +121,8 @@ def read_parameter_defaults(notebook: Path) -> dict[str, Any]:
     # In a copy from 0.4, the default of a None is in its comment: `vus = None  # [short: 200, full: 1000] …`.
     lines = re.findall(r"(?m)^(\w+) = (?:None  # \[.*?, (?:full|papermill): (.+?)\] |(.+)$)", html.unescape(source))
     in_cell = {name: ast.literal_eval(in_batch or value) for name, in_batch, value in lines}
-    name = notebook.resolve().name
+    numbered = notebook.parent.glob("[0-9][0-9]_*.ipynb")  # A lesson also has a copy under its old, unnumbered name.
+    name = next((file for file in numbered if file.read_bytes() == notebook.read_bytes()), notebook).resolve().name
     if name in outline.LESSONS and load_lesson(name).experiment:
         chosen = {key: value for key, value in in_cell.items() if value is not None}
         return in_cell | load_lesson(name).full_run_parameters() | chosen
