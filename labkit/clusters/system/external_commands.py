@@ -58,7 +58,7 @@ def run_without_terminal(
 def _end_process_group(process: subprocess.Popen[str]) -> None:
     """End a program and its children. Send SIGINT first, so that psql and pg_dump cancel their query on the server."""
     try:
-        with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
+        with contextlib.suppress(ProcessLookupError, PermissionError, subprocess.TimeoutExpired):
             os.killpg(process.pid, signal.SIGINT)
             process.wait(2.0)
     finally:
