@@ -67,6 +67,14 @@ def test_each_written_byte_counts_once(written: dict[str, int], expected: int) -
     assert read_written_bytes(make_engine(written)) == expected
 
 
+def test_volume_stays_uncounted_while_its_counter_is_ahead_of_the_disk() -> None:
+    engine, counts = make_engine({}), [(0, 0), (100, 100), (110, 150), (150, 150)]
+    readings = [make_engine({"8:0": disk, "253:0": volume}).read_container_stats() for disk, volume in counts]
+    engine.read_container_stats.side_effect = readings
+    control = ContainerControl(engine, "shop", "pg1")
+    assert [control.read_fresh_resource_usage().written_bytes for _ in counts] == [0, 100, 110, 150]
+
+
 def test_volumes_of_a_local_engine_come_from_sysfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for folder in ("sda/sda3", "vda/slaves", "dm-0/slaves"):
         (tmp_path / folder).mkdir(parents=True)

@@ -50,6 +50,7 @@ class ContainerControl:
         )
         self._cpu_limit: float | None = None
         self._cpu_limit_container_id = ""
+        self._volume_devices: set[tuple[int, int]] = set()
 
     def container(self) -> Container:
         """Return the node's container in its current state. Raises ClusterError if it has been removed."""
@@ -199,7 +200,8 @@ class ContainerControl:
             self._cpu_limit = self.cpu_limit() or float(self._engine.read_capacity().cpus)
             self._cpu_limit_container_id = str(reading.get("id"))
         is_local = self._engine.kernel_release == platform.release()
-        return stats.parse_usage(self._drop_uncounted_io(reading), self._cpu_limit, read_at_ns, is_local=is_local)
+        reading = self._drop_uncounted_io(reading)
+        return stats.parse_usage(reading, self._cpu_limit, read_at_ns, is_local=is_local, volumes=self._volume_devices)
 
     def _measure_data_directory(self, path: str, user: str) -> Mapping[str, int]:
         # Ignore du's errors: it exits with 1 if the server removes a file while du is running.

@@ -29,7 +29,12 @@ _NO_THROTTLING_REASON = "the engine does not report the time for which a contain
 
 
 def parse_usage(
-    reading: StatsReading, cpu_limit: float | None = None, read_at_ns: int | None = None, *, is_local: bool = False
+    reading: StatsReading,
+    cpu_limit: float | None = None,
+    read_at_ns: int | None = None,
+    *,
+    is_local: bool = False,
+    volumes: set[tuple[int, int]] | None = None,
 ) -> ResourceUsage:
     """Convert a reading of the stats API, from cgroup v1 or v2, into the node's resource usage since its start.
 
@@ -51,8 +56,8 @@ def parse_usage(
         cpu_s=cpu["cpu_usage"]["total_usage"] / 1e9,
         memory_bytes=(memory_stats.get("usage") or None) if anonymous_bytes is None else anonymous_bytes,
         cached_bytes=_sum_counters(memory, f"{total}inactive_file", f"{total}active_file"),
-        read_bytes=sum_block_io_bytes(reading, "read", is_local=is_local),
-        written_bytes=sum_block_io_bytes(reading, "write", is_local=is_local),
+        read_bytes=sum_block_io_bytes(reading, "read", is_local=is_local, volumes=volumes),
+        written_bytes=sum_block_io_bytes(reading, "write", is_local=is_local, volumes=volumes),
         # A partitioned container has no network interface, and so no traffic counters.
         received_bytes=sum(network["rx_bytes"] for network in networks) if networks else None,
         sent_bytes=sum(network["tx_bytes"] for network in networks) if networks else None,
@@ -75,10 +80,13 @@ def explain_unmeasured_metrics(reading: StatsReading) -> dict[str, str]:
     return {field: reason for field, reason in reasons.items() if getattr(usage, field) is None}
 
 
-def sum_block_io_bytes(reading: StatsReading, operation: str, *, is_local: bool = False) -> int | None:
+def sum_block_io_bytes(
+    reading: StatsReading, operation: str, *, is_local: bool = False, volumes: set[tuple[int, int]] | None = None
+) -> int | None:
     """Return the bytes read from or written to all disks; None if the kernel does not count them.
 
     The kernel counts the I/O of a volume, such as one of LVM, again for each device below it. Skip such volumes.
+    `volumes` remembers them between readings, so that the sum does not double when queued I/O makes counters differ.
     """
     devices: dict[tuple[int, int], Counter[str]] = defaultdict(Counter)
     for entry in reading.get("blkio_stats", {}).get("io_service_bytes_recursive") or []:
@@ -87,6 +95,9 @@ def sum_block_io_bytes(reading: StatsReading, operation: str, *, is_local: bool 
         is_cgroup_v2 = "anon" in (reading.get("memory_stats", {}).get("stats") or {})
         return 0 if is_cgroup_v2 and "blkio_stats" in reading else None
     disks = _find_disks(devices) if is_local and _SYSFS_DEVICES.is_dir() else _infer_disks(devices)
+    if volumes is not None:
+        disks = set(disks) - volumes or devices.keys() - volumes or set(devices)
+        volumes.update([device for device in devices.keys() - disks if devices[device].total()])
     return sum(devices[disk][operation] for disk in disks)
 
 
