@@ -185,7 +185,8 @@ assert audit.passed and audit.acknowledged > 0 and audit.lost == 0, audit
     assert not re.search(r"secret|example-db-password|your report|next cell|sslcompression|Warning|Question", report)
     assert all(text in report for text in ("READ_FROM=replicas", "pg_promote", "selected new timeline"))
     paragraphs = [paragraph.text for paragraph in render_on_github(report)(["p", "li"])]
-    assert len(" ".join(paragraphs).split()) <= 200
+    prose = [text for text in paragraphs if not re.match(r"(before|after)[:,]", text)]  # not the machine's warnings
+    assert len(" ".join(prose).split()) <= 200
 
 
 def list_losses(report):
