@@ -13,6 +13,7 @@ from fixtures.compose_stacks import READY_S, UNPUBLISHED, running
 from fixtures.optional_programs import needs
 
 import labkit
+from labkit.clusters.providers.compose import checks
 from labkit.clusters.providers.compose.base_backup import BaseBackup
 from labkit.clusters.waiting import wait_until
 from labkit.errors import Declined
@@ -78,6 +79,8 @@ def test_advice_on_open_files_and_on_a_rebuilt_image_works(project, build):
     wait_for_listener("raised")
     (row,) = select_rows("open files")
     assert row.node == "low"
+    after_runc_race = f"ulimit -Sn 4096; {checks._READ_LIMITS_AND_SOCKETS}"
+    assert not re.search("open files +4096", docker("exec", project.container("low"), "sh", "-c", after_runc_race))
     assert not select_rows("open files", blocking_only=True)
     addition, command = re.findall("`(.*?)`", row.remedy)
     content = json.loads((project.folder / "compose.yaml").read_text())

@@ -28,6 +28,8 @@ UNDO_CALL = "`undo_failover(discard_writes=True)`"
 GO_BACK = "`undo_failover()` goes back to the old primary, at the cost of all writes since the failover"
 _MIN_OPEN_FILES = 2048  # each of 1,000 users needs a socket, and may need another to the next server
 _ADVISED_OPEN_FILES = 16384
+# The shell first lowers its own limit, because a race in runc 1.1 sometimes gives `docker exec` the hard limit.
+_READ_LIMITS_AND_SOCKETS = "ulimit -Sn 64; cat /proc/[0-9]*/limits /proc/net/tcp*; true"
 # A row of /proc/net/tcp or tcp6 in the state LISTEN, except on 127.0.0.11, which is Docker's DNS server.
 _LISTENING_SOCKET = re.compile(r": (?!0B00007F)\w+:\w+ \w+:0000 0A ")
 _OVERRIDDEN_CALLS = {
@@ -101,7 +103,7 @@ def _find_low_file_limit(name: str, container: Container) -> Problem | None:
     """
     text = ""
     with contextlib.suppress(ClusterError):  # the container may be stopped or frozen, or have no shell
-        text = execute_in_container(container, ["sh", "-c", "cat /proc/[0-9]*/limits /proc/net/tcp*; true"], "")
+        text = execute_in_container(container, ["sh", "-c", _READ_LIMITS_AND_SOCKETS], "")
     limit = max(map(int, re.findall(r"Max open files +(\d+)", text)), default=_MIN_OPEN_FILES)
     has_clients = container.attrs["HostConfig"].get("PortBindings") or _LISTENING_SOCKET.search(text)
     if limit >= _MIN_OPEN_FILES or not has_clients or servers.has_server_process(servers.list_commands(container)):
