@@ -1,12 +1,12 @@
 """The limit on open files. Its usual soft value, 1,024 on Linux and 256 on macOS, is too low for a load test."""
 
 import contextlib
-import sys
+from importlib.util import find_spec
 
 
 def raise_open_file_limit() -> None:
     """Raise the soft RLIMIT_NOFILE of this process and its future children as far as the system allows."""
-    if sys.platform != "win32":
+    if find_spec("resource"):  # Windows lacks it
         import resource
 
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
