@@ -63,11 +63,13 @@ class StackLab:
     `name` is the project to measure: `project`, or `example` if that is empty. `modes` lists the loss experiments.
     """
 
-    def __init__(self, project: str | Sequence[str], url: str, mode: str, *, allow_undo: bool, example: str) -> None:
+    def __init__(
+        self, project: str | Sequence[str], url: str | None, mode: str, *, allow_undo: bool, example: str
+    ) -> None:
         if problems := find_mode_and_consent_problems(mode, allow_undo):
             raise BadInput(problems)
         self.name, self.modes = project or example, ["async", "ANY 1"] if mode == "both" else [mode]
-        self._is_example, self._url, self._allow_undo = not project, url, allow_undo
+        self._is_example, self._url, self._allow_undo = not project, url or "http://127.0.0.1:8080", allow_undo
         self._unfinished_steps: set[str] = set()
         self._evidence: dict[str, list[object]] = {}
         self._current_mode = ""
