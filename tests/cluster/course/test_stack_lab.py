@@ -12,6 +12,7 @@ import labkit
 from labkit.clusters.system import containerization
 from labkit.clusters.waiting import wait_until
 from labkit.course import outline
+from labkit.course.user_table import find_user_table
 
 pytestmark = pytest.mark.usefixtures("lab_data")
 
@@ -48,6 +49,12 @@ def read_variable(name):
 def load_before(lab, servers, workload, **options):
     sample = {f"scans on {node.name}": (node, read_variable("SCANS")) for node in servers.nodes}
     return labkit.load_test(servers, workload, rate=100, sample=sample, label=lab.label("before"), **options)
+
+
+def test_users_are_sampled_from_the_whole_table(servers):
+    with servers.primary().session() as connection:
+        users = servers.primary().sql(find_user_table(connection, None).write_sample_query())
+    assert (len(users), users["last"].nunique(), users.id[0]) == (10_000, 100, 0)
 
 
 @pytest.fixture
