@@ -15,11 +15,11 @@ from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.providers.compose.project import find_address
 from labkit.clusters.waiting import becomes_true_within
 from labkit.course.backend_api import SEEDED_LOGIN, BackendApi
+from labkit.course.example_stack import DEFAULT_URL
 from labkit.course.openapi import COURSE_PATHS, Route, fetch_routes, match_names, probe
 from labkit.errors import BadInput, LabkitError, LoadError
 from labkit.kit.http_api import HttpApi, http
 
-_DEFAULT_URL = "http://127.0.0.1:8080"
 _STARTUP_S = 3
 _OTHER_IMAGE = re.compile(
     r"(.*/)?(grafana|adminer|pgadmin4|redis|valkey|prometheus|cadvisor|.*exporter|pgbouncer|pgpool|etcd|rabbitmq)([:@].*)?"
@@ -39,7 +39,7 @@ def _list_urls(stack: ComposeCluster) -> tuple[list[str], bool]:
                 may_be_on_host &= "haproxy" in config["Image"]  # HAProxy often balances only the database.
                 if container.status == "running" and (address := find_address(container, port)):
                     urls.append(("http://[{}]:{}" if ":" in address[0] else "http://{}:{}").format(*address))
-    return sorted(urls, key=lambda url: url != _DEFAULT_URL), may_be_on_host
+    return sorted(urls, key=lambda url: url != DEFAULT_URL), may_be_on_host
 
 
 def locate_backend(
@@ -51,7 +51,7 @@ def locate_backend(
 
     def is_found() -> bool:
         urls, may_be_on_host = ([given["url"]], False) if "url" in given else _list_urls(stack)
-        for url in [*urls, _DEFAULT_URL] if may_be_on_host else urls:
+        for url in [*urls, DEFAULT_URL] if may_be_on_host else urls:
             routes: dict[str, Route] = {}
             try:
                 routes = fetch_routes(api := http(url))
@@ -64,7 +64,7 @@ def locate_backend(
                 is_known = is_known or _serves(api, "", given, users)
                 failures[url] = f"{url} does not seem to serve this project's users"
                 # The last resort is a server whose login hides which routes exist.
-                is_candidate = is_known or (url == _DEFAULT_URL and probe(api.get("/")).status in (401, 403))
+                is_candidate = is_known or (url == DEFAULT_URL and probe(api.get("/")).status in (401, 403))
                 if is_candidate and (url in urls or _knows_users(given, paths, users)):
                     found.append((paths, routes))
                     if is_known:

@@ -12,6 +12,7 @@ from labkit._internal import files, paths
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import ClusterError, ProviderUnavailable
 
+DEFAULT_URL = "http://127.0.0.1:8080"
 _FOLDER = Path("examples", "own_stack")
 
 

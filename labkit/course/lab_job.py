@@ -23,7 +23,8 @@ from labkit.clusters.providers.provider_metadata import (
 )
 from labkit.clusters.system import local_ports
 from labkit.course import example_stack
-from labkit.course.lab_parameters import DEFAULT_URL, LAB_PARAMETERS, LabParameters, OwnStackLab
+from labkit.course.example_stack import DEFAULT_URL
+from labkit.course.lab_parameters import LAB_PARAMETERS, LabParameters, OwnStackLab
 from labkit.errors import BadInput, ClusterError, LabkitError
 from labkit.experiments import catalogue
 from labkit.kit.measuring import notebook_runs

@@ -18,6 +18,7 @@ from labkit._internal.names import PRIMARY_ONLY, REPLICAS, Policy
 from labkit.clusters.capabilities import MIN_CPUS, CpuLimitable, Killable
 from labkit.clusters.providers import provider_metadata
 from labkit.clusters.providers.provider_metadata import OfferedProviderName
+from labkit.course.example_stack import DEFAULT_URL
 from labkit.course.stack_lab import find_mode_and_consent_problems
 from labkit.errors import BadInput, LabkitError
 from labkit.experiments.read_scaling.parameters import ReadScaling
@@ -25,8 +26,6 @@ from labkit.kit.arguments import LoadTestOptions
 from labkit.kit.http_api import http
 from labkit.kit.parameters import notebook_parameters
 from labkit.kit.parameters.base import Parameters, param, param_with_new_default
-
-DEFAULT_URL = "http://127.0.0.1:8080"
 
 
 def _load_option(name: str, default: float, *, low: float | None = None) -> Any:

@@ -26,7 +26,7 @@ from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.clusters.system import containerization, external_commands
 from labkit.course import api_discovery, failover_evidence, read_check, rejected_requests
-from labkit.course.example_stack import compose_example
+from labkit.course.example_stack import DEFAULT_URL, compose_example
 from labkit.errors import BadInput, ClusterError, Declined, RunNotFound, WaitTimeout
 from labkit.kit.http_api import ApiRequest
 from labkit.kit.load_tests import load_test
@@ -69,7 +69,7 @@ class StackLab:
         if problems := find_mode_and_consent_problems(mode, allow_undo):
             raise BadInput(problems)
         self.name, self.modes = project or example, ["async", "ANY 1"] if mode == "both" else [mode]
-        self._is_example, self._url, self._allow_undo = not project, url or "http://127.0.0.1:8080", allow_undo
+        self._is_example, self._url, self._allow_undo = not project, url or DEFAULT_URL, allow_undo
         self._unfinished_steps: set[str] = set()
         self._evidence: dict[str, list[object]] = {}
         self._current_mode = ""

@@ -145,7 +145,7 @@ def test_backend_is_found_among_published_ports(servers, start, monkeypatch):
         serve(lambda method, *_: seen.add(method) or (200, "any path")) as page,
         serve(lambda method, *_: seen.add(method) or (302, "", f"Location: {grafana}")) as proxy,
     ):
-        monkeypatch.setattr(backend_location, "_DEFAULT_URL", grafana)
+        monkeypatch.setattr(backend_location, "DEFAULT_URL", grafana)
         monkeypatch.setattr(backend_location, "_STARTUP_S", 0)
         urls = {"grafana/grafana:11": grafana, "haproxy": page, "nginx": proxy, "redis-homework-app": url}
         stack = SimpleNamespace(primary=servers.primary, containers={name: publish(name, urls[name]) for name in urls})
@@ -158,7 +158,7 @@ def test_backend_is_found_among_published_ports(servers, start, monkeypatch):
 
 @pytest.mark.parametrize("proof", ["first_name = 'Anna'", "password = 'secret'"])
 def test_server_on_the_host_gets_no_registration_until_it_knows_the_users(servers, start, monkeypatch, proof):
-    monkeypatch.setattr(backend_location, "_DEFAULT_URL", url := start(backend := Backend(traits="names"))["url"])
+    monkeypatch.setattr(backend_location, "DEFAULT_URL", url := start(backend := Backend(traits="names"))["url"])
     monkeypatch.setattr(backend_location, "_STARTUP_S", 0)
     stack = SimpleNamespace(primary=servers.primary, containers={})
     servers.primary().sql("""UPDATE "App"."Users" SET first_name = 'Vera'""")
