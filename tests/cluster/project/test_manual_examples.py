@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -123,6 +124,21 @@ def test_python_examples_of_each_docs_page_run(page: Path, tmp_path: Path) -> No
         ended = run_python(tmp_path, "page_examples.py")
         for pattern, text in zip(OUTPUT.get(page.name, ("", "")), (ended.stdout, ended.stderr), strict=True):
             assert re.search(pattern, text, re.DOTALL), text
+
+
+@pytest.mark.parametrize("function", ["cluster", "up"])
+@pytest.mark.usefixtures("empty_data_folder")
+def test_commits_wait_for_the_disk_with_the_settings_that_the_readme_advises(function):
+    readme = (manual_pages.ROOT / "README.md").read_text(encoding="utf-8")
+    (settings,) = re.findall(rf"`labkit\.{function}\(settings=(.*?)\)`", readme)
+    options = {"replicas": 0, "settings": ast.literal_eval(settings)}
+    with labkit.cluster(**options) if function == "cluster" else nullcontext(labkit.up(**options)) as cluster:
+        primary = cluster.primary()
+        assert primary.settings(["fsync", "synchronous_commit"]) == {"fsync": "on", "synchronous_commit": "on"}
+        primary.sql("CREATE TABLE commits (lsn pg_lsn)")
+        for _ in range(20):
+            primary.sql("INSERT INTO commits SELECT pg_current_wal_insert_lsn()")
+            assert primary.sql("SELECT max(lsn) < pg_current_wal_flush_lsn() AS flushed FROM commits").flushed[0]
 
 
 def list_calls(program: str) -> set[tuple[object, ...]]:
