@@ -1,7 +1,8 @@
-"""A DataFrame for query plans, log entries and tables of sentences."""
+"""Displays query plans, log entries and tables of sentences without truncating their text."""
 
 from __future__ import annotations
 
+import functools
 import re
 
 import pandas as pd
@@ -9,6 +10,7 @@ import pandas as pd
 from labkit._internal.error_text import escape_control_characters
 
 PLAN_COLUMN = "QUERY PLAN"
+_FULL_TEXT_ATTR = "labkit_full_text"
 # pandas strips indentation and escapes newlines, so these Unicode noncharacters replace them while it renders.
 _INDENT, _NEWLINE = "\ufdd0", "\ufdd1"
 
@@ -56,6 +58,29 @@ class FullTextFrame(pd.DataFrame):
         else:
             text = _format_with_text_column(rows, name, max_rows)
         return f"{text}\n\n{size}" if size else text
+
+
+def mark_as_full_text(frame: pd.DataFrame) -> pd.DataFrame:
+    """Make a plain DataFrame, and those derived from it, display as a FullTextFrame does. Return the frame.
+
+    Logs and plans cannot be of a subclass: `assert_frame_equal` compares classes, and a pickle would need labkit.
+    """
+    _wrap_display_method("__repr__")
+    _wrap_display_method("_repr_html_")
+    frame.attrs[_FULL_TEXT_ATTR] = True
+    return frame
+
+
+@functools.cache
+def _wrap_display_method(name: str) -> None:
+    """Wrap a method of DataFrame once, as pandas has no display options per frame. Unmarked frames are unaffected."""
+    original = getattr(pd.DataFrame, name)
+
+    @functools.wraps(original)
+    def display(frame: pd.DataFrame) -> object:
+        return getattr(FullTextFrame(frame), name)() if frame.attrs.get(_FULL_TEXT_ATTR) else original(frame)
+
+    setattr(pd.DataFrame, name, display)
 
 
 def _mark_whitespace(value: object) -> object:

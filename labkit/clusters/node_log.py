@@ -79,7 +79,9 @@ def explain_redirected_log(node: NodeWithLog) -> str:
 
 def tabulate_log(node: NodeWithLog, pattern: str | re.Pattern[str] | None) -> pd.DataFrame:
     """Return the frame of `Node.log`."""
-    from labkit._internal.full_text_frame import FullTextFrame  # imported late, because it loads pandas
+    import pandas as pd  # imported late, because it is slow to load
+
+    from labkit._internal.full_text_frame import mark_as_full_text
 
     try:
         regex = pattern if isinstance(pattern, re.Pattern) else re.compile("" if pattern is None else pattern, re.M)
@@ -97,8 +99,8 @@ def tabulate_log(node: NodeWithLog, pattern: str | re.Pattern[str] | None) -> pd
         warnings.warn(f"{node.name}: {reason}", stacklevel=3)
     messages = mask_node_secrets(node, [entry.message for entry in entries])
     rows = [(entry.parse_time(), node.name, entry.level, text) for entry, text in zip(entries, messages, strict=True)]
-    frame = FullTextFrame(rows, columns=["time", "node", "level", "message"])
-    return frame.astype({"time": "datetime64[ms]", "node": str, "level": str, "message": str})
+    frame = pd.DataFrame(rows, columns=["time", "node", "level", "message"])
+    return mark_as_full_text(frame.astype({"time": "datetime64[ms]", "node": str, "level": str, "message": str}))
 
 
 def _read_lines(node: NodeWithLog) -> Iterator[str]:

@@ -14,7 +14,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from labkit._internal.error_text import escape_control_characters
-from labkit._internal.full_text_frame import PLAN_COLUMN, FullTextFrame
+from labkit._internal.full_text_frame import PLAN_COLUMN, mark_as_full_text
 from labkit.clusters import query_text, query_values
 from labkit.clusters.lsn_column import LsnArray
 from labkit.clusters.query_text import Statement
@@ -142,10 +142,10 @@ def _print_message(node: str, message: str) -> None:
 
 def _build_frame(description: list[psycopg.Column], rows: list[tuple[Any, ...]]) -> pd.DataFrame:
     columns = [_build_column(column, [row[position] for row in rows]) for position, column in enumerate(description)]
-    # Only a plan gets the subclass: `assert_frame_equal` compares classes, and other results may have huge cells.
-    frame_class = FullTextFrame if [column.name for column in description] == [PLAN_COLUMN] else pd.DataFrame
-    frame = frame_class(dict(enumerate(columns)), index=pd.RangeIndex(len(rows)))
-    return frame.set_axis([column.name for column in description], axis="columns")  # named last: names may repeat
+    frame = pd.DataFrame(dict(enumerate(columns)), index=pd.RangeIndex(len(rows)))
+    frame = frame.set_axis([column.name for column in description], axis="columns")  # named last: names may repeat
+    # Only a plan is shown in full, because other results may have huge cells.
+    return mark_as_full_text(frame) if list(frame.columns) == [PLAN_COLUMN] else frame
 
 
 def _build_column(column: psycopg.Column, values: list[Any]) -> pd.Series[Any]:

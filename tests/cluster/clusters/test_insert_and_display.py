@@ -202,6 +202,14 @@ def test_plans_and_log_entries_are_shown_in_full(node):
         assert "\n".join(cell.get_text("\n") for cell in cells).replace("\xa0", " ").splitlines() == lines
 
 
+def test_plans_and_logs_are_plain_frames_and_other_frames_stay_truncated(node):
+    plan = node.sql("EXPLAIN (COSTS OFF) SELECT 1")
+    pd.testing.assert_frame_equal(pd.DataFrame({"QUERY PLAN": ["Result"]}), plan)
+    assert type(plan) is type(node.log()) is pd.DataFrame
+    other = node.sql("SELECT repeat('x', 200) AS message")
+    assert "x" * 200 not in repr(other) + other._repr_html_()
+
+
 @pytest.mark.parametrize("columns", ["i::text AS message", "i, i, '0/1'::pg_lsn, ARRAY[i], nullif(i, 1)::text"])
 def test_long_result_shows_only_its_first_and_last_rows(node, columns):
     frame = FullTextFrame(node.sql(f"SELECT {columns} FROM generate_series(1, 1000) i"))
