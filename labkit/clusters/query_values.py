@@ -10,12 +10,12 @@ from decimal import Decimal
 from typing import Any
 
 import psycopg
-import yaml
 from psycopg.abc import AdaptContext, Buffer
 from psycopg.adapt import Loader
 from psycopg.pq import Format
 
 from labkit._internal.lsn import parse_lsn
+from labkit._internal.yaml_text import register_as_yaml_text
 from labkit.clusters.sql import Connection
 
 _TIME_TYPES = ("date", "time", "timetz", "timestamp", "timestamptz", "interval")
@@ -68,13 +68,7 @@ class InfiniteTime(_OrderedText):
         return compare(float(self), float(other) if other in ("infinity", "-infinity", math.inf, -math.inf) else 0)
 
 
-def _represent_as_text(dumper: Any, value: str) -> Any:
-    return dumper.represent_str(str(value))
-
-
-# PyYAML looks up the exact class, so `safe_dump` would refuse these subclasses of str.
-yaml.SafeDumper.add_multi_representer(_OrderedText, _represent_as_text)
-yaml.Dumper.add_multi_representer(_OrderedText, _represent_as_text)
+register_as_yaml_text(_OrderedText)
 
 
 class _LsnLoader(Loader):

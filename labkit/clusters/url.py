@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
+from labkit._internal.yaml_text import register_as_yaml_text
+
 _PASSWORD = re.compile(r"(?<=://)([^:@/]*):[^@/]*@|(?<=password=)[^&]*")
 
 
@@ -57,3 +59,7 @@ class _MaskedPassword(str):
 
     def __repr__(self) -> str:
         return "'***'"
+
+
+register_as_yaml_text(Url)
+register_as_yaml_text(_MaskedPassword)

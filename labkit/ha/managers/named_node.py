@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Self
 
+from labkit._internal.yaml_text import register_as_yaml_text
 from labkit.clusters.node import Node
 
 
@@ -35,3 +36,6 @@ class NamedNode(str, Node):
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
         return str, (self.name,)
+
+
+register_as_yaml_text(NamedNode)
