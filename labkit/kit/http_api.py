@@ -156,6 +156,7 @@ class HttpApi:
         headers: Mapping[str, str] | None = None,
         token_header: str = "Authorization",
         service: HttpApi | None = None,
+        cookies: bool = True,
     ) -> Self:
         """Send one POST, and add the token and the cookies of its response to all requests. Return this API.
 
@@ -170,12 +171,18 @@ class HttpApi:
             headers: sent only with the login.
             token_header: the header that carries the token. Any other than Authorization has no default scheme.
             service: the `labkit.http` of another service that serves the login.
+            cookies: False sends only the token, for a backend that demands a CSRF token along with its session cookie.
 
         A 302 or 303 redirect that sets a cookie is a success, unless it leads to a login or error page.
         Call `login` again when the session has expired. Raises BadInput if the login is refused.
         """
-        if not isinstance(scheme, str | None):
-            raise BadInput('scheme: expected a word such as "Token", or "" for none')
+        problems = [] if isinstance(scheme, str | None) else ['scheme: expected a word such as "Token", or "" for none']
+        if cookies not in (True, False):
+            problems.append("cookies: expected True or False; pass your own in labkit.http(headers={'Cookie': …})")
+        elif token is None and not cookies:
+            problems.append("token=None and cookies=False leave nothing to authenticate with; omit one of them")
+        if problems:
+            raise BadInput(problems)
         # A server that receives the previous session's cookie may not set it again.
         api = replace(service or self, _cookies={})
         template = api._compile(TemplateCompiler(), "POST", path, _validate_headers(headers), json, data)
@@ -184,19 +191,20 @@ class HttpApi:
             responses.decompress_body(response.body)  # Check its size before the token is read.
         except LoadError as error:
             raise BadInput(f"login: {error.reason}") from None
-        cookies, location = logins.read_cookies(response.headers), response.headers.get("Location", "")
-        if not (response.ok or (cookies and logins.is_redirect_after_login(response.status, location, path))):
+        received, location = logins.read_cookies(response.headers), response.headers.get("Location", "")
+        kept = received if cookies else {}
+        if not (response.ok or (kept and logins.is_redirect_after_login(response.status, location, path))):
             reason = f"login: {api.origin.url} refused it with status {response.status}: {response.excerpt}"
             raise Rejected(reason, response)
-        if token is None and not cookies:
+        if token is None and not kept:
             raise BadInput("login: the response sets no cookie, which token=None needs")
-        secrets = [*template.list_secrets(), *list_cookie_secrets(cookies)]
-        if token is not None and (value := _read_login_token(response, str(token), cookies, secrets)):
+        secrets = [*template.list_secrets(), *list_cookie_secrets(received)]
+        if token is not None and (value := _read_login_token(response, str(token), kept, secrets)):
             if scheme or token_header.lower() == "authorization":
                 value = logins.format_authorization(value, scheme)
             others = {name: text for name, text in self._headers.items() if name.lower() != token_header.lower()}
             self._headers = others | _validate_headers({token_header: value})
-        self._cookies, self._login_secrets = cookies, secrets
+        self._cookies, self._login_secrets = kept, secrets
         return self
 
     def get(self, path: str, rows: pd.DataFrame | None = None, **options: Unpack[RequestOptions]) -> ApiRequest:

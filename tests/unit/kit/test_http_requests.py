@@ -241,6 +241,26 @@ def test_cookies_of_the_latest_login_extend_the_cookie_header(server: ApiServer)
         assert server.received[-1].headers["cookie"] == cookie
 
 
+def test_login_without_cookies_sends_only_the_token(server: ApiServer) -> None:
+    server.responses["/session"] = 200, b'{"token": "abc123"}', [SET_COOKIE]
+    api = labkit.http(server.url, headers={"Cookie": "lang=ru"}).login("/session")
+    api.login("/session", json={"id": 1, "password": "secret"}, cookies=False).get("/me").send()
+    headers = server.received[-1].headers
+    assert (headers["Authorization"], headers["Cookie"]) == ("Bearer abc123", "lang=ru")
+
+    server.responses["/session"] = 200, b"{}", [SET_COOKIE]
+    with pytest.raises(BadInput, match="no token"):
+        api.login("/session", cookies=False)
+
+
+@pytest.mark.parametrize("options", [{"cookies": False, "token": None}, {"cookies": {"sid": "1"}}])
+def test_invalid_cookies_argument_is_refused_before_the_login(server: ApiServer, options: dict[str, Any]) -> None:
+    count = len(server.received)
+    with pytest.raises(BadInput, match="cookies"):
+        labkit.http(server.url).login("/session", **options)
+    assert len(server.received) == count
+
+
 def test_a_form_encodes_its_values_and_masks_its_password(server: ApiServer) -> None:
     api = labkit.http(server.url, headers={"content-type": "application/json"})
     rows = pd.DataFrame({"name": ["Я&a=+%b"], "word": [PASSWORD]})
