@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import textwrap
 
+from generate.markdown import format_table
+
 _SECTION_TITLE = re.compile(r"(\w+):\n(?= {4})")
 _NAME = r"\*{0,2}[a-z_]\w*"
 _NAMES = rf"{_NAME}(?: \([^)]*\))?(?:, {_NAME}(?: \([^)]*\))?)*"
@@ -24,12 +26,20 @@ def _convert_paragraph(paragraph: str) -> str:
     if section := _SECTION_TITLE.match(paragraph):
         title = "Arguments" if section[1] == "Args" else section[1]
         return f"{title}:\n\n{_convert_paragraph(textwrap.dedent(paragraph[section.end() :]))}"
+    if re.match(r"option {2,}default {2,}meaning\n", paragraph):
+        return _convert_option_table(paragraph)
     if paragraph.startswith("- "):
         return "\n".join(map(_convert_prose, re.split(r"\n(?=- )", paragraph)))
     if _ENTRY.match(paragraph):
         entries = _ENTRY.sub(_format_entry_start, paragraph).split("\n\n")
         return "\n".join(_convert_prose(entry) for entry in entries if entry)
     return _convert_prose(re.sub(r"::$", ":", paragraph))
+
+
+def _convert_option_table(table: str) -> str:
+    """Convert a table whose columns are at least two spaces apart. An indented line continues the last column."""
+    head, *rows = (re.split(" {2,}", row, maxsplit=2) for row in re.split(r"\n(?! )", table))
+    return format_table(head, [(f"`{name}`", f"`{default}`", _convert_prose(text)) for name, default, text in rows])
 
 
 def _format_entry_start(entry: re.Match[str]) -> str:

@@ -53,7 +53,7 @@ INLINE_SCRIPT_NAME = "script"
 Runs are compared by workload name, so a fixed name lets the user compare two versions of a script.
 """
 _NOT_OPTIONS = ("run_id", "keep_cluster", "locale", "fail_if", "script")
-_FROM_ARGUMENTS = ("provider", "cluster", "replicas", "users", "workload", "on", "seed_is_random")
+_FROM_ARGUMENTS = ("provider", "cluster", "replicas", "users", "workload", "on")
 
 WorkloadArgument = str | os.PathLike[str] | ApiRequest | Sequence[ApiRequest]
 NodeSelection = str | Node | Sequence[str | Node]
@@ -76,7 +76,12 @@ class LoadTestOptions(OfferedLoadParameters, WorkloadOrScriptParameters):
     workload: str = param("get-user", "a built-in workload, or the name of a script")
     script: str = Field(default="", exclude=True)
     on: str = param("", "the names of the targets")
+    seed: int = param(20230604, "seed of the values that the load sends; None: a random seed", low=0, high=2**31 - 1)
     seed_is_random: bool = param(False, "whether labkit chose the seed, because the caller gave none")
+    setup: str = param(
+        "", 'SQL file or pgbench scale that creates tables for a script; "none" lets it write on attached servers'
+    )
+    warmup_s: float = param(0.5, "seconds of unmeasured load before the measurement", low=0, high=600)
     vus: int = param_with_new_default(OfferedLoadParameters, "vus", 10)
     duration_s: float = param(10.0, "measured seconds on each target", low=0.5, high=86_400)
     rounds: int = param_with_new_default(OfferedLoadParameters, "rounds", 1)

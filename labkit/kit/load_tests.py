@@ -37,6 +37,7 @@ from labkit.kit.measuring.measured_rounds import plan_rounds
 from labkit.kit.measuring.metrics_sampling import ExtraMetricSources
 from labkit.kit.measuring.prepared_load import PreparedLoad, start_measurement
 from labkit.kit.measuring.run_setup import LogPosition, read_log_position, run_on_existing_cluster, save_logs
+from labkit.kit.option_table import append_option_table
 from labkit.kit.option_types import BackgroundLoadKeywords, Integer, LoadTestKeywords
 from labkit.kit.parameters.offered_load import build_arrival_process
 from labkit.kit.sample_argument import SampleArgument
@@ -54,6 +55,7 @@ from labkit.results.schema.events import InsertWorkloadTarget, UserOperation
 from labkit.results.store import Run
 
 _LOG_LINES = 1000
+_BACKGROUND_DEFAULTS = {"duration_s": write_load.MAX_DURATION_S, "warmup_s": 0.0}
 
 
 def load_test(
@@ -94,12 +96,10 @@ def load_test(
             the values. A query may return 100 rows, and leaves a gap if it takes over 2 s.
         live: whether JupyterLab shows a chart while the load runs, and a terminal's progress line the rate, p99 and
             errors. Both disappear when the load ends.
-        options: the other load options of the experiments: `think_s`, `stages`, `arrival`, `max_in_flight`, `policy`,
-            `timeout_s`, `warmup_s`, `rounds`, `hit_ratio`, `define`, `setup`, `seed`, `processes`, `sample_interval_s`,
-            `comparison`, `turns_s`, `repeat_disturbed`; for "insert", `rows_per_tx` and `payload_bytes`. Also `label`
-            and `note` for the run, and an `executor` whose workers generate the load. `stages="100:10,500:30"`
-            ramps the users or the rate to 100 in 10 s, and then to 500 in 30 s. Without `seed`, each load samples
-            new random values; `seed=run.parameters["seed"]` repeats those of a run.
+        label, note: a name by which `labkit.open_run` finds the run, and a remark stored with it; none by default.
+        executor: a `concurrent.futures.Executor` whose workers generate the load; by default, local processes do.
+        options: see the table below, in which an arm is one target of `on`, and a block is one period of load on an
+            arm. `seed=run.parameters["seed"]` repeats the random values of a run.
 
     A request that fails is recorded, not raised. Raises BadInput listing all invalid arguments before anything
     starts, and LoadError if the load cannot connect. On attached servers, a load that writes raises ClusterError if
@@ -221,10 +221,17 @@ def background_load(
 
     The load is running when the block is entered. Operations on the cluster, such as a kill, are recorded as events of
     the run. An exception or Ctrl-C stops the load too; the run is then marked failed, and keeps what was measured.
+
+    In this table of `options`, an arm is the target `on`, and "each block" means the whole load.
     """
-    defaults = {"duration_s": write_load.MAX_DURATION_S, "warmup_s": 0.0}
-    arguments = {**defaults, "vus": vus, "rate": rate, "connections": connections, "sample": sample, **options}
-    return BackgroundLoad(validate_load_test(cluster, workload, on, arguments | {"live": live}, in_background=True))
+    arguments = {"vus": vus, "rate": rate, "connections": connections, "sample": sample, "live": live, **options}
+    arguments = {**_BACKGROUND_DEFAULTS, **arguments}
+    return BackgroundLoad(validate_load_test(cluster, workload, on, arguments, in_background=True))
+
+
+_COMPARISON_OPTIONS = ("rounds", "comparison", "turns_s", "repeat_disturbed")
+append_option_table(load_test, seed=None)
+append_option_table(background_load, omitted=_COMPARISON_OPTIONS, seed=None, **_BACKGROUND_DEFAULTS)
 
 
 class BackgroundLoad(BackgroundRun):

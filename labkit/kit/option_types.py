@@ -27,6 +27,7 @@ class _SharedKeywords(TypedDict, total=False):
     define: str | None
     setup: str | os.PathLike[str] | None
     seed: Scalar | Integer  # an int; the wider type admits `seed=run.parameters["seed"]`
+    seed_is_random: bool | None
     processes: Integer | None
     sample_interval_s: float | None
     comparison: Literal["auto", "turns", "rounds"] | None

@@ -1,5 +1,8 @@
 """The seed of a load test, and the values that must differ between loads or connections."""
 
+import ast
+import re
+
 import pandas as pd
 import pytest
 from fixtures.api_server import serve_api
@@ -33,6 +36,23 @@ def test_a_script_samples_new_values_unless_it_gets_the_recorded_seed(make_clust
     assert not first_ids & second_ids
     assert len(first_ids & repeated_ids) == min(len(first_ids), len(repeated_ids)) > 0
     assert compare.parameters([first, second], [repeated]).empty
+
+
+def test_stored_options_are_the_documented_defaults_and_repeat_the_load(make_cluster):
+    cluster = make_cluster(replicas=0)
+    first = labkit.load_test(cluster, "insert", rate=20, duration_s=0.5)
+    with labkit.background_load(cluster, "insert", rate=20) as writes:
+        writes.wait_for_acknowledged()
+    for function, run in {labkit.load_test: first, labkit.background_load: writes.run}.items():
+        defaults = dict(re.findall(r"(?m)^(\w+) {2,}(\S+)", function.__doc__))
+        assert defaults["seed"] == "None"
+        for name in defaults.keys() - {"option", "seed", "hit_ratio"}:  # insert stores no hit_ratio
+            assert run.parameters[name] == ast.literal_eval(defaults[name]), name
+
+    not_options = ("provider", "cluster", "replicas", "workload", "on")
+    options = {name: value for name, value in first.parameters.items() if name not in not_options}
+    assert options["seed_is_random"]
+    assert labkit.load_test(cluster, "insert", **options).parameters == first.parameters
 
 
 def test_background_http_loads_send_different_rows(cluster):

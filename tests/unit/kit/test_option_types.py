@@ -1,6 +1,7 @@
 """The keywords that type checkers know are the keywords that the functions accept."""
 
 import inspect
+import re
 from collections.abc import Callable
 from typing import get_args, get_type_hints
 
@@ -25,6 +26,12 @@ def test_typed_load_options_admit_the_validated_types() -> None:
     del hints["stages"]  # given as text, and stored as a tuple
     for name in hints.keys() & LoadTestOptions.model_fields.keys():
         assert LoadTestOptions.model_fields[name].annotation in get_args(hints[name]), name
+
+
+def test_help_describes_every_load_option() -> None:
+    text = inspect.getdoc(labkit.load_test) or ""
+    not_in_table = LoadTestKeywords.__optional_keys__ - set(re.findall(r"(?m)^(\w+) {2,}\S+ {2,}\w", text))
+    assert not_in_table == {"label", "note", "executor", "seed_is_random"}
 
 
 def test_typed_plot_keywords_are_those_of_side_by_side() -> None:
