@@ -11,7 +11,6 @@ from generate.markdown import format_table, join_words
 from generate.regions import Renderers
 from labkit._internal.faults import FAULT_TYPES, NODE_FAULTS, PRIMARY_FAULTS, READ_SCENARIOS, ROUTE_FAULTS, PrimaryFault
 from labkit.experiments.experiment_declaration import Experiment
-from labkit.experiments.promotion_crash.findings import CAUSE_DESCRIPTIONS
 from labkit.experiments.read_scaling.parameters import ReadScaling
 from labkit.ha.managers.fault_types import ManagedFault
 from labkit.kit.parameters.base import Parameters
@@ -21,20 +20,13 @@ _READ_LOAD = ("users", "workloads", "workload", "vus", "connections", "duration_
 _OTHER_COMMON = ("fail_if", "timeout_s", "sample_interval_s")
 _OTHER_READ_LOAD = ("locale", "define", "setup", "processes", "think_s", "repeat_disturbed")
 
-_EXTRA_PARAMETERS: Mapping[str, tuple[str, ...]] = {
+_TABULATED: Mapping[str, tuple[str, ...]] = {
     "read-scaling": ("arms", "rate", "hit_ratio"),
-    "cpu-budget": ("budgets",),
-    "max-throughput": ("precision",),
-    "concurrency-sweep": ("step_s",),
-    "streaming-replication": ("slot_keep_mb",),
-    "service": ("pool_sizes", "generator"),
-    "routing": ("troubles", "trials"),
     "failover": ("behind_s", "accept_data_loss", "rejoin"),
-    "durability-matrix": ("resume",),
 }
-"""The parameters that an experiment's table lists after its `key_parameters`."""
+"""The homework's experiments, which get a table -> the parameters that it lists after their `key_parameters`."""
 
-_CHOICES_EXPLAINED_IN_TEXT = {"arm", "arms", "fault", "faults", "policies", "routes", "scenarios", "troubles"}
+_CHOICES_EXPLAINED_IN_TEXT = {"arms", "fault"}
 
 _LAGGING_REPLICAS = {"one": "one replica receives", "all": "the replicas receive"}
 
@@ -67,13 +59,14 @@ def _tabulate_parameters(parameters: type[Parameters], names: Iterable[str], oth
 
 
 def _tabulate_own_parameters(experiment: Experiment) -> str:
-    """Tabulate an experiment's main parameters and name the others. Omit what the section on shared parameters has."""
-    shared = {_describe_parameter(ReadScaling, name) for name in (*_COMMON, *_READ_LOAD)}
-    names = dict.fromkeys((*experiment.key_parameters, *_EXTRA_PARAMETERS.get(experiment.name, ())))
-    own = [name for name in names if _describe_parameter(experiment.parameters, name) not in shared]
-    listed = {*_COMMON, *_READ_LOAD, *_OTHER_COMMON, *_OTHER_READ_LOAD, *own}
-    others = [name for name in experiment.parameters.model_fields if name not in listed]
-    return _tabulate_parameters(experiment.parameters, own, others)
+    """Name an experiment's parameters, except the shared ones. For `_TABULATED`, put the main ones in a table."""
+    shared_names = {*_COMMON, *_READ_LOAD, *_OTHER_COMMON, *_OTHER_READ_LOAD}
+    own = [name for name in experiment.parameters.model_fields if name not in shared_names]
+    if experiment.name not in _TABULATED:
+        key_first = sorted(own, key=lambda name: name not in experiment.key_parameters)
+        return f"Parameters: {', '.join(f'`{name}`' for name in key_first)}."
+    main = [name for name in dict.fromkeys((*experiment.key_parameters, *_TABULATED[experiment.name])) if name in own]
+    return _tabulate_parameters(experiment.parameters, main, [name for name in own if name not in main])
 
 
 def _tabulate_faults(effects: Iterable[tuple[str, str]]) -> str:
@@ -104,5 +97,4 @@ RENDERERS: Renderers = {
     ),
     "routing faults": lambda: _tabulate_faults((name, fault.description) for name, fault in ROUTE_FAULTS.items()),
     "read scenarios": lambda: _tabulate_faults((name, fault.description) for name, fault in READ_SCENARIOS.items()),
-    "promotion faults": lambda: _tabulate_faults(CAUSE_DESCRIPTIONS.items()),
 }
