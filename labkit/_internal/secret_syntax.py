@@ -41,6 +41,8 @@ _RESULT = re.compile(
     r"(?i)(?:replicas?|standby|node|run|round|trial)[ _-]?\d\d?|warm-?up|baseline|candidate|read.your.writes|[a-z]+_id"
     r"|(?:p\d\d|[rqt]ps|lag|lost|rows|errors|mean|median|max|count|n)=[\d.]+(?:m?s|%)?"
 )
+_WEAK_PASSWORD = re.compile(r"(?i)password|postgres|master|replicator|user|test|secret|token|admin|root|guest|demo")
+_RESULT_FIELD = re.compile(r"(?i)\b(?:fail\w*|errors?|skip\w*|total|rows|lost|lag|[rqt]ps|p\d\d)\w*\W{1,4}\d")
 _QUOTED = r"""(?:[rbfE]|U&)?(?P<quote>"{3}|'{3}|''(?=[^\s,;)}\]"])|\\?["'`]|\$\$|(?<=(?i:password)\ )\$\w{,20}\$)"""
 _VALUE = re.compile(
     rf"""(?:{_QUOTED}(?![)]|, |\ \+)(?i:(?:bearer|basic|digest|token)\ )?
@@ -184,6 +186,11 @@ def _read_secret(label: re.Match[str], match: re.Match[str], is_python: bool) ->
     is_argument = label["space"] is not None or label["tag"] or re.search(r"[?&]$| --?[a-z]+ $", before)
     is_session = re.search("(?i)session_?id$", name)
     is_secret = _is_secret("password" if is_login or is_argument or is_session else name, value)
+    may_be_result = name.lower() == "pass" or _MEASUREMENT_NAME.match(name)
+    if _SECRET_NAME.fullmatch(name) and not (may_be_result and _RESULT_FIELD.search(before + after)):
+        is_assigned = label["equals"] == "=" and _is_secret("password", value) and not _RESULT.fullmatch(value)
+        is_count = len(value) < (7 if may_be_result else 4)
+        is_secret |= bool(is_assigned or _WEAK_PASSWORD.fullmatch(value) or (value.isdigit() and not is_count))
     if quote:
         ends_string = (before + label[0]).count(quote) % 2 and (quote == "`" or value[:1] in " ,;]}")
         # In `api.login(..., token="data.access_token")`, the value names a field of the response.
