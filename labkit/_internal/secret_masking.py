@@ -33,6 +33,16 @@ _LABELLED_TOKEN = re.compile(
     rf"(?i)((?:(?<!by){_SECRET_WORD}|session_?id)=|(?:bearer|{_SECRET_WORD}:)\s+(?=\S{{0,40}}\d|\S{{20}})"
     rf"|<\w{{0,40}}{_SECRET_WORD}>|cookie:\s*[\w.-]+=)[^\s\"'&;<]+"
 )
+_STEP_WORD = re.compile(
+    r"(?i)\d{,2}(?:st|nd|rd|th|fa)?|(?:step|stage|phase|part|page|case|try|attempt|run|round|v|oauth|[hr]s|шаг|этап"
+    r"|(?:in)?valid|expired|missing|empty|none|wrong|correct|bad|good|ok|true|false|yes|no|on|off|new|old|cold|warm"
+    r"|first|second|short|long|weak|strong|access|refresh|reset|jwt)\d{,3}"
+)
+_LABEL_WORD = re.compile(r"\d{,3}|(?:[^\W\d]?[a-zа-яё]{,14}(?:[A-Z][a-z]{1,12}+){,4}|[A-Z]{,7})0?\d?")
+_ACTION = re.compile(
+    r"(?i)(?<![a-z])(?:get|post|put|delete|fetch|request|create|issue|refresh|renew|revoke|reset|forgot|recover|restore"
+    r"|change|update|check|verify|validate|confirm)[ _/-]*(?:\w+[ /-])*\w+:\s+$|(?:by|com)pass\W+$"
+)
 _COMMON_WORD = re.compile(r".{,3}|[A-Za-z][a-z]{,14}")
 # A shell variable or command substitution is not a secret, and must stay visible. Masked JSON keeps its quotes.
 _VALUE = r"""(?!"?[$`]|"\*\*\*")(?:"[^"]*"|'[^']*'|[^\s"'&;])+"""
@@ -75,14 +85,30 @@ def redact_passwords(text: str, known: Collection[str] = ()) -> str:
     return _JWT.sub("********", text) if "eyJ" in text else text
 
 
-def mask_tokens(text: str) -> str:
-    """Replace JWTs, and the values of fields with a secret's name, in text that quotes an HTTP message."""
+def mask_tokens(text: str, is_label: bool = False) -> str:
+    """Replace JWTs, and the values of fields with a secret's name, in text that quotes an HTTP message.
+
+    With `is_label`, keep the values that describe a test's step, as in "Reset password: step1".
+    """
+
+    def mask_value(match: re.Match[str]) -> str:
+        before, value = match.string[max(0, match.end(1) - 60) : match.end(1)], match[0].removeprefix(match[1])
+        return match[0] if is_label and _describes_step(before, value) else f"{match[1]}***"
 
     def mask_field(field: re.Match[str]) -> str:
-        # The value of an ordinary field may itself be a JSON document.
-        return field[1] + ("***" if SECRET_HTTP_FIELD.search(field[3]) else _QUOTED_FIELD.sub(mask_field, field[4]))
+        if SECRET_HTTP_FIELD.search(field[3]):
+            return mask_value(field)
+        return field[1] + _QUOTED_FIELD.sub(mask_field, field[4])  # the value may itself be a JSON document
 
-    return _LABELLED_TOKEN.sub(r"\1***", _JWT.sub("***", _QUOTED_FIELD.sub(mask_field, text)))
+    return _LABELLED_TOKEN.sub(mask_value, _JWT.sub("***", _QUOTED_FIELD.sub(mask_field, text)))
+
+
+def _describes_step(before: str, value: str) -> bool:
+    """Return whether a value in a label is a step's name. Other words count only in a path or after an action."""
+    allows_words = re.match(r"/|https?://|\$?\{", value) or _ACTION.search(before)
+    words = re.split(r"\$?\{|[-_/.,:=#()\[\]} ]", re.sub(r"^https?://[^/]*", "", value))
+    is_number = re.fullmatch(r"[\d\W]{7,}", value)
+    return not is_number and all(_STEP_WORD.fullmatch(w) or (allows_words and _LABEL_WORD.fullmatch(w)) for w in words)
 
 
 def mask_request_path(path: str, secrets: Iterable[str]) -> str:

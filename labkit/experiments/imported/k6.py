@@ -92,7 +92,8 @@ def _is_passed_check(row: Sequence[str]) -> bool:
 
 
 def _describe_failed_checks(failures: Counter[str], file_name: str) -> str:
-    names = [sanitize_name(log_parsing.strip_url_secrets(name))[:60] for name, _ in failures.most_common() if name]
+    labels = [log_parsing.strip_url_secrets(name, is_label=True) for name, _ in failures.most_common() if name]
+    names = [sanitize_name(label)[:60] for label in labels]
     listed = ", ".join(map(repr, names[:_MAX_NAMED_CHECKS])) + (", …" if len(names) > _MAX_NAMED_CHECKS else "")
     failed = f"{format_quantity(failures.total(), 'k6 check')} failed in {file_name}"
     return f"{failed}{f' ({listed})' if listed else ''}: errors count only failed requests"

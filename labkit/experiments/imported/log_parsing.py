@@ -39,7 +39,7 @@ _KNOWN_NON_LOGS = {
     r"^summary [+=] +\d| o\.a\.j\.|^Creating summariser": f"JMeter's console output or jmeter.log; {_JMETER_ADVICE}",
     r"<jmeterTestPlan": f"a JMeter test plan; {_JMETER_ADVICE}",
     r"^(transaction type:|tps = |pgbench \(\d|progress: \d)": "pgbench's console output; `pgbench -l` writes the log",
-    r'"root_group"|"metrics"\s*:\s*\{': (
+    r'"root_group"|"metrics"\s*:\s*\{|\.\.\.:\S* avg=|\bexecution: \S*local| (THRESHOLDS|TOTAL RESULTS)\b': (
         "a k6 summary, which has no per-request data; record that with `k6 run --out json=FILE`, "
         "or view the summary with `labkit import k6 FILE`"
     ),
@@ -178,7 +178,7 @@ class LogColumns:
         if column not in self.present:
             raise BadInput(f"--by: {self.file} has no column {column!r}; it has: {', '.join(sorted(self.present))}")
         codes, values = pd.factorize(self.rows[column])
-        return pd.Categorical([strip_url_secrets(value) or "(none)" for value in values]).take(codes)
+        return pd.Categorical([strip_url_secrets(value, is_label=True) or "(none)" for value in values]).take(codes)
 
 
 def _parse_dates_to_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
@@ -188,9 +188,9 @@ def _parse_dates_to_ns(texts: pd.Series[str]) -> npt.NDArray[np.int64]:
     return np.where(is_date, dates.where(is_date).dt.as_unit("ns").to_numpy("datetime64[ns]").view(np.int64), -1)
 
 
-def strip_url_secrets(text: str) -> str:
+def strip_url_secrets(text: str, *, is_label: bool = False) -> str:
     """Remove user, password and query from the URLs in a text, and mask recognizable tokens."""
-    return mask_tokens(re.sub(r"(/[^\s?/]*)\?[^\s\"]+", r"\1", re.sub(r"://[^/\s]*@", "://", text)))
+    return mask_tokens(re.sub(r"(/[^\s?/]*)\?[^\s\"]+", r"\1", re.sub(r"://[^/\s]*@", "://", text)), is_label)
 
 
 class ArrowColumnBuilder:

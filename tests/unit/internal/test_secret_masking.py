@@ -7,7 +7,7 @@ import pytest
 
 import labkit
 from labkit._internal import secret_masking
-from labkit.experiments.imported import log_import
+from labkit.experiments.imported import log_import, log_parsing
 
 
 @pytest.mark.parametrize("name", ["DB_PWD", "API_KEY", "jwt", "userPassword", "access_token"])
@@ -53,3 +53,17 @@ def test_tokens_in_imported_messages_and_labels_are_masked(quoted: str, tmp_path
     assert row["workload"].startswith("Basic search ")
     assert row["error"].startswith("got ")
     assert "plum42" not in row["workload"] + row["error"]
+
+
+def test_plain_labels_keep_their_names_and_secrets_in_labels_are_masked(tmp_path: Path) -> None:
+    plain = ["Get token: /api/v1/login", "Reset password: step1", "Reset password: step2", "01_Change password: form2"]
+    plain += ["Token: http://localhost:8080/oauth2/token", "Bearer OAuth2", "Refresh token: 401", "pass=1", "pass=2"]
+    plain += ["login token=expired", "login token=${token}", "Get token: client_credentials_grant", "password: шаг1"]
+    secret = {"password: ": "hunter2", "Reset password: ": "qwerty123", "token=": "admin", "pass=": "1234567"}
+    secret |= {"Get token: ": "/9j4AAQSkZJRg", "Bearer ": "9f86d081-884c", "pwd=": "12.05.90"}
+    labels = [*plain, *map("".join, secret.items())]
+    columns = log_parsing.ArrowColumnBuilder(tmp_path, ["label"])
+    for line, label in enumerate(labels):
+        columns.add([label], line)
+    names = columns.finish(["label"]).parse_workload_names("label")
+    assert list(names) == [*plain, *(f"{start}***" for start in secret)]
