@@ -82,8 +82,8 @@ def import_command(
     compare; the first group is the baseline. A group with fewer than three rounds is split into time slices, and its
     confidence intervals are wider.
 
-    A k6 summary (--summary-export) has no individual requests, so no run is created. It is shown beside labkit's runs
-    and the reference report, the homework report that labkit reproduces.
+    A k6 summary (the printed text, or --summary-export) has no individual requests, so no run is created. It is shown
+    beside your newest run and the reference report, the homework report that labkit reproduces.
     """
     if tool == "k6" and not any(map(_is_k6_log, files)):
         _reject_inapplicable_options(
@@ -135,10 +135,10 @@ def _reject_inapplicable_options(is_inapplicable: Callable[[str], bool], reason:
         raise BadInput(problems)
 
 
-def _read_k6_summary(file: Path) -> GeneratorSummary:
-    """Read a k6 summary. Raises BadInput, which names the tool if another load generator wrote the file."""
+def _read_k6_summaries(file: Path) -> list[GeneratorSummary]:
+    """Read a file's k6 summaries. Raises BadInput, which names the tool if another load generator wrote the file."""
     try:
-        return k6_summary.read_k6_summary(file)
+        return k6_summary.read_k6_summaries(file)
     except BadInput as error:
         head = ""
         with contextlib.suppress(BadInput, OSError):
@@ -151,13 +151,15 @@ def _read_k6_summary(file: Path) -> GeneratorSummary:
 
 
 def _print_k6_summaries(files: Sequence[str], workload: str, run_names: Sequence[str], *, as_json: bool) -> None:
-    tests = {
-        escape_control_characters(str(Path(file))): _read_k6_summary(paths.resolve_in_project(Path(file)))
-        for file in files
-    }
+    tests: dict[str, GeneratorSummary] = {}
+    for file in map(Path, files):
+        name, summaries = escape_control_characters(str(file)), _read_k6_summaries(paths.resolve_in_project(file))
+        tests |= {f"{name} #{n}" if len(summaries) > 1 else name: test for n, test in enumerate(summaries, 1)}
     runs = [*map(open_run, run_names)] or list(filter(None, [k6_comparison.find_newest_comparable_run(workload)]))
     if error := next(filter(None, map(completeness.make_no_results_error, runs)), None):
         raise error
+    for run in runs:
+        run.warn_if_sample()
     figures = k6_comparison.collect_k6_and_run_results(tests, workload, runs)
     click.echo(
         json.dumps(to_json_records(figures), ensure_ascii=False, indent=1)

@@ -2,9 +2,9 @@
 
 It reads the output of `--summary-export`, the data passed to `handleSummary`, and the form that both take with
 `--new-machine-readable-summary` (k6 1.5; internal/lib/summary/machine_readable.go). labkit itself writes the
-`handleSummary` form, in labkit/analysis/export.py.
+`handleSummary` form, in labkit/analysis/export.py. k6_printed_summary.py parses the printed form.
 
-Times are always in milliseconds, whatever `summaryTimeUnit` is. See "Custom summary" at https://grafana.com/docs/k6.
+Times in JSON are in milliseconds, whatever `summaryTimeUnit` is. See "Custom summary" at https://grafana.com/docs/k6.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from pydantic_core import from_json
 from labkit._internal.input_files import read_text
 from labkit._internal.remedies import make_text_remedy
 from labkit.errors import BadInput
+from labkit.results.k6_printed_summary import parse_printed_summaries
 from labkit.results.schema import GeneratorSummary
 
 _PERCENTS = {"min": 0.0, "med": 50.0, "max": 100.0}
@@ -52,7 +53,19 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
     Only the percentiles in the summary are returned; by default k6 omits p99. Raises BadInput if the summary is
     invalid, naming the file and the field.
     """
-    summary = _K6Summary(file, _read_metrics(file), tags)
+    first, *others = _read_metrics(file)
+    if others:
+        raise BadInput(f"{file} contains {len(others) + 1} k6 summaries; save each in a file of its own")
+    return _compute_totals(_K6Summary(file, first, tags), measured_s)
+
+
+def read_k6_summaries(file: Path) -> list[GeneratorSummary]:
+    """Read every k6 summary in a file, such as a report that quotes several tests. Raises BadInput."""
+    return [_compute_totals(_K6Summary(file, metrics, ""), None) for metrics in _read_metrics(file)]
+
+
+def _compute_totals(summary: _K6Summary, measured_s: float | None) -> GeneratorSummary:
+    file = summary.file
     over_http = summary.metric("http_reqs") is not None
     counter = summary.metric("http_reqs" if over_http else "iterations")
     if counter is None:
@@ -64,6 +77,8 @@ def read_k6_summary(file: Path, tags: str = "", measured_s: float | None = None)
             raise _make_error(file, f"{counter.path}: no request was made")
         measured_s = requests / rate
     errors = _count_errors(summary, requests, over_http=over_http)
+    if errors > requests:
+        raise _make_error(file, f"http_req_failed counts {errors} failures, but http_reqs only {requests} requests")
     trend = _find_success_duration_metric(summary, errors) if over_http else summary.metric("iteration_duration")
     # In a summary that labkit exported, each k6 iteration is one request.
     counts_requests = over_http or any(map(_LABKIT_METRIC.fullmatch, summary.metrics))
@@ -152,18 +167,27 @@ class _K6Summary:
         return _K6Metric(self.file, path, values)
 
 
-def _read_metrics(file: Path) -> dict[str, Any]:
+def _read_metrics(file: Path) -> list[dict[str, Any]]:
+    """Return the metrics of each summary in a file. Only printed text can contain more than one summary."""
+    text = read_text(file, _MAX_MIB)
     try:
-        content = from_json(read_text(file, _MAX_MIB))
-    except ValueError as error:
-        raise _make_error(file, f"it is not JSON, or is truncated: {error}") from error
+        content = from_json(text)
+    except ValueError as json_error:
+        try:
+            if printed := parse_printed_summaries(text):
+                return [*printed]
+        except ValueError as error:
+            raise _make_error(file, str(error)) from error
+        if text.lstrip().startswith("{"):
+            raise _make_error(file, f"it is not JSON, or is truncated: {json_error}") from json_error
+        raise _make_error(file, "it is not JSON, and lacks the totals that k6 prints when a test ends") from None
     match content:
         case {"metrics": dict(metrics)}:
-            return metrics
+            return [metrics]
         case {"results": {"metrics": list(listed)} as results}:
             duration_s = _K6Metric(file, "config", _dict_or_empty(content.get("config"))).number("duration")
             checks = _dict_or_empty(results.get("checks")).get("metrics")
-            return _convert_metric_list(file, [*listed, *(checks if isinstance(checks, list) else [])], duration_s)
+            return [_convert_metric_list(file, [*listed, *(checks if isinstance(checks, list) else [])], duration_s)]
     raise _make_error(file, "it has neither metrics (a JSON object) nor results.metrics (a list)")
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import pandas as pd
 
 from labkit._internal import paths
+from labkit._internal.names import LOAD_TEST
 from labkit.analysis import frames
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames import request_stats
@@ -19,9 +20,10 @@ from labkit.analysis.statistics import compare
 from labkit.errors import RunUnreadable
 from labkit.results.k6_summary import IterationSummary
 from labkit.results.schema import GeneratorSummary, LoadBlock
+from labkit.results.schema.imported import IMPORTED, RECORDING
 from labkit.results.store import Run, RunStore, read_run
 
-_COMPARABLE_EXPERIMENTS = ("service", "read-scaling")
+_COMPARABLE_EXPERIMENTS = ("service", "read-scaling", LOAD_TEST, RECORDING, IMPORTED)
 
 
 def collect_k6_and_run_results(
@@ -33,7 +35,7 @@ def collect_k6_and_run_results(
     routing policy, or bypass the HTTP service.
 
     - source: the k6 test's name, the run's id, or `original` for the reference report.
-    - arm: "" for a k6 test.
+    - arm: "" for a k6 test. If a run lacks the workload, all its workloads are included, as `WORKLOAD, ARM`.
     - counted: what the row's figures count: `requests`, or `iterations` for a k6 test that makes no HTTP requests.
     - The other columns are those of `frames.headline`, NaN where unknown.
     """
@@ -45,6 +47,8 @@ def collect_k6_and_run_results(
     sources = [(run.id, _summarize_main_arms(run)) for run in runs] + [("original", frames.reference())]
     for source, headline in sources:
         of_workload = headline[headline["workload"] == workload]
+        if of_workload.empty and source != "original":
+            of_workload = headline.assign(arm=headline["workload"] + ", " + headline["arm"])
         rows += of_workload.assign(source=source, counted="requests").to_dict("records")
     return pd.DataFrame(rows, columns=["source", "arm", *tables.FIGURES, "counted"])
 
@@ -64,17 +68,23 @@ def format_k6_comparison_table(results: pd.DataFrame) -> pd.DataFrame:
 
 
 def find_newest_comparable_run(workload: str) -> Run | None:
-    """Return the newest complete `service` or `read-scaling` run of a workload, or None.
+    """Return the user's newest complete run of the workload or of an HTTP API.
 
-    The user's own runs take precedence over the samples.
+    If there is none, return the user's newest run of another workload, then a sample, then None.
     """
     for root in (paths.runs_folder(), paths.sample_runs_folder()):
+        fallback: Run | None = None
         for path in reversed(list(RunStore(root).paths())):
             if path.parent.name in _COMPARABLE_EXPERIMENTS:
                 with contextlib.suppress(RunUnreadable):  # skip a damaged run; `labkit runs` reports it
                     run = read_run(path)
-                    if run.status == "complete" and any(b.workload == workload for b in run.blocks_of(LoadBlock)):
-                        return run
+                    workloads = {block.workload for block in run.blocks_of(LoadBlock) if block.requests}
+                    if run.status == "complete" and workloads:
+                        if workload in workloads or "url" in run.parameters:
+                            return run
+                        fallback = fallback or run
+        if fallback:
+            return fallback
     return None
 
 

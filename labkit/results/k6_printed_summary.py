@@ -1,0 +1,77 @@
+"""A parser for the summary that k6 prints, in the layouts before and since k6 1.0 (internal/js/summary.js).
+
+It relies only on ASCII, because a Windows console garbles the micro sign and the check marks.
+"""
+
+from __future__ import annotations
+
+import re
+
+_Metrics = dict[str, dict[str, float]]
+
+_MARKUP = re.compile(r"[\x1b←␛]?\[[\d;]+[mK]|\x1b\[[0-?]*[@-~]|[`*\\]|<br ?/?>")  # of a terminal, or of Markdown
+_HEADING = re.compile(r"TOTAL RESULTS|(?P<breakdown>[^\0->@-~] ?(?:SCENARIO|GROUP): )")
+_METRIC = re.compile(r"(?:\b(?P<name>\w++)|\{ ?(?P<tags>.{1,300}?) ?\})[.…]++: ?(?P<values>.*)")
+_STATISTIC = r"(avg|min|med|max|p\([\d.]+\))="
+_NUMBER = r"(\d+(?:\.\d+)?)"
+_DURATION = re.compile(rf"{_STATISTIC}(?:(\d+)h)?(?:(\d+)m)?{_NUMBER}([mnu]?|[?\x80-\uffff]+)s")
+_UNIT_MS = {"": 1e3, "m": 1.0, "n": 1e-6}  # any other prefix means microseconds
+_USED = ("checks", "http_req_duration", "http_req_failed", "http_reqs", "iteration_duration", "iterations")
+
+
+def parse_printed_summaries(text: str) -> list[_Metrics]:
+    """Return the totals of each summary in `text`, in the form of `--summary-export`. Raises ValueError."""
+    summaries: dict[int, _Metrics] = {}
+    metrics: _Metrics = {}
+    name, in_breakdown = "", False
+    lines = [" ".join(line.split()) for line in _MARKUP.sub("", text).split("\n")]
+    for number, line in enumerate(lines, 1):
+        if not (match := _METRIC.search(line)):
+            if heading := _HEADING.search(line):
+                metrics, name, in_breakdown = {}, "", bool(heading["breakdown"])
+            continue
+        name = "checks" if match["name"] == "checks_succeeded" else match["name"] or name
+        if name not in _USED:
+            continue
+        # The old layout has no heading. Of the metrics in _USED, it prints `checks` first and `iterations` last.
+        if match["name"] and (match["name"] == "checks" or name in metrics or "iterations" in metrics):
+            metrics, in_breakdown = {}, False
+        if not metrics and not in_breakdown:
+            summaries[number] = metrics
+        wrapped = [rest for rest in lines[number : number + 1] if re.match(_STATISTIC, rest)]
+        values = _parse_values(name, " ".join([match["values"], *wrapped]))
+        if values is None and not in_breakdown:
+            raise ValueError(f"{name} in line {number} is truncated or edited: {match['values']!r:.120}")
+        metrics[f"{name}{{{match['tags']}}}" if match["tags"] else name] = values or {}
+    for number, metrics in summaries.items():
+        if missing := ", ".join(_list_missing_metrics(metrics)):
+            raise ValueError(f"the summary at line {number} is truncated or edited: it lacks {missing}")
+    return list(summaries.values())
+
+
+def _list_missing_metrics(metrics: _Metrics) -> list[str]:
+    is_http = any(name.startswith("http_") for name in metrics)
+    required = ["http_req_duration", "http_reqs"] if is_http else ["iterations"]
+    # Before 0.31, k6 had neither http_req_failed nor expected_response, and only checks counted errors.
+    if is_http and ("checks" not in metrics or "http_req_duration{expected_response:true}" in metrics):
+        required.append("http_req_failed")
+    return [name for name in required if name not in metrics]
+
+
+def _parse_values(name: str, text: str) -> dict[str, float] | None:
+    """Parse the text after a metric's name, converting times to milliseconds. Return None if it is malformed."""
+    if name in ("http_reqs", "iterations"):
+        counter = re.match(rf"(\d+) {_NUMBER}/s", text)
+        return {"count": float(counter[1]), "rate": float(counter[2])} if counter else None
+    if name in ("checks", "http_req_failed"):
+        if not (rate := re.match(r"(?:[\d.]+|NaN)%\D+(\d+) (out of )?\D*(\d+)", text)):
+            return None
+        return {"passes": float(rate[1]), "fails": float(rate[3]) - (float(rate[1]) if rate[2] else 0)}
+    values = {}
+    for word in (word for word in text.split() if not word.startswith("count=")):
+        if not (duration := _DURATION.fullmatch(word)):
+            return None
+        statistic, hours, minutes, amount, prefix = duration.groups("0")
+        time_ms = 3.6e6 * float(hours) + 6e4 * float(minutes) + float(amount) * _UNIT_MS.get(prefix, 1e-3)
+        values[statistic] = round(time_ms, 6)
+    return values if text else None
