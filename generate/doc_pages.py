@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from generate import api_page, experiment_tables
-from generate.declarations import find_presets, list_lessons, load_experiments
+from generate.declarations import list_lessons, load_experiments
 from generate.markdown import format_table, join_words
 from generate.regions import Renderers, fill_regions
 from labkit.analysis.metric_definitions import PLOT_METRICS
@@ -31,7 +31,7 @@ _BLOCK_DESCRIPTIONS = {
     schema.ManagedFailoverBlock: "one fault trial on a cluster with an HA manager",
     schema.ConsistencyBlock: "one period of reads and writes, with one read policy and one scenario",
     schema.QuorumCommitBlock: "one period of writes, with one replication mode and commit level",
-    schema.StreamingReplicationBlock: "all commits at one synchronous_commit level (events.jsonl has their times)",
+    schema.StreamingReplicationBlock: "all commits at one synchronous_commit level (latencies are in events.jsonl)",
     schema.PromotionAttemptBlock: "one attempt to promote a replica",
 }
 
@@ -46,13 +46,6 @@ def _tabulate_block_types() -> str:
         for block_type in block_types
     ]
     return format_table(("experiment", "a block is"), rows)
-
-
-def _list_sample_commands() -> str:
-    commands = [
-        f"make sample NAME={name}" for experiment in load_experiments() for name in find_presets(experiment, "sample")
-    ]
-    return "\n".join(["```sh", *commands, "```"])
 
 
 def _list_experiments_with_custom_queries() -> str:
@@ -100,6 +93,5 @@ RENDERERS: Renderers = {
     "any balancer": lambda: join_words([balancer.title for balancer in BALANCERS.values()], "or"),
     "metrics": _tabulate_metrics,
     "blocks": _tabulate_block_types,
-    "samples": _list_sample_commands,
     "experiments on own queries": _list_experiments_with_custom_queries,
 }
