@@ -26,8 +26,7 @@ from labkit.errors import BadInput, ClusterError, Declined
 
 pytestmark = [needs("docker"), pytest.mark.long, pytest.mark.usefixtures("lab_data"), pytest.mark.timeout(900)]
 
-_PAGES = [manual_pages.ROOT / "docs" / name for name in ("own_stack.md", "own_stack_reference.md")]
-_BLOCKS = [code for page in _PAGES for _, code in manual_pages.read_code_blocks(page)]
+_BLOCKS = [code for _, code in manual_pages.read_code_blocks(manual_pages.ROOT / "docs" / "own_stack.md")]
 CYCLE = next(code for code in _BLOCKS if "undo_failover" in code)
 REBUILD = next(code for code in _BLOCKS if "pg_basebackup" in code)
 # The replicas copy a pg_hba.conf without the replication line. Logs are in GMT, PostgreSQL's default.

@@ -25,10 +25,7 @@ from labkit.clusters.waiting import wait_until
 from labkit.errors import ClusterError, WaitTimeout
 
 DEFAULT_STANDBY_NAME = "walreceiver"
-REBUILD_ADVICE = (
-    "rebuild {node} with the commands in docs/own_stack_reference.md#rebuild-the-old-primary, "
-    "which run pg_basebackup first"
-)
+REBUILD_ADVICE = "rebuild {node} with the commands in docs/own_stack.md#after-a-failover, which run pg_basebackup first"
 _PROBE_INTERVAL_S = 1.0
 _NAME_SETTINGS = ("primary_conninfo", "cluster_name")
 
