@@ -13,7 +13,7 @@ from labkit._internal.progress import print_notice
 from labkit.clusters import sql
 from labkit.clusters.providers.compose.cluster import ComposeCluster
 from labkit.clusters.waiting import becomes_true_within
-from labkit.course.backend_api import API_PARAMETERS, SEEDED_LOGIN, BackendApi
+from labkit.course.backend_api import SEEDED_LOGIN, BackendApi
 from labkit.course.backend_location import locate_backend
 from labkit.course.openapi import FIRST_NAME, LAST_NAME, LOGIN_NAME, PASSWORD, Route, make_value, match_names
 from labkit.course.rejected_requests import explain_failure, get_status, send_checked
@@ -23,8 +23,6 @@ from labkit.kit import key_lookup
 from labkit.kit.http_api import ApiResponse, HttpApi, Rejected, http, list_json_fields, send_once
 from labkit.loadgen.http_api.workload import choose_first_unique_number
 from labkit.results.key_log import WHOLE_BODY, find_field, read_response_key
-
-__all__ = ["API_PARAMETERS", "BackendApi", "find_api"]
 
 _SHORT_BODY = {"first_name": "{first}", "second_name": "{last}{n}", "password": "secret"}
 _COURSE_FIELDS = ("first_name", "second_name", "birthdate", "biography", "city", "password")

@@ -6,7 +6,7 @@ import contextlib
 import re
 import tempfile
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -26,6 +26,7 @@ from labkit.clusters.providers.compose.project import find_mount
 from labkit.clusters.providers.compose.replication import get_control
 from labkit.clusters.system import containerization, external_commands
 from labkit.course import api_discovery, failover_evidence, read_check, rejected_requests
+from labkit.course.backend_api import BackendApi
 from labkit.course.example_stack import DEFAULT_URL, compose_example
 from labkit.errors import BadInput, ClusterError, Declined, RunNotFound, WaitTimeout
 from labkit.kit.http_api import ApiRequest
@@ -101,13 +102,13 @@ class StackLab:
             except (NotImplementedError, EOFError):
                 raise BadInput("move_reads: papermill cannot wait for you; give a command to move the reads") from None
 
-    def prepare(self, stack: ComposeCluster, parameters: Mapping[str, Any]) -> api_discovery.BackendApi:
+    def prepare(self, stack: ComposeCluster, parameters: Mapping[str, Any]) -> BackendApi:
         """Check the stack, restore the settings that an aborted run left, and find the parameters that are None."""
         self.check_stack(stack)
         saved_settings.restore_replication_settings(stack)
         self._parameters = parameters  # not a copy: the user may set move_reads_back after an error
         self._move_reads_back()
-        api = api_discovery.find_api(stack, {name: parameters.get(name) for name in api_discovery.API_PARAMETERS})
+        api = api_discovery.find_api(stack, parameters)
         print_notice(str(api))
         return api
 
@@ -199,6 +200,7 @@ class StackLab:
                 print_notice(_SETTINGS_PENDING)
 
     describe_failover = staticmethod(failover_evidence.describe_failover)
+    wait_for_backend = staticmethod(rejected_requests.wait_for_backend)
 
     def check_stack(self, stack: ComposeCluster) -> None:
         """Raise Declined, with the remedies of `check()`, unless all replicas stream and a promotion would succeed."""
@@ -242,11 +244,6 @@ class StackLab:
         if not (self._is_example or self._allow_undo) or managers.find_manager(stack.nodes):
             return False
         return not any(any(checks.find_storage_problems(get_control(node))) for node in stack.nodes)
-
-    @staticmethod
-    def wait_for_backend(define: Callable[[], list[ApiRequest]], deadline_s: float = 60.0) -> list[ApiRequest]:
-        """Return the requests of `define` once each succeeds five times. Raises BadInput at the deadline."""
-        return rejected_requests.wait_for_backend(define, deadline_s)
 
     @staticmethod
     def check_requests(run: Run) -> None:

@@ -21,7 +21,7 @@ from fixtures.optional_programs import needs
 import labkit
 from labkit.clusters.system import local_ports
 from labkit.course import outline
-from labkit.course.api_discovery import API_PARAMETERS
+from labkit.course.backend_api import API_PARAMETERS
 
 READ_REPLICAS, FAILOVER, OWN_EXPERIMENT, OWN_STACK, BY_HAND = outline.list_lab_notebooks()
 

@@ -33,15 +33,13 @@ _ADVICE = 'show a picture instead, as with Plotly\'s fig.show("png"), or paste a
 
 
 def _parse_formula(state: Any, silent: bool) -> bool:
-    if formula := _DISPLAY_FORMULA.match(state.src, state.pos, state.posMax):
-        state.pos = formula.end()
-        if not silent:
-            state.push("math_inline_double", "math", 0).content = formula[0].strip("$")
-    elif formula := _SYMBOL.match(state.src, state.pos, state.posMax):
-        state.pos = formula.end()
-        if not silent:
-            state.push("math_inline", "math", 0).content = formula[0].strip("$")
-    return bool(formula)
+    for pattern, token in ((_DISPLAY_FORMULA, "math_inline_double"), (_SYMBOL, "math_inline")):
+        if formula := pattern.match(state.src, state.pos, state.posMax):
+            state.pos = formula.end()
+            if not silent:
+                state.push(token, "math", 0).content = formula[0].strip("$")
+            return True
+    return False
 
 
 _PARSER.inline.ruler.before("math_inline", "formula", _parse_formula)

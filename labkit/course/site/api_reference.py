@@ -41,7 +41,8 @@ def render_pages() -> dict[str, str]:
 def _render_reference_entry(name: str, value: Any) -> tuple[str, str]:
     """Return the section that a public name belongs in, and the Markdown that documents it."""
     if isinstance(value, ModuleType):
-        text = f"## labkit.{name}\n\n{_get_docstring_summary(value)}\n\n" + "\n".join(
+        summary = inspect.cleandoc(value.__doc__ or "").split("\n\n")[0]
+        text = f"## labkit.{name}\n\n{summary}\n\n" + "\n".join(
             _format_autodoc_directive("function", f"labkit.{name}.{member}")
             for member in _iter_public_function_names(value)
         )
@@ -61,10 +62,6 @@ def _render_reference_entry(name: str, value: Any) -> tuple[str, str]:
 def _format_autodoc_directive(kind: str, name: str, *options: str) -> str:
     lines = "".join(f"   {option}\n" for option in options)
     return f"```{{eval-rst}}\n.. auto{kind}:: {name}\n{lines}```\n"
-
-
-def _get_docstring_summary(value: Any) -> str:
-    return (inspect.cleandoc(value.__doc__ or "")).split("\n\n")[0]
 
 
 def _iter_public_function_names(module: ModuleType) -> Iterator[str]:

@@ -7,7 +7,8 @@ import pytest
 
 import labkit
 from labkit.course import backend_location
-from labkit.course.api_discovery import API_PARAMETERS, find_api
+from labkit.course.api_discovery import find_api
+from labkit.course.backend_api import API_PARAMETERS
 from labkit.course.openapi import fetch_routes, make_value
 from labkit.course.rejected_requests import wait_for_backend
 from tests.fixtures.imitated_apis import Backend, serve
