@@ -53,6 +53,7 @@ def test_pgbench_receives_credentials_in_the_environment_not_in_arguments(tmp_pa
 
 def test_documented_benchmark_commands_match_the_steps_that_produce_the_published_results() -> None:
     pages = "\n".join(page.read_text(encoding="utf-8") for page in (paths.project_folder() / "docs").glob("*.md"))
+    pages += (paths.project_folder() / "CONTRIBUTING.md").read_text(encoding="utf-8")
     said = pages.replace('"', "")  # the docs quote ANY 1 for the shell
     known = {" ".join(step.arguments) for step in evidence.STEPS}
     assert [words for words in known if not re.search(re.escape(words) + "[\n`]", said)] == []
@@ -62,7 +63,7 @@ def test_documented_benchmark_commands_match_the_steps_that_produce_the_publishe
 
 def test_every_docs_image_has_a_generator_or_instructions() -> None:
     photographed = {Path(step.options.split()[-1]).stem for step in evidence.STEPS if "--screenshot" in step.options}
-    page = (paths.project_folder() / "docs" / "benchmarks.md").read_text(encoding="utf-8")
+    page = (paths.project_folder() / "CONTRIBUTING.md").read_text(encoding="utf-8")
     photographed |= set(re.findall(r"To remake `docs/(\w+)\.png`", page))
     assert {figures.DIFFERENCES_IMAGE, *photographed, figures.REPORT_IMAGE, *readme_figure.IMAGE_NAMES} == {
         picture.stem for picture in (paths.project_folder() / "docs").glob("*.png")
