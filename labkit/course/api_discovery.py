@@ -134,13 +134,12 @@ class _ParameterFinder:
         """Register one user. Return the body that was sent, and the response."""
         request = session.post(self.api.register_path, self.api.users.sample(), json=self.api.register_json)
         template = request.prepare_for_load().template
+        count_sql = f"SELECT count(*) FROM {self.table.name}"
         for _ in range(_REGISTER_ATTEMPTS):
-            (next_xid,) = sql.fetch_row(self.connection, "SELECT txid_snapshot_xmax(txid_current_snapshot())")
-            number = b"%d" % choose_first_unique_number()
+            count, number = self.connection.execute(count_sql).fetchone(), b"%d" % choose_first_unique_number()
             if (response := send_once(session.origin, template, number=number)).ok:
                 return template.body.render([0], [number])[0] if template.body else b"{}", response
-            is_new = f"age(xmin) BETWEEN 0 AND age('{next_xid % 2**32}'::xid)"
-            if not self.connection.execute(f"SELECT 1 FROM {self.table.name} WHERE {is_new} LIMIT 1").fetchone():
+            if self.connection.execute(count_sql).fetchone() == count:
                 raise Rejected(f"register gets status {response.status}: {response.excerpt}", response)
         advice = "it does add the row; if the backend reads that row from a replica, move the reads to the primary"
         raise Rejected(f"register gets status {response.status}: {response.excerpt}\n    {advice}", response)
