@@ -206,6 +206,8 @@ class AnalysisMixin:
         *,
         ax: Axes | None = None,
         axes: Any = None,
+        label: str | None = None,
+        figsize: tuple[float, float] | None = None,
         **selection: Unpack[PlotSelection],
     ) -> Figure:
         """Plot metrics over time, a row for each, with faults marked; return the matplotlib Figure.
@@ -217,7 +219,7 @@ class AnalysisMixin:
         """
         from labkit.experiments.run_analysis_methods import plot
 
-        return plot(self, metrics, {"ax": ax, "axes": axes, **selection})
+        return plot(self, metrics, {"ax": ax, "axes": axes, "label": label, "figsize": figsize, **selection})
 
     def _figures(self: Any) -> pd.DataFrame:
         from labkit.experiments.run_analysis_methods import tabulate_main_results

@@ -39,8 +39,9 @@ def render_image(charts: Sequence[Drawable], title: str = "") -> CellOutput:
     width_in = max(_WIDTH_IN, _COLUMN_IN * len(charts))
     height_in = max(map(_estimate_height_inches, charts)) + (0.4 if title else 0)
     buffer = io.BytesIO()
-    # Do not parse dollar signs in users' labels as mathtext.
-    with style_context(), mpl.rc_context({"text.parse_math": False, "legend.fontsize": _SMALL_PT}):
+    with style_context(ignore_user_style=True):
+        # Do not parse dollar signs in users' labels as mathtext.
+        mpl.rcParams.update({"text.parse_math": False, "legend.fontsize": _SMALL_PT})
         figure = Figure(figsize=(width_in, height_in), layout="constrained")
         line_chars = int(_CHARS_PER_IN * width_in / len(charts))
         for chart, part in zip(charts, figure.subfigures(1, len(charts), squeeze=False)[0], strict=True):

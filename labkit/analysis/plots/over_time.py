@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 import matplotlib as mpl
 import numpy as np
@@ -36,14 +37,22 @@ from labkit.analysis.frames.block_timeline import tabulate_operations
 from labkit.analysis.frames.measured_blocks import has_only_samples
 from labkit.analysis.frames.row_helpers import filter_rows
 from labkit.analysis.metric_definitions import PLOT_METRICS, MetricDefinition
+from labkit.analysis.plots.overlay import add_literal_legend, extend_view, read_colour, separate_colours
 from labkit.analysis.plots.style import (
-    BLACK,
     DASHES,
+    FAULT_COLOUR,
     GREY,
     LINE_STYLES,
+    FigureSize,
     FigureWithAltText,
+    adapt_colour,
+    choose_figure_size,
+    find_figure_size_problems,
+    list_style_colours,
     node_style,
+    scale_font,
     style_context,
+    theme,
     wrap_text,
 )
 from labkit.errors import BadInput
@@ -52,13 +61,15 @@ from labkit.results.store import Run
 
 _DEFAULT = ("throughput", "latency", "cpu", "memory", "disk", "load_average")
 _MARKERS, _MARKERS_PER_ROW = "osD^v", 15
-FAULT_COLOUR = "#b00020"
 _MARK_STYLES: dict[str, dict[str, Any]] = {
     "red": {"color": FAULT_COLOUR, "linestyle": "--", "zorder": 2.6},
     "grey": {"color": GREY, "linestyle": ":"},
 }
 _LABEL_PT, _LABEL_CHARS_PER_IN = 1.3 * SMALL_FONT_PT, 13
 _MAX_LABEL_SHARE = 0.6  # of a plot's height
+_Entries = list[tuple[str, Any]]  # legend labels and their artists
+_DRAWN: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+"""The artists of earlier calls -> their text. A line's text names its run, for the legend of a shared Axes."""
 
 
 def side_by_side(
@@ -70,6 +81,8 @@ def side_by_side(
     workload: str = "",
     arm: str = "",
     request: str = "",
+    label: str | None = None,
+    figsize: FigureSize = None,
 ) -> Figure:
     """Plot runs next to each other, a row for each metric with one y axis, and return the matplotlib Figure.
 
@@ -88,6 +101,11 @@ def side_by_side(
         request: show the throughput, errors and latency of only this HTTP request, label of a recording, or script of
             a mix. `workload` also accepts such a name. The other metrics cover the whole load. Requests that never got
             a connection have the name "(not sent)".
+        label: plain text that names the lines in the legend.
+        figsize: the figure's width and height in inches.
+
+    Colours and fonts follow matplotlib's current style. A second plot into the same Axes gets other colours, and both
+    stay in view and in the legend.
 
     Each node has one colour, as has each busy container of a Compose project. Faults and other operations are vertical
     lines. A metric that was not measured is replaced by the reason. Raises BadInput, listing all invalid arguments.
@@ -97,28 +115,37 @@ def side_by_side(
     given_axes = None if ax is None and axes is None else np.array(ax if axes is None else axes, dtype=object)
     if metrics is None and given_axes is None and any(c.requests["failures_per_minute"].any() for c in columns):
         names.insert(1, "errors")
-    _check_arguments(names, columns, given_axes)
-    grid = _create_axes_grid(len(names), columns) if given_axes is None else given_axes.reshape(len(names), -1)
-    with style_context():
+    _check_arguments(names, columns, given_axes, figsize)
+    grid = _create_axes_grid(len(names), columns, figsize) if given_axes is None else given_axes.reshape(len(names), -1)
+    label = "" if label is None else str(label)
+    earlier = {artist for cell in grid[0] for artist in cell.get_children()}
+    figure: Figure = grid[0, 0].figure.figure
+    if figsize is not None:
+        figure.set_size_inches(*figsize)
+    with style_context(grid[0, 0]):
         for name, row in zip(names, grid, strict=True):
             if name not in PLOT_METRICS:
-                _draw_sampled_query(name, columns, row)
+                _add_legend(row, columns, _draw_sampled_query(name, columns, row), label, labelspacing=0.2)
             elif PLOT_METRICS[name].frame == "waits":
-                _stack_wait_events(PLOT_METRICS[name], columns, row)
+                _add_legend(row, columns, _stack_wait_events(PLOT_METRICS[name], columns, row), label, labelspacing=0.2)
             else:
-                _draw_row(PLOT_METRICS[name], columns, row)
+                _add_legend(row, columns, _draw_row(PLOT_METRICS[name], columns, row), label)
             for cell, column in zip(row, columns, strict=True):
                 end_s = column.requests["second"].iloc[-1] + column.requests["second"].iloc[0]
                 # Leave a margin after a kill that ends the load, or the edge would hide its line.
-                cell.set_xlim(0, max([end_s, *(1.02 * (mark.x or 0.0) for mark in column.faults)]))
+                extend_view(cell, "x", 0, max([end_s, *(1.02 * (mark.x or 0.0) for mark in column.faults)]))
                 for mark in column.faults:
-                    cell.axvline(mark.x, linewidth=1.2, gid="fault", **_MARK_STYLES[mark.tone])
-        _label_faults(grid[0], columns)
+                    line = cell.axvline(mark.x, linewidth=1.2, gid="fault", **_MARK_STYLES[mark.tone])
+                    line.set_color(adapt_colour(line.get_color()))
+        _label_faults(grid[0], columns, earlier, label)
         for cell, column in zip(grid[0], columns, strict=True):
-            cell.set_title(wrap_text(column.title, 32), fontweight="bold", parse_math=False)
+            title = wrap_text(column.title, 32)
+            if not cell.get_title() and cell.title not in _DRAWN:
+                _DRAWN[cell.set_title(title, fontweight="bold", parse_math=False)] = title
+            elif cell.get_title() == _DRAWN.get(cell.title) != title:
+                cell.set_title("")  # The title named only the first run.
         for cell in grid[-1]:
             cell.set_xlabel("seconds")
-    figure: Figure = grid[0, 0].figure.figure
     if isinstance(figure, FigureWithAltText):
         figure.alt = f"{', '.join(names)} over time: {'; '.join(column.title for column in columns)}"
     return figure
@@ -184,7 +211,7 @@ def _select_columns(
     return columns
 
 
-def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axes: Any) -> None:
+def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axes: Any, figsize: FigureSize) -> None:
     problems = [] if names else ["metrics: the list is empty"]
     if not columns:
         problems.append("runs: no run was given")
@@ -198,7 +225,7 @@ def _check_arguments(names: Sequence[str], columns: Sequence[_FigureColumn], axe
     needed = len(names), len(columns)
     if axes is not None and (axes.size != needed[0] * needed[1] or (axes.ndim == 2 and axes.shape != needed)):
         problems.append(f"axes: expected a row per metric and a column per run, as from `plt.subplots{needed}`")
-    if problems:
+    if problems := problems + find_figure_size_problems(figsize):
         raise BadInput(problems, subject="arguments")
 
 
@@ -222,23 +249,27 @@ def create_pyplot_figure(size_in: tuple[float, float]) -> FigureWithAltText:
     return cast("FigureWithAltText", figure)
 
 
-def _create_axes_grid(rows: int, columns: Sequence[_FigureColumn]) -> Any:
+def _create_axes_grid(rows: int, columns: Sequence[_FigureColumn], figsize: FigureSize) -> Any:
     heights_in = [1.6] * rows
     heights_in[0] += max(len(limit_labels(column.faults)) for column in columns) * _LABEL_PT / 72
-    figure = create_pyplot_figure((2.6 + max(3.0 * len(columns), 5.0), 0.8 + sum(heights_in)))
+    figure = create_pyplot_figure(
+        choose_figure_size(figsize, 2.6 + max(3.0 * len(columns), 5.0), 0.8 + sum(heights_in))
+    )
     with style_context():
         return figure.subplots(rows, len(columns), sharex="col", sharey="row", squeeze=False, height_ratios=heights_in)
 
 
-def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> None:
-    legend: dict[str, Any] = {}
+def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> _Entries:
+    entries: _Entries = []
     top, headroom, line_chars = 0.0, 1.1, 40 if len(columns) > 1 else 64
     runs = [column.run for column in columns]
     numbers, hidden = containers.number_lines_of_runs(runs, len(LINE_STYLES)), containers.list_idle_containers(runs)
+    node_labels = node_roles.label_nodes(column.resources for column in columns) if metric.is_per_node else {}
+    colour = next(iter(list_style_colours()), theme.black)
     for ax, column in zip(row, columns, strict=True):
         lines = metric_series.choose_lines(column.read_rows(metric), metric, hidden)
         for index, (name, (x, y, _)) in enumerate(lines.items()):
-            style: dict[str, Any] = {"color": BLACK, "linestyle": DASHES[index % len(DASHES)]}
+            style: dict[str, Any] = {"color": colour, "linestyle": DASHES[index % len(DASHES)]}
             if metric.is_per_node:
                 # Put each node's markers at different x values, so that nodes with equal values all stay visible.
                 step, marker = max(1, len(x) // _MARKERS_PER_ROW), _MARKERS[numbers.get(name, index) % len(_MARKERS)]
@@ -247,28 +278,38 @@ def _draw_row(metric: MetricDefinition, columns: list[_FigureColumn], row: Seque
             if np.isfinite(y).sum() < 3:
                 style.update(marker=style.get("marker", "o"), markevery=1)
             if not np.isnan(y).all():
-                (legend[name],) = ax.plot(x, y, label=name, **style)
+                entries.append((node_labels.get(name, name), ax.plot(x, y, label=name, **style)[0]))
                 top = max(top, np.nanmax(y))
         if all(np.isnan(line.y).all() for line in lines.values()):
             _show_reason(ax, wrap_text(_explain_missing_metric(metric, column), line_chars))
         elif warning := wrap_text(metric_series.warn_about_metric([column.run], metric), line_chars):
-            ax.text(0.02, 0.97, warning, va="top", color=FAULT_COLOUR, size=SMALL_FONT_PT, transform=ax.transAxes)
+            ax.text(
+                0.02,
+                0.97,
+                warning,
+                va="top",
+                color=theme.fault_colour,
+                size=scale_font(),
+                transform=ax.transAxes,
+            )
             headroom = 1.4  # keep the lines below the warning
     for ax in row:
-        ax.set_ylim(0, headroom * top or 1.0)
-    row[0].set_ylabel(f"{metric.label or metric.name}\n{metric.unit}".strip())
-    if any(legend):
-        node_labels = node_roles.label_nodes(column.resources for column in columns) if metric.is_per_node else {}
-        labels = [node_labels.get(name, name) for name in legend]
-        row[-1].legend(legend.values(), labels, loc="center left", bbox_to_anchor=(1, 0.5))
+        extend_view(ax, "y", 0, headroom * top or 1.0)
+    _label_y_axis(row[0], f"{metric.label or metric.name}\n{metric.unit}".strip())
+    return entries
 
 
-def _stack_wait_events(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> None:
+def _stack_wait_events(metric: MetricDefinition, columns: list[_FigureColumn], row: Sequence[Axes]) -> _Entries:
     """Draw the active sessions of all nodes, stacked by wait event. An event has one colour in all columns."""
     profiles = [
         wait_events.build_wait_profiles(c.run).get((c.selection["workload"], c.selection["arm"])) for c in columns
     ]
-    tones, legend = assign_event_tones([profile for profile in profiles if profile]), {}
+    tones = assign_event_tones([profile for profile in profiles if profile])
+    layers: dict[str, list[Any]] = {name: [] for name in reversed(tones)}
+    colours = (
+        dict(zip(COLOURS, (colour for colour, _ in LINE_STYLES), strict=False)) if list_style_colours() else COLOURS
+    )
+    style: dict[str, Any] = {"fill": True, "linewidth": 0, "alpha": 0.6 if any(ax.patches for ax in row) else None}
     top, line_chars = 0.0, 40 if len(columns) > 1 else 64
     for ax, column, profile in zip(row, columns, profiles, strict=True):
         if profile is None:
@@ -276,26 +317,25 @@ def _stack_wait_events(metric: MetricDefinition, columns: list[_FigureColumn], r
         else:
             edges, base = [0.0, *(profile.widths_s.index + profile.widths_s / 2)], np.zeros(len(profile.sessions))
             for name, sessions in profile.select_layers(list(tones)).items():
-                upper, colour = base + sessions.to_numpy(), COLOURS[tones[str(name)]]
-                legend[name] = ax.stairs(upper, edges, baseline=base, fill=True, color=colour, linewidth=0, label=name)
+                upper, colour = base + sessions.to_numpy(), adapt_colour(colours[tones[str(name)]])
+                layers[str(name)].append(ax.stairs(upper, edges, baseline=base, color=colour, label=name, **style))
                 base = upper
             top = max(top, np.nanmax(base) * (1.25 if profile.note else 1))  # Leave room for the note.
             if note := wrap_text(profile.note, line_chars):
-                backdrop = {"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.5}
-                text = ax.text(0.02, 0.97, note, va="top", size=SMALL_FONT_PT, bbox=backdrop, transform=ax.transAxes)
+                backdrop = {"facecolor": theme.white, "edgecolor": "none", "alpha": 0.8, "pad": 0.5}
+                text = ax.text(0.02, 0.97, note, va="top", size=scale_font(), bbox=backdrop, transform=ax.transAxes)
                 text.set_parse_math(False)
     for ax in row:
-        ax.set_ylim(0, 1.1 * top or 1.0)
-    row[0].set_ylabel(metric.label)
-    if names := [name for name in reversed(tones) if name in legend]:
-        _add_literal_legend(row[-1], {name: legend[name] for name in names})
+        extend_view(ax, "y", 0, 1.1 * top or 1.0)
+    _label_y_axis(row[0], metric.label)
+    return [(wrap_text(name, 30), layer) for name, drawn in layers.items() for layer in drawn]
 
 
-def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[Axes]) -> None:
+def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[Axes]) -> _Entries:
     """Draw the series of a query of `sample=`. Its names are the user's text, and must not be parsed as mathtext."""
-    legend: dict[str, Any] = {}
+    entries: _Entries = []
     bottom = top = 0.0
-    note_lines = 0
+    note_lines, y_label, numbers = 0, "", dict[Any, int]()
     for ax, column in zip(row, columns, strict=True):
         samples = query_samples.read_query_samples(column.run).get(name)
         lines, note = (
@@ -304,42 +344,86 @@ def _draw_sampled_query(name: str, columns: list[_FigureColumn], row: Sequence[A
             else (pd.DataFrame(), "not sampled in this run")
         )
         for label, values in lines.items():
-            colour, dashes = LINE_STYLES[[*legend, label].index(label) % len(LINE_STYLES)]
             x, y = downsample(values.index.to_numpy(), values.to_numpy())
             is_gap = np.pad(np.isnan(y), 1, constant_values=True)
             is_isolated = is_gap[:-2] & is_gap[2:]  # Without a marker, a sample between two gaps would be invisible.
-            style: dict[str, Any] = {"color": colour, "linestyle": dashes, "clip_on": False}
-            (legend[str(label)],) = ax.plot(
-                x, y, marker="." if is_isolated.any() else "", markevery=is_isolated, **style
+            style = node_style("", numbers.setdefault(label, len(numbers)))
+            (line,) = ax.plot(
+                x, y, marker="." if is_isolated.any() else "", markevery=is_isolated, clip_on=False, **style
             )
+            entries.append((wrap_text(str(label), 30), line))
             bottom, top = min(bottom, values.min()), max(top, values.max())
         note = wrap_text(note, 40 if len(columns) > 1 else 64)
         note_lines = max(note_lines, len(note.splitlines()))
-        ax.text(0.02, 0.97, note, va="top", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes, parse_math=False)
+        ax.text(
+            0.02,
+            0.97,
+            note,
+            va="top",
+            color=theme.grey,
+            size=scale_font(),
+            transform=ax.transAxes,
+            parse_math=False,
+        )
         units = samples.values if samples and samples.labels and len(samples.values) == 1 else []
-        if samples or not row[0].get_ylabel():
-            row[0].set_ylabel("\n".join(wrap_text(text, 18) for text in (name, *units)), parse_math=False)
+        if samples or not y_label:
+            y_label = "\n".join(wrap_text(text, 18) for text in (name, *units))
+    _label_y_axis(row[0], y_label)
     for ax in row:
-        ax.set_ylim(1.1 * bottom, top + (top - bottom) * (0.1 + 0.16 * note_lines) or 1.0)  # with room for the note
+        extend_view(
+            ax, "y", 1.1 * bottom, top + (top - bottom) * (0.1 + 0.16 * note_lines) or 1.0
+        )  # with room for the note
         if max(top, -bottom) >= 10_000:
             ax.yaxis.set_major_formatter(EngFormatter(sep=""))
-    if legend:
-        _add_literal_legend(row[-1], legend)
+    return entries
 
 
-def _add_literal_legend(ax: Axes, handles: Mapping[str, Any]) -> None:
-    """Add a legend whose labels come from a server or a user, and so are not parsed as mathtext."""
-    # Set the labels afterwards, because matplotlib hides an entry whose label begins with an underscore.
-    box = ax.legend(
-        handles.values(), ["-"] * len(handles), loc="center left", bbox_to_anchor=(1, 0.5), labelspacing=0.2
-    )
-    for text, label in zip(box.get_texts(), handles, strict=True):
-        text.set(text=wrap_text(label, 30), parse_math=False)
+def _label_y_axis(ax: Axes, text: str) -> None:
+    """Label the y axis. If it already shows another metric, keep that metric's name and unit too."""
+    if ax.get_ylabel() and any(artist in _DRAWN for artist in (*ax.lines, *ax.patches)):
+        text = ax.get_ylabel() if text in ax.get_ylabel() else f"{ax.get_ylabel()}\n{text}"
+    ax.set_ylabel(text, parse_math=False)
+
+
+def _add_legend(row: Any, columns: Sequence[_FigureColumn], entries: _Entries, label: str, **options: Any) -> None:
+    """Distinguish a row's new artists from its earlier ones by colour and label, and list all in one legend."""
+    separate_colours(row, [artist for _, artist in entries])
+    earlier = [artist for ax in row for artist in (*ax.lines, *ax.patches) if artist in _DRAWN]
+    for name, artist in entries:
+        column, suffix = columns[list(row).index(artist.axes)], f": {name}" if name else ""
+        is_ambiguous = any(_DRAWN[other] == column.title + suffix for other in earlier)
+        _DRAWN[artist] = (label or (column.run.id if is_ambiguous else column.title)) + suffix
+    users = _list_users_entries(row)
+    options |= {"loc": "center left", "bbox_to_anchor": (1, 0.5)}
+    if label or earlier or users:
+        entries = [(_DRAWN[artist], artist) for artist in (*earlier, *(artist for _, artist in entries))]
+        for text, artist in entries:
+            artist.set_label(text)
+        if row[-1].figure.figure.get_layout_engine() is None:  # Nothing would make room for a legend outside the Axes.
+            options |= {"loc": "best", "bbox_to_anchor": None}
+    entries = [*users, *{(text, read_colour(artist)): (text, artist) for text, artist in entries}.values()]
+    if any(text for text, _ in entries):
+        texts = add_literal_legend(row[-1], entries, **options).get_texts()
+        _DRAWN.update({text: text.get_text() for text in texts[len(users) :]})
+        for users_text in texts[: len(users)]:
+            users_text.set_parse_math(mpl.rcParams["text.parse_math"])
+
+
+def _list_users_entries(row: Any) -> _Entries:
+    """Return the legend entries of the user's own artists, including those that only the current legend names."""
+    labelled = [(text, a) for ax in row for a, text in zip(*ax.get_legend_handles_labels(), strict=True)]
+    entries = [(text, artist) for text, artist in labelled if artist not in _DRAWN]
+    if legend := row[-1].get_legend():
+        shown = zip(legend.get_texts(), legend.legend_handles, strict=False)
+        entries += [(t.get_text(), a) for t, a in shown if t not in _DRAWN and t.get_text() not in dict(labelled)]
+    return entries
 
 
 def _show_reason(ax: Axes, reason: str) -> None:
     """Show in an empty plot why it is empty. The reason may quote a server's error."""
-    text = ax.text(0.5, 0.5, reason, ha="center", va="center", color=GREY, size=SMALL_FONT_PT, transform=ax.transAxes)
+    text = ax.text(
+        0.5, 0.5, reason, ha="center", va="center", color=theme.grey, size=scale_font(), transform=ax.transAxes
+    )
     text.set_parse_math(False)
 
 
@@ -354,36 +438,38 @@ def _explain_missing_metric(metric: MetricDefinition, column: _FigureColumn) -> 
     return f"not measured: {next(iter(missing['reason']), metric.why_absent)}"
 
 
-def _label_faults(row: Sequence[Axes], columns: Sequence[_FigureColumn]) -> None:
+def _label_faults(row: Sequence[Axes], columns: Sequence[_FigureColumn], earlier: set[Any], label: str) -> None:
     """Label the operations above the data, each on its own line of text, so that no labels overlap."""
-    height_pt = row[0].bbox.height * 72 / row[0].figure.dpi
-    limit = max(2, int(_MAX_LABEL_SHARE * height_pt / _LABEL_PT))
+    height_pt, line_pt = row[0].bbox.height * 72 / row[0].figure.dpi, scale_font(_LABEL_PT)
+    limit = max(2, int(_MAX_LABEL_SHARE * height_pt / line_pt))
     labels = [limit_labels(column.faults, min(limit, MAX_LABELS)) for column in columns]
     if not any(labels):
         return
-    data_share = 1 - min(_MAX_LABEL_SHARE, _LABEL_PT * max(map(len, labels)) / height_pt)
-    bottom, top = row[0].get_ylim()
+    data_share = 1 - min(_MAX_LABEL_SHARE, line_pt * max(map(len, labels)) / height_pt)
+    bottom, top = row[0].get_ybound()
     for ax, marks in zip(row, labels, strict=True):
-        ax.set_ylim(bottom, bottom + (top - bottom) / data_share)
-        for note in (text for text in ax.texts if text.get_transform() is ax.transAxes):
+        extend_view(ax, "y", bottom, bottom + (top - bottom) / data_share)
+        for note in (text for text in ax.texts if text.get_transform() is ax.transAxes and text not in earlier):
             note.set_y(note.get_position()[1] * data_share)
-        chars = max(24, int(ax.bbox.width / ax.figure.dpi * _LABEL_CHARS_PER_IN))
-        for index, mark in enumerate(marks):
+        chars = max(24, int(ax.bbox.width / ax.figure.dpi * _LABEL_CHARS_PER_IN / scale_font(1)))
+        for index, mark in enumerate(marks, sum(text in _DRAWN for text in ax.texts)):
             text = mark.text if len(mark.text) <= chars else f"{mark.text[: chars - 13]}…{mark.text[-12:]}"
+            text, end_s = f"{label}: {text}" if label else text, ax.get_xbound()[1]
             # Put the label on the wider side of its line, and move it as far as needed to stay inside the plot.
-            x, width = (mark.x or 0.0) / ax.get_xlim()[1], len(text) / chars
+            x, width = (mark.x or 0.0) / end_s, min(1, len(text) / chars)
             extends_left = x > 0.5
-            ax.annotate(
+            annotation = ax.annotate(
                 text,
-                (max(x, width) if extends_left else min(x, 1 - width), 1),
-                (-3 if extends_left else 3, -_LABEL_PT * index),
-                xycoords="axes fraction",
+                (end_s * (max(x, width) if extends_left else min(x, 1 - width)), 1),
+                (-3 if extends_left else 3, -line_pt * index),
+                xycoords=("data", "axes fraction"),
                 textcoords="offset points",
                 ha="right" if extends_left else "left",
                 va="top",
-                size=SMALL_FONT_PT,
-                color=_MARK_STYLES[mark.tone]["color"],
+                size=scale_font(),
+                color=adapt_colour(_MARK_STYLES[mark.tone]["color"]),
                 in_layout=False,
                 parse_math=False,
-                bbox={"facecolor": "white", "edgecolor": "none", "pad": 0.5},
+                bbox={"facecolor": theme.white, "edgecolor": "none", "pad": 0.5},
             )
+            _DRAWN[annotation] = text

@@ -13,17 +13,19 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.transforms import Bbox, BboxBase
 
-from labkit.analysis.formatting import SMALL_FONT_PT, arm_label, wrap_arm_label
+from labkit.analysis.formatting import arm_label, wrap_arm_label
 from labkit.analysis.frames import containers, metric_series, node_roles, node_time_series
 from labkit.analysis.plots.style import (
-    GREY,
     LINE_STYLES,
+    FigureSize,
     FigureWithAltText,
     arm_colour,
     darken_for_text,
     draw_message,
     new_figure,
+    scale_font,
     sort_arms,
+    theme,
     wrap_text,
 )
 from labkit.results.checkers.host_cpu import NON_SERVERS
@@ -72,7 +74,12 @@ class Panel:
 
 
 def beside(
-    frame: pd.DataFrame, panels: Panel | Sequence[Panel], missing: pd.DataFrame | None = None, *, columns: str = "arm"
+    frame: pd.DataFrame,
+    panels: Panel | Sequence[Panel],
+    missing: pd.DataFrame | None = None,
+    *,
+    columns: str = "arm",
+    figsize: FigureSize = None,
 ) -> FigureWithAltText:
     """Draw each of `panels` for each workload, with the arms side by side on a shared y axis.
 
@@ -100,12 +107,12 @@ def beside(
     titles = [wrap_arm_label(name, _TITLE_CHARS // _count_grid_columns(names)) for name in names]
     row_in = _count_grid_rows(names) * (_ROW_IN + _LINE_IN * max(title.count("\n") for title in titles))
     heights = [row_in if len(panel.select_rows(frame)) else _EMPTY_ROW_IN for _, panel in rows]
-    with new_figure(sum(heights) + _TOP_IN) as sheet:
+    with new_figure(sum(heights) + _TOP_IN, figsize) as sheet:
         bands = sheet.subfigures(len(rows), 1, squeeze=False, height_ratios=heights)[:, 0]
         for (group, panel), band in zip(rows, bands, strict=True):
             drawn = panel.select_rows(frame)
             title = " · ".join([*(arm_label(word) for word in group), panel.title]) if len(drawn) else panel.title
-            band.suptitle(title, x=0.01, ha="left", fontsize=11, fontweight="bold")
+            band.suptitle(title, x=0.01, ha="left", fontsize=scale_font(11), fontweight="bold", parse_math=False)
             if not len(drawn):
                 draw_message(band.subplots(), panel.explain_no_data(missing))
                 continue
@@ -114,7 +121,7 @@ def beside(
         gaps = (panel.explain_missing_nodes(frame, missing) for panel in panels if len(panel.select_rows(frame)))
         notes = list(dict.fromkeys(filter(None, gaps)))
         if notes:
-            sheet.supxlabel(wrap_text("; ".join(notes), 76), fontsize=SMALL_FONT_PT, color=GREY)
+            sheet.supxlabel(wrap_text("; ".join(notes), 76), fontsize=scale_font(), color=theme.grey)
         _add_legend(sheet, node_labels)
     sheet.alt = (
         f"{'; '.join(panel.title for panel in panels)}: {' beside '.join(map(arm_label, names))}, "
@@ -138,8 +145,8 @@ def _draw_row(band: Any, part: pd.DataFrame, panel: Panel, titles: Mapping[str, 
         ax.set_axis_off()
     for (name, title), ax in zip(titles.items(), axes, strict=False):
         selected = part[part[columns] == name]
-        colour = arm_colour(name) if columns == "arm" else "black"
-        ax.set_title(title, color=darken_for_text(colour))
+        colour = arm_colour(name) if columns == "arm" else theme.black
+        ax.set_title(title, color=darken_for_text(colour), parse_math=False)
         if len(selected):
             panel.draw(selected, ax)
         else:
@@ -170,7 +177,7 @@ def _add_legend(sheet: FigureWithAltText, node_labels: Mapping[str, str]) -> Non
             if isinstance(handle, Line2D) and first.get_color() != handle.get_color():
                 # Lines with this label have a different colour in each arm's panel. Draw their legend entry in black,
                 # so that only the line style identifies them.
-                handles[label] = Line2D([], [], color="black", linestyle=handle.get_linestyle())
+                handles[label] = Line2D([], [], color=theme.black, linestyle=handle.get_linestyle())
     if len(handles) > 1:
         labels = [node_labels.get(name, name) for name in handles]
         max_columns = 3 if node_labels else 6

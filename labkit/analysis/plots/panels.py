@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -10,15 +9,18 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
+from matplotlib.lines import Line2D
 from matplotlib.ticker import PercentFormatter
 
 from labkit._internal.number_formatting import format_measurement
 from labkit.analysis.frames import metric_series
 from labkit.analysis.metric_definitions import METRICS_BY_KEY, MetricDefinition
+from labkit.analysis.plots.overlay import extend_view, separate_colours
 from labkit.analysis.plots.panel_grid import LINE_NUMBER, Panel
 from labkit.analysis.plots.style import (
     DASHES,
     PLAIN_FORMATTER,
+    adapt_colour,
     arm_colour,
     darken_for_text,
     make_count_tick_formatter,
@@ -30,44 +32,44 @@ _MAX_MARKED_POINTS = 400
 """A line with more points is drawn without markers, which would overlap and make the SVG much larger."""
 
 
-def _draw_line(line: metric_series.Line, ax: Axes, **style: Any) -> None:
+def _draw_line(line: metric_series.Line, ax: Axes, **style: Any) -> Line2D:
     """Draw one line with a gap between rounds, because the other arms were measured in between."""
     order = np.argsort(line.rounds, kind="stable")
     ends = np.flatnonzero(np.diff(line.rounds[order])) + 1
     x, y = (np.insert(values[order], ends, np.nan) for values in (line.x, line.y))
     is_sparse = len(line.x) == len(ends) + 1
     marker = "." if len(line.x) <= _MAX_MARKED_POINTS else ""
-    ax.plot(x, y, marker=marker, markersize=8 if is_sparse else 3, **style)
+    return ax.plot(x, y, marker=marker, markersize=8 if is_sparse else 3, **style)[0]
 
 
 def _finish_axes(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
     """Label the axes, start them at zero, and draw a faint line between rounds."""
     span = frame.groupby("round", sort=False)["second"].agg(["min", "max"]).sort_values("min")
     for end, begin in zip(span["max"].iloc[:-1], span["min"].iloc[1:], strict=True):
-        ax.axvline((end + begin) / 2, color="#c4c4c4", linewidth=0.7, zorder=0.5)
+        ax.axvline((end + begin) / 2, color=adapt_colour("#c4c4c4"), linewidth=0.7, zorder=0.5)
     ax.set_xlabel("measured time, s")
     ax.set_ylabel(label)
     # The panels share their axes but are drawn one at a time, so the limits must cover the earlier panels' data too.
-    ax.set_xlim(0, _largest_finite(other.dataLim.x1 for other in ax.get_shared_x_axes().get_siblings(ax)) * 1.02)
-    ax.set_ylim(0, _largest_finite(other.dataLim.y1 for other in ax.get_shared_y_axes().get_siblings(ax)) * 1.08)
+    for axis, set_limits, margin in (("x", ax.set_xlim, 1.02), ("y", ax.set_ylim, 1.08)):
+        siblings = getattr(ax, f"get_shared_{axis}_axes")().get_siblings(ax)
+        ends = [end for other in siblings for end in getattr(other.dataLim, f"interval{axis}") if np.isfinite(end)]
+        if getattr(ax, f"get_{axis}scale")() != "log":
+            set_limits(margin * min([0, *ends]), margin * (max([0, *ends]) or 1), auto=None)
     return ax
-
-
-def _largest_finite(limits: Iterable[float]) -> float:
-    """Return the largest finite axis limit. Fall back to 1 if the largest is zero or no limit is finite."""
-    return max((limit for limit in limits if np.isfinite(limit)), default=0.0) or 1.0
 
 
 def _draw_metric(metric: MetricDefinition, frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the lines of a metric. `frame`: the `per_second` or `resources` rows of one workload and arm."""
     lines = metric_series.choose_lines(frame, metric)
     line_numbers = dict(zip(frame["node"], frame[LINE_NUMBER], strict=True)) if LINE_NUMBER in frame else {}
+    added = []
     for index, name in enumerate(metric_series.sort_lines(lines, metric)):
         if metric.frame == "resources":
             style = node_style(name if metric.is_per_node else f"pg{index + 1}", line_numbers.get(name))
         else:
             style = {"color": arm_colour(frame["arm"].iloc[0]), "linestyle": DASHES[index]}
-        _draw_line(lines[name], ax, label=name or None, **style)
+        added.append(_draw_line(lines[name], ax, label=name or None, **style))
+    separate_colours([ax], added)
     if metric.name == "throughput":
         ax.yaxis.set_major_formatter(make_count_tick_formatter())
     label = metric.unit or "connections"
@@ -88,9 +90,9 @@ def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Draw the cumulative distribution of latency. `frame`: the `ecdf` rows of one workload and arm."""
     colour = arm_colour(frame["arm"].iloc[0])
     frame = frame[frame["share"] >= metric_series.MIN_ECDF_SHARE]
-    ax.plot(frame["latency_ms"], frame["share"], color=colour)
+    curve = ax.plot(frame["latency_ms"], frame["share"], color=colour)
     marks = [float(frame.loc[np.isclose(frame["share"], q), "latency_ms"].iloc[0]) for q in (0.5, 0.99)]
-    ax.plot(marks, [0.5, 0.99], "o", color=colour, markersize=5)
+    separate_colours([ax], curve + ax.plot(marks, [0.5, 0.99], "o", color=colour, markersize=5))
     # The percentiles go in the title: in a narrow panel a label could cover the curve.
     percentile_labels = "\n".join(
         f"p{q} {format_measurement(value)} ms" for q, value in zip((50, 99), marks, strict=True)
@@ -104,7 +106,7 @@ def draw_ecdf(frame: pd.DataFrame, ax: Axes) -> Axes:
     ax.set_xlabel("latency, ms (log)" if narrow else "latency, ms (logarithmic)")
     ax.set_ylabel("share of requests")
     ax.yaxis.set_major_formatter(PercentFormatter(1))
-    ax.set_ylim(0, 1.03)
+    extend_view(ax, "y", 0, 1.03)
     return ax
 
 

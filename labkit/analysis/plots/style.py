@@ -3,26 +3,36 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import io
+import math
 import re
+import sys
 import textwrap
 from collections.abc import Iterable, Iterator
+from numbers import Real
 from typing import Any, Literal
 
 import matplotlib as mpl
+import matplotlib.style
+import numpy as np
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
-from matplotlib.colors import to_hex, to_rgb
+from matplotlib.colors import same_color, to_hex, to_rgb, to_rgba
 from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties
+from matplotlib.rcsetup import cycler
 from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter, LogLocator, NullFormatter
 
-from labkit._internal import names
+from labkit._internal import names, progress
 from labkit._internal.sync_replication_setting import ASYNC, SyncCommitLevel
 from labkit.analysis.formatting import SMALL_FONT_PT
+from labkit.errors import BadInput
 
 # M. Okabe, K. Ito, "Color Universal Design" (2008): safe for colour-blind readers. Dashes help in greyscale.
 BLUE, VERMILLION, GREEN, PURPLE, ORANGE, SKY = "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9"
-BLACK, GREY = "#000000", "#767676"
+BLACK, GREY, WHITE, FAULT_COLOUR = "#000000", "#767676", "#ffffff", "#b00020"
+FigureSize = tuple[float, float] | None
 
 _ARM_COLOURS = {
     names.PRIMARY_ONLY: BLUE,
@@ -66,23 +76,13 @@ _LEVEL_MARKERS: dict[SyncCommitLevel, str] = {
 }
 
 _RC_PARAMS: Any = {
-    "font.family": "DejaVu Sans",
-    "font.size": 10,
-    "axes.titlesize": 10,
-    "axes.labelsize": 10,
-    "xtick.labelsize": SMALL_FONT_PT,
-    "ytick.labelsize": SMALL_FONT_PT,
-    "legend.fontsize": SMALL_FONT_PT,
+    "axes.titlesize": "medium",
     "legend.frameon": False,
     "axes.spines.top": False,
     "axes.spines.right": False,
     "axes.grid": True,
     "axes.axisbelow": True,
-    "grid.color": "#e4e4e4",
     "grid.linewidth": 0.7,
-    "lines.linewidth": 1.5,
-    "svg.fonttype": "none",
-    "svg.hashsalt": "labkit",
 }
 WIDTH_IN = 5.8
 """At this figure width, the text is still readable on a screen 400 px wide."""
@@ -90,15 +90,80 @@ WIDTH_IN = 5.8
 
 def arm_colour(arm: str) -> str:
     """Return the colour of an arm, which is the same in every figure."""
-    return _ARM_COLOURS.get(arm) or _OTHER_ARM_COLOURS[sum(arm.encode()) % len(_OTHER_ARM_COLOURS)]
+    return adapt_colour(_ARM_COLOURS.get(arm) or _OTHER_ARM_COLOURS[sum(arm.encode()) % len(_OTHER_ARM_COLOURS)])
+
+
+def list_style_colours() -> list[str]:
+    """Return the colours of the user's `axes.prop_cycle`; none if they are matplotlib's default."""
+    colours, default = (rc["axes.prop_cycle"].by_key().get("color", []) for rc in (mpl.rcParams, mpl.rcParamsDefault))
+    return [] if list(map(to_hex, colours)) == list(map(to_hex, default)) else list(colours)
+
+
+def list_next_colours(ax: Any) -> list[str]:
+    """Return the colours that `ax.plot` would use next. matplotlib has no public way to read them."""
+    cycle = copy.deepcopy(ax._get_lines)
+    return list(dict.fromkeys(to_hex(cycle.get_next_color()) for _ in range(32)))
+
+
+def adapt_colour(colour: str) -> str:
+    """Translate one of labkit's colours, which are chosen for matplotlib's defaults, to the user's style.
+
+    The colours of `LINE_STYLES` become those of the style's cycle, and get paler each time that it repeats.
+    Black becomes the colour of text, white that of the background, and a grey a mix of the two.
+    """
+    cycle, palette = list_style_colours(), [line_colour for line_colour, _ in LINE_STYLES]
+    if cycle and colour in palette:
+        repeats, index = divmod(palette.index(colour), len(cycle))
+        return _mix_colours(_get_background(), cycle[index], 0.7**repeats) if repeats else cycle[index]
+    if colour == FAULT_COLOUR:  # Red could be mistaken for a colour of the cycle.
+        return darken_for_text(mpl.rcParams["text.color"] if cycle else colour)
+    red, green, blue = to_rgb(colour)
+    if red == green == blue:
+        return _mix_colours(darken_for_text(mpl.rcParams["text.color"]), _get_background(), red)
+    return darken_for_text(colour) if _is_dark(_get_background()) else colour
+
+
+class _Theme:
+    """This module's colour constants in the user's style: `theme.grey` is `adapt_colour(GREY)`."""
+
+    def __getattr__(self, name: str) -> str:
+        return adapt_colour(getattr(sys.modules[__name__], name.upper()))
+
+
+theme = _Theme()
 
 
 def darken_for_text(colour: str) -> str:
-    """Darken a colour until text in it has a contrast of 4.5:1 on white (WCAG 2.1, 1.4.3)."""
-    while 1.05 / (_compute_luminance(colour) + 0.05) < 4.5:
-        red, green, blue = to_rgb(colour)
-        colour = to_hex((0.98 * red, 0.98 * green, 0.98 * blue))
+    """Darken a colour, or lighten it on a dark background, to a contrast of 4.5:1 (WCAG 2.1, 1.4.3)."""
+    background = _get_background()
+    for _ in range(200):
+        darker, lighter = sorted(map(_compute_luminance, (colour, background)))
+        if (lighter + 0.05) / (darker + 0.05) >= 4.5:
+            break
+        colour = _mix_colours(colour, WHITE if _is_dark(background) else BLACK, 0.02)
     return colour
+
+
+def choose_text_colour(fill: str, default: str) -> str:
+    """Return the colour of text on a bar or box: `default` on labkit's own colours, otherwise black or white."""
+    if not list_style_colours():
+        return default
+    return WHITE if _is_dark(fill) else BLACK
+
+
+def _get_background() -> str:
+    layers = mpl.rcParams["axes.facecolor"], mpl.rcParams["figure.facecolor"]
+    behind_figure = WHITE if _is_dark(mpl.rcParams["text.color"]) else BLACK
+    return next((to_hex(colour) for colour in layers if to_rgba(colour)[3]), behind_figure)
+
+
+def _mix_colours(first: str, second: str, share: float) -> str:
+    red, green, blue = ((1 - share) * a + share * b for a, b in zip(to_rgb(first), to_rgb(second), strict=True))
+    return to_hex((red, green, blue))
+
+
+def _is_dark(colour: str) -> bool:
+    return _compute_luminance(colour) < 0.18  # Below this luminance, white has more contrast than black.
 
 
 def _compute_luminance(colour: str) -> float:
@@ -123,12 +188,56 @@ def node_style(node: str, number: int | None = None) -> dict[str, Any]:
     if number is None or re.fullmatch(r"pg\d+", node):
         number = (int("".join(filter(str.isdigit, node)) or 1) - 1) % len(_SERVER_STYLES)
     colour, dashes = _NON_SERVER_STYLES.get(node) or LINE_STYLES[number % len(LINE_STYLES)]
-    return {"color": colour, "linestyle": dashes}
+    return {"color": adapt_colour(colour), "linestyle": dashes}
 
 
-def style_context() -> Any:
-    """Return a context manager that applies labkit's matplotlib settings without changing the global ones."""
-    return mpl.rc_context(_RC_PARAMS)
+@contextlib.contextmanager
+def style_context(ax: Axes | None = None, *, ignore_user_style: bool = False) -> Iterator[None]:
+    """Apply labkit's matplotlib settings where the user's style has the defaults, and restore all of them on exit.
+
+    The background and colour cycle of `ax` override the style's. Reports have their own theme, and ignore the style.
+    """
+    rc: Any = mpl.rcParams
+    defaults: Any = mpl.rcParamsDefault
+    with mpl.rc_context():
+        if ignore_user_style or progress.is_executing_report():
+            matplotlib.style.use("default")
+        if ax is not None:
+            if not same_color(ax.get_facecolor(), rc["axes.facecolor"]):
+                rc.update({"axes.facecolor": ax.get_facecolor(), "text.color": ax.title.get_color()})
+            if set(colours := list_next_colours(ax)) != {to_hex(f"C{index}") for index in range(32)}:
+                rc["axes.prop_cycle"] = cycler(color=colours)
+        small_pt = SMALL_FONT_PT * rc["font.size"] / 10
+        settings = _RC_PARAMS | dict.fromkeys(("xtick.labelsize", "ytick.labelsize", "legend.fontsize"), small_pt)
+        settings["grid.color"] = adapt_colour("#e4e4e4")
+        if not rc["axes.grid"] and same_color(rc["grid.color"], rc["text.color"]):
+            settings["grid.alpha"] = 0.2  # The style expects no grid, and one in this colour would hide the lines.
+        if rc["font.sans-serif"] == defaults["font.sans-serif"]:
+            settings["font.family"] = "DejaVu Sans"
+        rc.update({key: value for key, value in settings.items() if rc[key] == defaults[key]})
+        rc.update({"svg.fonttype": "none", "svg.hashsalt": "labkit"})
+        yield
+
+
+def scale_font(size_pt: float = SMALL_FONT_PT) -> float:
+    """Scale a font size as the user's style scales that of legends. Call this inside `style_context`."""
+    return size_pt * FontProperties(size=mpl.rcParams["legend.fontsize"]).get_size_in_points() / SMALL_FONT_PT
+
+
+def find_figure_size_problems(figsize: Any) -> list[str]:
+    sides = list(figsize) if np.iterable(figsize) else []
+    if figsize is None or (len(sides) == 2 and all(isinstance(x, Real) and 0 < float(x) < math.inf for x in sides)):
+        return []
+    return [f"figsize: expected a width and a height in inches, such as (6, 3), not {figsize!r}"]
+
+
+def choose_figure_size(figsize: FigureSize, width_in: float, height_in: float) -> tuple[float, float]:
+    """Return the user's `figsize`, or else the given size, enlarged as much as the style's fonts are."""
+    if problems := find_figure_size_problems(figsize):
+        raise BadInput(problems, subject="arguments")
+    with style_context():
+        scale = max(1, scale_font(1), FontProperties(size=mpl.rcParams["axes.labelsize"]).get_size_in_points() / 10)
+    return (scale * width_in, scale * height_in) if figsize is None else figsize
 
 
 class FigureWithAltText(Figure):
@@ -144,7 +253,7 @@ class FigureWithAltText(Figure):
                 # Compute the layout here. Otherwise `savefig` would draw the figure twice, once only for the layout.
                 layout.execute(self)
                 self.set_layout_engine(None)
-            self.savefig(buffer, format="svg", metadata={"Date": None, "Title": self.alt})
+            self.savefig(buffer, format="svg", facecolor="auto", metadata={"Date": None, "Title": self.alt})
             self.set_layout_engine(layout)
         # The SVG embeds no fonts. Readers may lack matplotlib's DejaVu Sans; Verdana is as wide and more common.
         text = buffer.getvalue().replace("'DejaVu Sans'", "'DejaVu Sans', Verdana")
@@ -156,10 +265,10 @@ class FigureWithAltText(Figure):
 
 
 @contextlib.contextmanager
-def new_figure(height_in: float) -> Iterator[FigureWithAltText]:
-    """Yield an empty figure of the standard width, with labkit's matplotlib settings applied."""
+def new_figure(height_in: float, figsize: FigureSize = None, width_in: float = WIDTH_IN) -> Iterator[FigureWithAltText]:
+    """Yield an empty figure with labkit's matplotlib settings applied."""
     with style_context():
-        yield FigureWithAltText(figsize=(WIDTH_IN, height_in), layout="constrained")
+        yield FigureWithAltText(figsize=choose_figure_size(figsize, width_in, height_in), layout="constrained")
 
 
 _TOOLTIP_PREFIX = "value: "
@@ -177,12 +286,12 @@ def wrap_text(text: str, width: int) -> str:
 def draw_message(ax: Axes, text: str) -> None:
     """Hide the Axes and show a message in its place."""
     ax.set_axis_off()
-    ax.text(0.5, 0.5, wrap_text(text, 68), ha="center", va="center", color=GREY, transform=ax.transAxes)
+    ax.text(0.5, 0.5, wrap_text(text, 68), ha="center", va="center", color=theme.grey, transform=ax.transAxes)
 
 
-def make_message_figure(message: str) -> FigureWithAltText:
+def make_message_figure(message: str, figsize: FigureSize = None) -> FigureWithAltText:
     """Return a figure that contains only a message, such as why there is nothing to draw."""
-    with new_figure(0.8) as sheet:
+    with new_figure(0.8, figsize) as sheet:
         draw_message(sheet.subplots(), message)
     sheet.alt = message
     return sheet
@@ -207,13 +316,13 @@ def set_log_axis(ax: Axes, axis: Literal["x", "y"], formatter: Formatter, steps:
 
 def replication_mode_colour(mode: str) -> str:
     """Return the colour of a replication mode (async, FIRST k, ANY k), which is the same in every figure."""
-    return _MODE_COLOURS.get(mode, PURPLE)
+    return adapt_colour(_MODE_COLOURS.get(mode, PURPLE))
 
 
 def commit_level_style(level: SyncCommitLevel) -> dict[str, Any]:
     """Return the colour and line style of a `synchronous_commit` level."""
     colour, dashes = _LEVEL_STYLES[level]
-    return {"color": colour, "linestyle": dashes}
+    return {"color": adapt_colour(colour), "linestyle": dashes}
 
 
 def commit_level_marker(level: SyncCommitLevel) -> str:

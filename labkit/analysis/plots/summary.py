@@ -13,7 +13,7 @@ from labkit._internal.number_formatting import format_percent_interval, format_p
 from labkit.analysis.formatting import arm_label, wrap_arm_label
 from labkit.analysis.frames.row_helpers import filter_rows, iter_rows
 from labkit.analysis.plots.style import (
-    BLACK,
+    FigureSize,
     FigureWithAltText,
     arm_colour,
     darken_for_text,
@@ -22,6 +22,7 @@ from labkit.analysis.plots.style import (
     new_figure,
     set_tooltip,
     sort_arms,
+    theme,
     wrap_text,
 )
 from labkit.analysis.statistics import intervals
@@ -45,7 +46,7 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
         interval = "" if np.isnan(low) else f" ({low:,.0f} … {high:,.0f})"
         set_tooltip(bar, f"{arm_label(arm)}: {mean:,.0f} requests/s{interval}")
         if not np.isnan(low):
-            ax.errorbar(index, mean, [[mean - low], [high - mean]], color=BLACK, capsize=5, linewidth=1.2)
+            ax.errorbar(index, mean, [[mean - low], [high - mean]], color=theme.black, capsize=5, linewidth=1.2)
         bar_top = np.nanmax([mean, high])
         ax.annotate(f"{mean:,.0f}", (index, bar_top), (0, 3), textcoords="offset points", ha="center", va="bottom")
         top = max(top, bar_top)
@@ -57,12 +58,12 @@ def draw_throughput_bars(frame: pd.DataFrame, ax: Axes) -> Axes:
     return ax
 
 
-def headline(rounds: pd.DataFrame, reference: pd.DataFrame) -> FigureWithAltText:
+def headline(rounds: pd.DataFrame, reference: pd.DataFrame, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot each arm's throughput, with a row per workload. The results of `frames.reference` are shown beside it."""
     workloads = list(dict.fromkeys(rounds["workload"]))
     sources = {"this run": rounds} | ({"original report": reference} if len(reference) else {})
     has_many_arms = rounds["arm"].nunique() > 2  # With more than two arms, the labels do not fit below the bars.
-    with new_figure(2.4 * len(workloads)) as sheet:
+    with new_figure(2.4 * len(workloads), figsize) as sheet:
         widths = (3, 2)[: len(sources)] if has_many_arms else None
         grid = sheet.subplots(len(workloads), len(sources), squeeze=False, width_ratios=widths)
         for row, workload in zip(grid, workloads, strict=True):
@@ -108,8 +109,8 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
             reference_rows = filter_rows(original, workload=row.workload, arm=row.arm, metric=row.metric)
             for value in reference_rows["relative"].dropna():
                 label = _ORIGINAL_LABEL if _ORIGINAL_LABEL not in ax.get_legend_handles_labels()[1] else None
-                ax.plot(100 * value, index, "D", mfc="white", mec=BLACK, markersize=6, label=label)
-    ax.axvline(0, color=BLACK, linewidth=0.8)
+                ax.plot(100 * value, index, "D", mfc=theme.white, mec=theme.black, markersize=6, label=label)
+    ax.axvline(0, color=theme.black, linewidth=0.8)
     ax.set_yticks(range(len(labels)), labels)
     ax.set_ylim(len(labels) - 0.4, -0.6)
     ax.grid(visible=False, axis="y")
@@ -119,7 +120,9 @@ def draw_relative_differences(frame: pd.DataFrame, ax: Axes, original: pd.DataFr
 _NO_INTERVAL = f"inconclusive: a confidence interval needs {intervals.MIN_ROUNDS} values each"
 
 
-def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> FigureWithAltText:
+def differences(
+    frame: pd.DataFrame, original: pd.DataFrame | None = None, *, figsize: FigureSize = None
+) -> FigureWithAltText:
     """Plot each arm's difference from its baseline in percent, with one panel per comparison.
 
     Each workload and metric has one line. `frame` holds rows of `compare.arms` or `compare.runs`. `original` holds the
@@ -129,7 +132,7 @@ def differences(frame: pd.DataFrame, original: pd.DataFrame | None = None) -> Fi
     pairs = list(dict.fromkeys(zip(rows["arm"], rows["against"], strict=True))) or [("", "nothing")]
     parts = [filter_rows(rows, arm=arm, against=against) for arm, against in pairs]
     against = {arm_label(name) for _, name in pairs}
-    with new_figure(0.5 * len(rows) + 0.4 * len(pairs) + 0.9) as sheet:
+    with new_figure(0.5 * len(rows) + 0.4 * len(pairs) + 0.9, figsize) as sheet:
         panels = sheet.subplots(
             len(pairs), 1, sharex=True, squeeze=False, height_ratios=[len(part) + 0.2 for part in parts]
         )

@@ -12,8 +12,17 @@ from matplotlib.ticker import StrMethodFormatter
 
 from labkit.analysis.formatting import arm_label
 from labkit.analysis.frames.request_stats import NOT_SENT
-from labkit.analysis.plots.over_time import FAULT_COLOUR, create_pyplot_figure
-from labkit.analysis.plots.style import LINE_STYLES, set_log_axis, style_context, wrap_text
+from labkit.analysis.plots.over_time import create_pyplot_figure
+from labkit.analysis.plots.overlay import add_literal_legend
+from labkit.analysis.plots.style import (
+    FigureSize,
+    choose_figure_size,
+    node_style,
+    set_log_axis,
+    style_context,
+    theme,
+    wrap_text,
+)
 from labkit.errors import BadInput
 from labkit.results.run_selection import RunReference, open_run
 
@@ -31,6 +40,8 @@ def by_users(
     runs: RunReference | Sequence[RunReference] | Mapping[Any, RunReference | Sequence[RunReference]],
     *,
     request: str = "",
+    label: str | None = None,
+    figsize: FigureSize = None,
 ) -> Figure:
     """Plot throughput, errors, p50 and p99 against the number of users, and return the matplotlib Figure.
 
@@ -39,6 +50,8 @@ def by_users(
     Args:
         runs: a dict of titles and lists of runs, one list of runs, or a concurrency sweep. Run names also work.
         request: show only this HTTP request or workload. By default, each has its own line, as has each arm.
+        label: plain text that names the lines in the legend.
+        figsize: the figure's width and height in inches.
 
     Each point is a row of `run.table()`. A point with failed requests is circled, because its latency omits them.
     Raises BadInput if a run has no number of users, as with `rate=`.
@@ -46,25 +59,24 @@ def by_users(
     groups: Mapping[Any, Any] = runs if isinstance(runs, Mapping) else {"": runs}
     if not groups:
         raise BadInput("runs: no run was given")
+    if label is not None:
+        groups = {f"{label}: {title}" if title != "" else label: group for title, group in groups.items()}
     points = pd.concat([_read_points(str(title), group, request) for title, group in groups.items()])
-    figure, legend = create_pyplot_figure((8.0, 5.6)), dict[str, Any]()
+    figure, legend = create_pyplot_figure(choose_figure_size(figsize, 8.0, 5.6)), dict[str, Any]()
     with style_context():
         axes = figure.subplots(2, 2, sharex=True).flatten()
         for ax, (column, title) in zip(axes, _PANELS.items(), strict=True):
             for index, (name, rows) in enumerate(points.groupby("line", sort=False)):
-                colour, dashes = LINE_STYLES[index % len(LINE_STYLES)]
-                style = {"color": colour, "linestyle": dashes, "marker": "osD^v"[index % 5], "markersize": 4}
+                style = node_style("", index) | {"marker": "osD^v"[index % 5], "markersize": 4}
                 (legend[str(name)],) = ax.plot(rows["vus"], rows[column], label=name, clip_on=False, **style)
             if len(failed := points[points["errors"] > 0]):
-                ring = {"facecolors": "none", "edgecolors": FAULT_COLOUR, "clip_on": False}
+                ring = {"facecolors": "none", "edgecolors": theme.fault_colour, "clip_on": False}
                 legend["some requests failed"] = ax.scatter(failed["vus"], failed[column], 130, **ring)
             _scale_y_axis(ax, points[column], title)
         for ax in axes[2:]:
             _scale_x_axis(ax, sorted(set(points["vus"])))
-        # Set the labels afterwards: matplotlib hides those that begin with an underscore, and parses dollar signs.
-        box = figure.legend(legend.values(), ["-"] * len(legend), loc="outside upper center", ncols=3)
-        for text, label in zip(box.get_texts(), legend, strict=True):
-            text.set(text=wrap_text(label, 26), parse_math=False)
+        entries = [(wrap_text(text, 26), artist) for text, artist in legend.items()]
+        add_literal_legend(figure, entries, loc="outside upper center", ncols=3)
     figure.alt = f"throughput, errors and latency by number of users: {'; '.join(legend)}"
     return figure
 

@@ -11,21 +11,23 @@ from matplotlib.colors import LogNorm
 from matplotlib.lines import Line2D
 
 from labkit._internal.number_formatting import format_percent_one_decimal
-from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
-    GREY,
+    WHITE,
+    FigureSize,
     FigureWithAltText,
     commit_level_marker,
+    new_figure,
     replication_mode_colour,
-    style_context,
+    scale_font,
+    theme,
 )
 
 _WIDTH_IN = 7.3  # Wider than the standard figure, to fit three panels side by side.
 
 
-def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> FigureWithAltText:
+def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot lost rows, commit latency and outage by replication mode, with one row of panels per fault.
 
     Pass `findings.summarize_by_mode_level_and_fault(run)` as `cells`, and `findings.tabulate_durability_trials(run)` as
@@ -38,9 +40,7 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> FigureWithAltT
     """
     faults, modes, levels = (_list_distinct_values(cells, column) for column in ("fault", "mode", "level"))
     max_lost = max(2.0, float(cells["lost_max"].max()))
-    with style_context():
-        size = (_WIDTH_IN, (0.62 * len(modes) + 0.8) * len(faults) + 0.3)
-        sheet = FigureWithAltText(figsize=size, layout="constrained")
+    with new_figure((0.62 * len(modes) + 0.8) * len(faults) + 0.3, figsize, _WIDTH_IN) as sheet:
         widths = [1.0 * max(2, len(levels)), 1.5, 1.5]
         panel_rows = sheet.subplots(len(faults), 3, sharex="col", sharey=True, squeeze=False, width_ratios=widths)
         for (left, middle, right), fault in zip(panel_rows, faults, strict=True):
@@ -56,7 +56,7 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> FigureWithAltT
                 lanes = np.full(len(outages), lane)
                 right.plot(outages, lanes, linestyle="", markersize=4, alpha=0.4, markeredgewidth=0, **style)
                 if len(outages):
-                    right.plot(np.median(outages), lane, "|", color=BLACK, markersize=9)
+                    right.plot(np.median(outages), lane, "|", color=theme.black, markersize=9)
             for ax in (middle, right):
                 ax.grid(visible=False, axis="y")
         left, middle, right = panel_rows[-1]
@@ -65,13 +65,13 @@ def plot_durability(cells: pd.DataFrame, trials: pd.DataFrame) -> FigureWithAltT
         right.set_xlabel("outage, ms")
         middle.set_xlim(0, 1.1 * float(cells["commit_p50_ms"].max()))
         right.set_xlim(0, None)
-        marker_style: dict[str, Any] = {"linestyle": "", "markersize": 6, "color": GREY}
+        marker_style: dict[str, Any] = {"linestyle": "", "markersize": 6, "color": theme.grey}
         markers = [
             Line2D([], [], marker=commit_level_marker(name), label=name, **marker_style)
             for name in dict.fromkeys(cells["level"])
         ]
         sheet.legend(
-            handles=markers, loc="outside lower right", ncols=len(markers), fontsize=SMALL_FONT_PT, handletextpad=0.1
+            handles=markers, loc="outside lower right", ncols=len(markers), fontsize=scale_font(), handletextpad=0.1
         )
     sheet.alt = (
         "Lost acknowledged rows by replication mode, synchronous_commit and fault, beside commit latency and outage"
@@ -102,8 +102,9 @@ def _draw_loss_heat_map(ax: Axes, cells: pd.DataFrame, modes: list[str], levels:
             label += _abbreviate_count(row.lost_p50) + spread
         else:
             label += f"rate\n≤ {format_percent_one_decimal(row.bound, signed=False)}"
-        colour = "white" if row.lost_max > max_lost**0.6 else BLACK
-        ax.text(j, i, label, ha="center", va="center", fontsize=SMALL_FONT_PT, color=colour)
+        on_square = WHITE if row.lost_max > max_lost**0.6 else BLACK
+        colour = on_square if row.losing else theme.black
+        ax.text(j, i, label, ha="center", va="center", fontsize=scale_font(), color=colour)
     ax.imshow(grid, cmap="Oranges", norm=LogNorm(0.5, max_lost), aspect="auto")
     ax.set_xticks(range(len(levels)), [level.replace("_", "_\n") for level in levels])
     ax.set_yticks(range(len(modes)), modes)

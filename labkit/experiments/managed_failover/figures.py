@@ -12,21 +12,23 @@ from matplotlib.patches import Patch
 
 from labkit._internal.number_formatting import UNKNOWN, format_integer, format_measurement, format_quantity
 from labkit._internal.sync_replication_setting import ASYNC
-from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.managed_trials import BUILTIN_MANAGER, PHASES, longest_dual_primary_ns
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
-    BLACK,
     BLUE,
     GREY,
     ORANGE,
     SKY,
     VERMILLION,
+    FigureSize,
     FigureWithAltText,
+    adapt_colour,
     make_message_figure,
     new_figure,
     node_style,
     replication_mode_colour,
+    scale_font,
+    theme,
     wrap_text,
 )
 from labkit.experiments.managed_failover.findings import classify_recovery_actions, format_seconds_with_unit
@@ -41,7 +43,9 @@ _SEGMENT_COLOURS = dict(zip(PHASES, (VERMILLION, ORANGE, SKY), strict=True)) | {
 """The colour of each segment of an outage bar, keyed by the event that ends the segment."""
 
 
-def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True) -> FigureWithAltText:
+def plot_outages(
+    trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = True, figsize: FigureSize = None
+) -> FigureWithAltText:
     """Plot the outage of every manager and preset, with one panel per fault and the shortest outage first.
 
     Pass `findings.tabulate_managed_trials(run)` as `trials`, and `findings.summarize_by_manager_and_fault(run)` as
@@ -67,12 +71,12 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
     if not panels:
         tested = cells[cells["fatal"] == fatal]
         if tested.empty:
-            return make_message_figure("No fault of this kind was tested.")
+            return make_message_figure("No fault of this kind was tested.", figsize)
         if tested["timed"].any():
-            return make_message_figure("None of these faults stopped writes.")
-        return make_message_figure("How long writes stopped is unknown: see the table.")
+            return make_message_figure("None of these faults stopped writes.", figsize)
+        return make_message_figure("How long writes stopped is unknown: see the table.", figsize)
     bars_per_panel = [len(arms) for arms in panels.values()]
-    with new_figure(_ROW_HEIGHT_IN * sum(bars_per_panel) + 0.45 * len(bars_per_panel) + 0.9) as sheet:
+    with new_figure(_ROW_HEIGHT_IN * sum(bars_per_panel) + 0.45 * len(bars_per_panel) + 0.9, figsize) as sheet:
         axes = sheet.subplots(len(bars_per_panel), 1, sharex=True, squeeze=False, height_ratios=bars_per_panel)[:, 0]
         end_s = _compute_axis_end_s(pd.concat([arm for arms in panels.values() for arm in arms]))
         for ax, (fault, arms) in zip(axes, panels.items(), strict=True):
@@ -84,11 +88,14 @@ def plot_outages(trials: pd.DataFrame, cells: pd.DataFrame, *, fatal: bool = Tru
         shown_phases: list[str] = [name for name in PHASES if timed[f"{name}_ms"].notna().any()]
         shown_phases += ["it takes writes"] if timed["client_ms"].notna().any() else []
         handles: list[Any] = [
-            Patch(color=_SEGMENT_COLOURS[name], label=f"until {name}") for name in (*shown_phases, "first row")
+            Patch(color=adapt_colour(_SEGMENT_COLOURS[name]), label=f"until {name}")
+            for name in (*shown_phases, "first row")
         ]
-        handles.append(Line2D([], [], linestyle="", marker="o", markersize=3, color=BLACK, label="a trial"))
+        handles.append(Line2D([], [], linestyle="", marker="o", markersize=3, color=theme.black, label="a trial"))
         if shown["promised_high_s"].notna().any():
-            handles.append(Line2D([], [], marker="|", markersize=6, color=BLACK, linewidth=1, label="documented range"))
+            handles.append(
+                Line2D([], [], marker="|", markersize=6, color=theme.black, linewidth=1, label="documented range")
+            )
         sheet.legend(handles=handles, loc="outside upper right", ncols=4, columnspacing=1.0, handlelength=1.2)
     sheet.alt = "Time without an acknowledged row by fault, manager and preset, with the phases of the failover"
     return sheet
@@ -114,13 +121,21 @@ def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
         start_s = 0.0
         for name, phase_end_ms in _compute_phase_ends_ms(trials).items():
             stop_s = min(phase_end_ms / 1e3, end_s)
-            ax.barh(position, stop_s - start_s, 0.62, left=start_s, color=_SEGMENT_COLOURS[name], linewidth=0)
+            ax.barh(
+                position, stop_s - start_s, 0.62, left=start_s, color=adapt_colour(_SEGMENT_COLOURS[name]), linewidth=0
+            )
             start_s = stop_s
         ended = np.isfinite(rto_s)
         ax.plot(
-            rto_s[ended], np.full(ended.sum(), position), "o", color=BLACK, markersize=3, alpha=0.45, markeredgewidth=0
+            rto_s[ended],
+            np.full(ended.sum(), position),
+            "o",
+            color=theme.black,
+            markersize=3,
+            alpha=0.45,
+            markeredgewidth=0,
         )
-        ax.plot(np.full((~ended).sum(), end_s), np.full((~ended).sum(), position), ">", color=BLACK, markersize=4)
+        ax.plot(np.full((~ended).sum(), end_s), np.full((~ended).sum(), position), ">", color=theme.black, markersize=4)
         label_x_s = end_s if (~ended).any() else float(rto_s.max())
         text = format_seconds_with_unit(float(np.median(rto_s)) * 1e3) + trials["note"].iloc[0]
         _draw_bar_label(ax, text, label_x_s, position, gap_pt=5)
@@ -130,7 +145,7 @@ def _draw_outage_bars(ax: Axes, arms: list[pd.DataFrame], end_s: float) -> None:
 
 
 def _draw_bar_label(ax: Axes, text: str, x: float, y: float, gap_pt: int = 3, **style: Any) -> None:
-    ax.annotate(text, (x, y), (gap_pt, 0), textcoords="offset points", va="center", fontsize=SMALL_FONT_PT, **style)
+    ax.annotate(text, (x, y), (gap_pt, 0), textcoords="offset points", va="center", fontsize=scale_font(), **style)
 
 
 def _compute_phase_ends_ms(trials: pd.DataFrame) -> dict[str, float]:
@@ -152,14 +167,14 @@ def _draw_documented_outage_bounds(ax: Axes, arms: list[pd.DataFrame], cells: pd
     for row in iter_rows(cells[cells["promised_high_s"].notna()]):
         y = positions[row.arm, row.mode, row.level] + 0.4
         low, high = row.promised_low_s, row.promised_high_s
-        ax.plot([low], [y], "|", color=BLACK, markersize=5)
+        ax.plot([low], [y], "|", color=theme.black, markersize=5)
         if high > end_s * 1.2:
             ax.annotate("", (low + end_s / 12, y), (low, y), arrowprops={"arrowstyle": "->", "linewidth": 1})
         else:
-            ax.plot([low, high], [y, y], "|-", color=BLACK, linewidth=1, markersize=5)
+            ax.plot([low, high], [y, y], "|-", color=theme.black, linewidth=1, markersize=5)
 
 
-def plot_failover_tradeoffs(arms: pd.DataFrame) -> FigureWithAltText:
+def plot_failover_tradeoffs(arms: pd.DataFrame, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot three results per manager and preset: failover time, and the shares of needless and lossy failovers.
 
     The failover time is the outage without the time that writers need to find the new primary.
@@ -168,12 +183,12 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> FigureWithAltText:
     """
     is_builtin = arms["manager"] == BUILTIN_MANAGER
     ordered = arms.assign(is_builtin=is_builtin).sort_values(["is_builtin", "net_p50_ms"], ignore_index=True)
-    async_colour, sync_colour = replication_mode_colour(ASYNC), replication_mode_colour("ANY 1")
-    with new_figure(_ROW_HEIGHT_IN * len(ordered) + 1.35) as sheet:
+    with new_figure(_ROW_HEIGHT_IN * len(ordered) + 1.35, figsize) as sheet:
+        async_colour, sync_colour = replication_mode_colour(ASYNC), replication_mode_colour("ANY 1")
         outage_ax, needless_ax, loss_ax = sheet.subplots(1, 3, sharey=True, width_ratios=[1.1, 1, 1])
         for position, row in enumerate(iter_rows(ordered)):
             _draw_median_failover_time(outage_ax, position, row)
-            _draw_proportion_bar(needless_ax, position, row.false_failovers, row.watched_over, GREY)
+            _draw_proportion_bar(needless_ax, position, row.false_failovers, row.watched_over, theme.grey)
             if row.judged:
                 _draw_proportion_bar(loss_ax, position - 0.2, row.losing, row.judged, async_colour, 0.36)
             if row.judged_waiting:
@@ -199,7 +214,7 @@ def plot_failover_tradeoffs(arms: pd.DataFrame) -> FigureWithAltText:
 
 def _draw_median_failover_time(ax: Axes, position: int, row: Any) -> None:
     if np.isfinite(row.net_p50_ms):
-        ax.barh(position, row.net_p50_ms / 1e3, 0.62, color=BLUE)
+        ax.barh(position, row.net_p50_ms / 1e3, 0.62, color=theme.blue)
     label_x_s = row.net_p50_ms / 1e3 if np.isfinite(row.net_p50_ms) else 0
     _draw_bar_label(ax, format_seconds_with_unit(row.net_p50_ms).removesuffix(" s"), label_x_s, position)
 
@@ -208,18 +223,18 @@ def _draw_proportion_bar(ax: Axes, position: float, hits: int, total: int, colou
     share = hits / total if total else 0.0
     ax.barh(position, share, height, color=colour)
     text = f"{hits}/{total}" if total else UNKNOWN
-    _draw_bar_label(ax, text, share, position, color=BLACK if colour == GREY else colour)
+    _draw_bar_label(ax, text, share, position, color=theme.black if colour == theme.grey else colour)
 
 
-def plot_split_brain(block: ManagedFailoverBlock) -> FigureWithAltText:
+def plot_split_brain(block: ManagedFailoverBlock, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot when each node reported itself as primary, and when it acknowledged rows, in one trial.
 
     `block` is usually `findings.find_worst_split_brain_trial(run)`.
     """
     nodes = sorted({claim.node for claim in block.claims} | {span.node for span in block.acknowledged})
     if not nodes:
-        return make_message_figure("The primary is unknown: no node reported that role or acknowledged a row.")
-    with new_figure(0.62 * len(nodes) + 1.55) as sheet:
+        return make_message_figure("The primary is unknown: no node reported that role or acknowledged a row.", figsize)
+    with new_figure(0.62 * len(nodes) + 1.55, figsize) as sheet:
         ax = sheet.subplots()
         for position, node in enumerate(nodes):
             colour = node_style(node)["color"]
@@ -228,21 +243,24 @@ def plot_split_brain(block: ManagedFailoverBlock) -> FigureWithAltText:
             _draw_spans(ax, position - 0.24, 0.2, claim_spans, colour, _PALE_ALPHA)
             _draw_spans(ax, position + 0.1, 0.42, write_spans, colour)
         handles = [
-            Patch(color=GREY, alpha=_PALE_ALPHA, label="claims to be primary"),
-            Patch(color=GREY, label="acknowledges rows"),
+            Patch(color=theme.grey, alpha=_PALE_ALPHA, label="claims to be primary"),
+            Patch(color=theme.grey, label="acknowledges rows"),
         ]
         if block.split_brain:
             start_s, end_s = _get_seconds_since_fault(block, block.split_brain)
-            ax.axvspan(start_s, end_s, color=BLACK, alpha=0.14, linewidth=0, zorder=0)
-            handles.append(Patch(color=BLACK, alpha=0.14, linewidth=0, label="split brain"))
-        ax.axvline(0, color=BLACK, linewidth=1)
+            ax.axvspan(start_s, end_s, color=theme.black, alpha=0.14, linewidth=0, zorder=0)
+            handles.append(Patch(color=theme.black, alpha=0.14, linewidth=0, label="split brain"))
+        ax.axvline(0, color=theme.black, linewidth=1)
         ax.set_yticks(range(len(nodes)), [_format_node_label(block, node) for node in nodes])
         ax.set_ylim(len(nodes) - 0.5, -0.5)
         ax.set_xlim(_get_seconds_since_fault(block, block))
         ax.grid(visible=False, axis="y")
         ax.set_xlabel(f"time since {block.fault}, s")
         sheet.suptitle(
-            f"{wrap_text(_describe_primaries(block), 66)}\n{block.comparison_group_key}", x=0.01, ha="left", fontsize=10
+            f"{wrap_text(_describe_primaries(block), 66)}\n{block.comparison_group_key}",
+            x=0.01,
+            ha="left",
+            fontsize=scale_font(10),
         )
         sheet.legend(handles=handles, loc="outside lower right", ncols=3, handlelength=1.2)
     sheet.alt = f"When each node claimed to be primary, and when it acknowledged rows. {_describe_primaries(block)}"

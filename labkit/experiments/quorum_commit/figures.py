@@ -7,6 +7,7 @@ import pandas as pd
 
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
+    FigureSize,
     FigureWithAltText,
     make_count_tick_formatter,
     new_figure,
@@ -14,13 +15,13 @@ from labkit.analysis.plots.style import (
 )
 
 
-def plot_commit_costs(costs: pd.DataFrame) -> FigureWithAltText:
+def plot_commit_costs(costs: pd.DataFrame, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot each setting's mean commit latency and rows per second, with 95 % confidence intervals over rounds.
 
     `costs` comes from `findings.summarize_commit_costs`.
     """
     columns = {"commit_p50_ms": "commit latency p50, ms", "rate_per_s": "acknowledged rows/s"}
-    with new_figure(0.4 * len(costs) + 1.0) as sheet:
+    with new_figure(0.4 * len(costs) + 1.0, figsize) as sheet:
         axes = sheet.subplots(1, 2, sharey=True)
         for ax, (column, label) in zip(axes, columns.items(), strict=True):
             for index, row in enumerate(iter_rows(costs)):

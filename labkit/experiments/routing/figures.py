@@ -7,18 +7,20 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from labkit._internal.number_formatting import format_measurement
-from labkit.analysis.formatting import SMALL_FONT_PT
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.plots.style import (
     BLACK,
     BLUE,
     GREEN,
-    GREY,
     VERMILLION,
+    FigureSize,
     FigureWithAltText,
+    adapt_colour,
     draw_message,
     make_message_figure,
     new_figure,
+    scale_font,
+    theme,
     wrap_text,
 )
 from labkit.experiments.routing.failure_stats import (
@@ -34,36 +36,36 @@ _ROW_HEIGHT_IN = 0.26
 _CONDITIONS = {"alike": (BLUE, "replicas alike"), "slowed": (VERMILLION, "one slowed"), "behind": (GREEN, "one behind")}
 
 
-def plot_steady_state_throughput(run: Run) -> FigureWithAltText:
+def plot_steady_state_throughput(run: Run, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot each route's requests/s relative to round-robin in normal operation, per workload, with 95 % CIs."""
     frame = cost_per_route(run)
     if frame["route"].eq(ROUND_ROBIN).all():
-        return make_message_figure(f"No other route was measured to compare with {ROUND_ROBIN}.")
+        return make_message_figure(f"No other route was measured to compare with {ROUND_ROBIN}.", figsize)
     frame = frame[frame["route"] != ROUND_ROBIN].assign(load=frame["workload"].str.partition(", ")[0])
     loads, routes = list(dict.fromkeys(frame["load"])), list(dict.fromkeys(frame["route"]))
-    with new_figure(_ROW_HEIGHT_IN * 1.6 * len(routes) + 1.2) as sheet:
+    with new_figure(_ROW_HEIGHT_IN * 1.6 * len(routes) + 1.2, figsize) as sheet:
         axes = sheet.subplots(1, len(loads), sharey=True, squeeze=False)[0]
         for ax, load in zip(axes, loads, strict=True):
             _plot_workload(ax, frame[frame["load"] == load], routes)
             ax.set_title(load)
         axes[0].set_yticks(range(len(routes)), routes)
         axes[0].invert_yaxis()
-        sheet.supxlabel(f"requests/s, × {ROUND_ROBIN}", fontsize=SMALL_FONT_PT + 0.5)
+        sheet.supxlabel(f"requests/s, × {ROUND_ROBIN}", fontsize=scale_font(10))
         handles = axes[0].get_legend_handles_labels()
         sheet.legend(*handles, loc="outside upper center", ncols=len(_CONDITIONS))
     sheet.alt = f"Requests per second of {', '.join(routes)} as a multiple of {ROUND_ROBIN}, for {' and '.join(loads)}"
     return sheet
 
 
-def plot_cpu_against_disruption(run: Run) -> FigureWithAltText:
+def plot_cpu_against_disruption(run: Run, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot each route's CPU per request against its seconds of disruption. The best routes are at the lower left."""
     frame = tabulate_cpu_and_disruption_per_route(run).dropna().sort_values("bad_s", kind="stable", ignore_index=True)
-    with new_figure(3.6) as sheet:
+    with new_figure(3.6, figsize) as sheet:
         ax = sheet.subplots()
         if frame.empty:
             draw_message(ax, "No failure was injected, or the CPU per request is unknown.")
             return sheet
-        ax.plot(frame["cpu_us"], frame["bad_s"], "o", color=BLUE, markersize=7)
+        ax.plot(frame["cpu_us"], frame["bad_s"], "o", color=theme.blue, markersize=7)
         _label_points(ax, frame)
         ax.set_xlabel("CPU per request in normal operation, µs")
         ax.set_ylabel("seconds with failed or hanging\nreads, mean per kind, summed")
@@ -90,11 +92,11 @@ def _label_points(ax: Axes, frame: pd.DataFrame) -> None:
         label_ys[i] = min(label_ys[i], label_ys[i + 1] - step if i + 1 < len(label_ys) else label_ys[i] - overflow)
     for label_y, row in zip(label_ys, iter_rows(frame), strict=True):
         label_x = right + 0.2 * width
-        ax.plot([row.cpu_us, label_x], [row.bad_s, label_y], "-", color=GREY, linewidth=0.6, zorder=0)
-        ax.text(label_x, label_y, f" {row.route}", va="center", fontsize=SMALL_FONT_PT)
+        ax.plot([row.cpu_us, label_x], [row.bad_s, label_y], "-", color=theme.grey, linewidth=0.6, zorder=0)
+        ax.text(label_x, label_y, f" {row.route}", va="center", fontsize=scale_font())
 
 
-def plot_failure_timeline(run: Run) -> FigureWithAltText:
+def plot_failure_timeline(run: Run, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot when requests failed or hung, in 0.1 s bins, with a panel per kind of failure and a row per route."""
     frame = compute_disruption_timeline(run)
     kinds = list(dict.fromkeys(frame["trouble"]))
@@ -104,7 +106,7 @@ def plot_failure_timeline(run: Run) -> FigureWithAltText:
         if rows["bad"].any()
     }
     heights = [0.2 * len(routes) + 0.45 for routes in lanes.values()] or [1.0]
-    with new_figure(sum(heights) + 0.6) as sheet:
+    with new_figure(sum(heights) + 0.6, figsize) as sheet:
         axes = sheet.subplots(len(heights), 1, sharex=True, squeeze=False, height_ratios=heights)[:, 0]
         if not lanes:
             draw_message(axes[0], "No request failed or hung." if kinds else "No failure was injected.")
@@ -132,14 +134,14 @@ def plot_failure_timeline(run: Run) -> FigureWithAltText:
 def _plot_workload(ax: Axes, rows: pd.DataFrame, routes: list[str]) -> None:
     conditions = [name for name in _CONDITIONS if name in set(rows["condition"])]
     for index, name in enumerate(conditions):
-        colour, label = _CONDITIONS[name]
+        colour, label = adapt_colour(_CONDITIONS[name][0]), _CONDITIONS[name][1]
         points = list(iter_rows(rows[rows["condition"] == name]))
         lanes = [routes.index(row.route) + 0.24 * (index - (len(conditions) - 1) / 2) for row in points]
         ax.plot([1 + row.relative for row in points], lanes, "o", color=colour, markersize=4, label=label)
         for lane, row in zip(lanes, points, strict=True):
             if not np.isnan(row.relative_low):
                 ax.plot([1 + row.relative_low, 1 + row.relative_high], [lane, lane], "-", color=colour, linewidth=1.3)
-    ax.axvline(1, color=BLACK, linewidth=0.8)
+    ax.axvline(1, color=theme.black, linewidth=0.8)
     for lane in range(1, len(routes)):
-        ax.axhline(lane - 0.5, color=GREY, linewidth=0.3)
+        ax.axhline(lane - 0.5, color=theme.grey, linewidth=0.3)
     ax.grid(visible=False, axis="y")

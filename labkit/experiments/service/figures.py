@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from matplotlib.axes import Axes
 
 from labkit._internal.number_formatting import format_measurement, format_percent_one_decimal
-from labkit.analysis.formatting import SMALL_FONT_PT, wrap_arm_label
+from labkit.analysis.formatting import wrap_arm_label
 from labkit.analysis.frames.row_helpers import iter_rows
 from labkit.analysis.frames.search_hit_ratio import with_workload_labels
 from labkit.analysis.plots.style import (
@@ -19,9 +19,14 @@ from labkit.analysis.plots.style import (
     PURPLE,
     SKY,
     VERMILLION,
+    WHITE,
+    FigureSize,
     FigureWithAltText,
+    adapt_colour,
+    choose_text_colour,
     draw_message,
     new_figure,
+    scale_font,
 )
 from labkit.experiments.service import request_breakdown
 from labkit.results.store import Run
@@ -35,7 +40,7 @@ Bar = tuple[str, Mapping[str, tuple[float, str]]]
 """A stacked bar, as (label, {segment name: (length, text in the segment)})."""
 
 
-def plot_latency_breakdown(run: Run) -> FigureWithAltText:
+def plot_latency_breakdown(run: Run, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot the mean latency of each workload and service arm, broken down into its parts."""
     rows = with_workload_labels(run, request_breakdown.compute_latency_breakdown(run))
     bars: list[Bar] = [
@@ -48,10 +53,10 @@ def plot_latency_breakdown(run: Run) -> FigureWithAltText:
         )
         for (workload, arm), parts in rows.groupby(["workload", "arm"], sort=False)
     ]
-    return _build_stacked_bar_figure(bars, _PART_COLOURS, "mean latency, ms", "Latency breakdown of a request")
+    return _build_stacked_bar_figure(bars, _PART_COLOURS, "mean latency, ms", "Latency breakdown of a request", figsize)
 
 
-def plot_cpu_per_request(run: Run) -> FigureWithAltText:
+def plot_cpu_per_request(run: Run, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot the CPU that a request uses in PostgreSQL, the HTTP service and the load generator, as stacked bars.
 
     Each workload has one bar for requests through the service, and one for direct database connections.
@@ -64,13 +69,15 @@ def plot_cpu_per_request(run: Run) -> FigureWithAltText:
         )
         for (workload, through), parts in rows.groupby(["workload", "through"], sort=False)
     ]
-    return _build_stacked_bar_figure(bars, _PROCESS_COLOURS, "CPU per request, µs", "CPU per request of each process")
+    return _build_stacked_bar_figure(
+        bars, _PROCESS_COLOURS, "CPU per request, µs", "CPU per request of each process", figsize
+    )
 
 
 def _build_stacked_bar_figure(
-    bars: Sequence[Bar], colours: Mapping[str, str], unit: str, title: str
+    bars: Sequence[Bar], colours: Mapping[str, str], unit: str, title: str, figsize: FigureSize
 ) -> FigureWithAltText:
-    with new_figure(0.62 * max(2, len(bars)) + (1.4 if len(colours) > 3 else 1.1)) as sheet:
+    with new_figure(0.62 * max(2, len(bars)) + (1.4 if len(colours) > 3 else 1.1), figsize) as sheet:
         ax = sheet.subplots()
         if bars:
             _plot_bars(ax, bars, colours)
@@ -87,12 +94,12 @@ def _plot_bars(ax: Axes, bars: Sequence[Bar], colours: Mapping[str, str]) -> Non
     starts = [0.0] * len(bars)
     for name, colour in colours.items():
         lengths = [parts[name][0] if name in parts else 0.0 for _, parts in bars]
-        ax.barh(range(len(bars)), lengths, left=starts, color=colour, height=0.62, label=name)
-        text_colour = BLACK if colour in (SKY, ORANGE) else "white"  # White text is unreadable on these light colours.
+        ax.barh(range(len(bars)), lengths, left=starts, color=adapt_colour(colour), height=0.62, label=name)
+        text_colour = choose_text_colour(adapt_colour(colour), BLACK if colour in (SKY, ORANGE) else WHITE)
         for index, (start, length) in enumerate(zip(starts, lengths, strict=True)):
             if length >= _MIN_LABELLED_SHARE * longest:
                 middle, text = start + length / 2, bars[index][1][name][1]
-                ax.text(middle, index, text, ha="center", va="center", color=text_colour, fontsize=SMALL_FONT_PT)
+                ax.text(middle, index, text, ha="center", va="center", color=text_colour, fontsize=scale_font())
         starts = [start + length for start, length in zip(starts, lengths, strict=True)]
     ax.set_yticks(range(len(bars)), [label for label, _ in bars])
     ax.invert_yaxis()

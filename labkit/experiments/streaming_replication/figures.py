@@ -13,15 +13,17 @@ from matplotlib.ticker import PercentFormatter
 from labkit._internal.number_formatting import MIB
 from labkit.analysis.frames.row_helpers import group_by
 from labkit.analysis.plots.style import (
-    BLACK,
     BLUE,
     GREEN,
     ORANGE,
     PLAIN_FORMATTER,
     VERMILLION,
+    FigureSize,
     FigureWithAltText,
+    adapt_colour,
     commit_level_style,
     new_figure,
+    theme,
 )
 from labkit.experiments.streaming_replication.findings import compute_visibility_delay_ms, read_required_events
 from labkit.results.schema.events import CommitLatencies, CommitVisibilityDelays, LagSample
@@ -34,31 +36,33 @@ _LINE_STYLES = {"sent": (BLUE, "-"), "write": (ORANGE, "--"), "flush": (GREEN, "
 def plot_bytes_behind(frame: pd.DataFrame, ax: Axes) -> Axes:
     """Plot how far one replica's WAL positions are behind the primary. `frame` holds its `position` events."""
     for name, (colour, dashes) in _LINE_STYLES.items():
-        ax.plot(frame["second"], frame[f"{name}_behind_bytes"] / MIB, dashes, label=name, color=colour)
+        ax.plot(frame["second"], frame[f"{name}_behind_bytes"] / MIB, dashes, label=name, color=adapt_colour(colour))
     ax.set_ylabel("MiB behind")
     ax.set_ylim(bottom=0)
     return ax
 
 
-def plot_wal_positions(run: Run) -> FigureWithAltText:
+def plot_wal_positions(run: Run, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot sent, written, flushed and replayed WAL under write load, one panel per replica."""
     alt = "WAL positions of each replica behind the primary under write load"
-    return _stack_panels(_load_wal_positions_by_replica(run), plot_bytes_behind, _TIME_LABEL, alt)
+    return _stack_panels(_load_wal_positions_by_replica(run), plot_bytes_behind, _TIME_LABEL, alt, figsize=figsize)
 
 
-def plot_replication_lag(run: Run) -> FigureWithAltText:
+def plot_replication_lag(run: Run, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot write_lag, flush_lag and replay_lag from pg_stat_replication, one panel per replica."""
 
     def draw_replica_panel(node_data: pd.DataFrame, ax: Axes) -> Axes:
         for name in ("write", "flush", "replay"):
             colour, dashes = _LINE_STYLES[name]
-            ax.plot(node_data["second"], 1e3 * node_data[f"{name}_lag_s"], dashes, label=name, color=colour)
+            ax.plot(
+                node_data["second"], 1e3 * node_data[f"{name}_lag_s"], dashes, label=name, color=adapt_colour(colour)
+            )
         ax.set_ylabel("lag, ms")
         ax.set_ylim(bottom=0)
         return ax
 
     alt = "Write, flush and replay lag of each replica"
-    return _stack_panels(_load_wal_positions_by_replica(run), draw_replica_panel, _TIME_LABEL, alt)
+    return _stack_panels(_load_wal_positions_by_replica(run), draw_replica_panel, _TIME_LABEL, alt, figsize=figsize)
 
 
 _TIME_LABEL = "seconds since the write load began"
@@ -71,7 +75,7 @@ def _load_wal_positions_by_replica(run: Run) -> list[tuple[str, pd.DataFrame]]:
     return [(str(node), node_data) for node, node_data in frame.astype(dict.fromkeys(numbers, float)).groupby("node")]
 
 
-def plot_row_visibility(run: Run) -> FigureWithAltText:
+def plot_row_visibility(run: Run, *, figsize: FigureSize = None) -> FigureWithAltText:
     """Plot the share of rows that a read found, by the time between the commit and the read.
 
     There is one panel per replica and one line per synchronous_commit level.
@@ -87,7 +91,7 @@ def plot_row_visibility(run: Run) -> FigureWithAltText:
             share = np.arange(never_missed, len(missed) + 1) / len(missed)
             x, y = [0.0, *missed[never_missed:], longest_ms], [*share, 1.0]
             ax.step(x, y, where="post", label=visibility.level, **commit_level_style(visibility.level))
-        ax.axvline(0, color=BLACK, linewidth=0.8)
+        ax.axvline(0, color=theme.black, linewidth=0.8)
         ax.set_xscale("symlog", linthresh=1)
         ax.xaxis.set_major_formatter(PLAIN_FORMATTER)
         ax.set_ylabel("share of rows visible")
@@ -100,14 +104,19 @@ def plot_row_visibility(run: Run) -> FigureWithAltText:
     panels = [(f"{node} ({'' if node in synchronous else 'a'}synchronous)", data) for node, data in nodes.items()]
     xlabel = "ms from the commit to the read (linear to 1 ms, then logarithmic)"
     alt = "Share of rows that reads found on each replica, by the time between commit and read"
-    return _stack_panels(panels, draw_replica_panel, xlabel, alt)
+    return _stack_panels(panels, draw_replica_panel, xlabel, alt, figsize=figsize)
 
 
 def _stack_panels(
-    groups: Sequence[tuple[str, T]], draw: Callable[[T, Axes], Axes], xlabel: str, alt: str
+    groups: Sequence[tuple[str, T]],
+    draw: Callable[[T, Axes], Axes],
+    xlabel: str,
+    alt: str,
+    *,
+    figsize: FigureSize = None,
 ) -> FigureWithAltText:
     """Stack one panel per group, with shared axes."""
-    with new_figure(1.9 * len(groups) + 0.8) as sheet:
+    with new_figure(1.9 * len(groups) + 0.8, figsize) as sheet:
         axes = sheet.subplots(len(groups), 1, squeeze=False, sharex=True, sharey=True)[:, 0]
         for ax, (name, data) in zip(axes, groups, strict=True):
             draw(data, ax)

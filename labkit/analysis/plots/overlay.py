@@ -1,0 +1,73 @@
+"""Drawing into Axes that may hold other plots: limits that hide nothing, unused colours, and one legend for all."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any, Literal
+
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+from matplotlib.colors import TABLEAU_COLORS, to_hex, to_rgb, to_rgba_array
+from matplotlib.figure import Figure
+from matplotlib.legend import Legend
+from matplotlib.lines import Line2D
+
+from labkit.analysis.plots.style import LINE_STYLES, adapt_colour, list_next_colours, list_style_colours
+
+_MIN_RGB_DISTANCE = 0.15  # Closer colours look the same in a thin line.
+
+
+def extend_view(ax: Axes, axis: Literal["x", "y"], low: float, high: float) -> None:
+    """Show the range from `low` to `high`, and everything that was or will be drawn on this axis."""
+    limits = [low, high]
+    if not getattr(ax, f"get_autoscale{axis}_on")():
+        limits += getattr(ax, f"get_{axis}lim")()
+    if getattr(ax, f"get_{axis}scale")() == "log":
+        siblings = getattr(ax, f"get_shared_{axis}_axes")().get_siblings(ax)
+        smallest = min(getattr(other.dataLim, f"minpos{axis}") for other in siblings)
+        limits = [limit if limit > 0 else min(smallest, high) / 1.1 for limit in limits]
+    ax.update_datalim([(limit, limit) for limit in limits], updatex=axis == "x", updatey=axis == "y")
+    anchor = ax.add_artist(Artist())
+    anchor.set_visible(False)
+    getattr(anchor.sticky_edges, axis).extend(limits)  # Autoscaling adds no margin beyond a sticky edge.
+    ax.autoscale(axis=axis)
+
+
+def read_colour(artist: Any) -> str:
+    """Return the colour of a line, or the first fill colour of a patch or collection."""
+    colours = to_rgba_array(artist.get_color() if isinstance(artist, Line2D) else artist.get_facecolor())
+    return to_hex(colours[0] if len(colours) else "none")
+
+
+def separate_colours(row: Sequence[Any], added: Sequence[Any]) -> None:
+    """Recolour the `added` artists whose colour is in use in a row of Axes, and reserve their colours."""
+    others = [artist for ax in row for artist in (*ax.lines, *ax.patches, *ax.collections) if artist not in added]
+    used = {read_colour(artist) for artist in others if artist.get_gid() != "fault"}
+    colours = {artist: read_colour(artist) for artist in added}
+    if used:
+        palette = [*(adapt_colour(colour) for colour, _ in LINE_STYLES), *TABLEAU_COLORS]
+        for old in dict.fromkeys(colours.values()):
+            new = next((colour for colour in (old, *palette) if _is_distinct(colour, used)), old)
+            used.add(new)
+            for artist in (artist for artist in added if colours[artist] == old):
+                artist.set_color(new)
+    if list_style_colours():
+        for ax in row:  # Advance the colour cycle, or the user's next `ax.plot` would repeat one of these colours.
+            for colour in list_next_colours(ax):
+                if _is_distinct(colour, [*used, *colours.values()]):
+                    break
+                ax._get_lines.get_next_color()
+
+
+def _is_distinct(colour: str, others: Iterable[str]) -> bool:
+    return all(math.dist(to_rgb(colour), to_rgb(other)) > _MIN_RGB_DISTANCE for other in others)
+
+
+def add_literal_legend(parent: Axes | Figure, entries: Sequence[tuple[str, Any]], **options: Any) -> Legend:
+    """Add a legend of (label, artist) pairs whose labels are plain text."""
+    # Set the labels afterwards: matplotlib hides those that begin with an underscore, and parses dollar signs.
+    legend = parent.legend([artist for _, artist in entries], ["-"] * len(entries), **options)
+    for text, (label, _) in zip(legend.get_texts(), entries, strict=True):
+        text.set(text=label, parse_math=False)
+    return legend
