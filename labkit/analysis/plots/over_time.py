@@ -136,7 +136,7 @@ def side_by_side(
                 extend_view(cell, "x", 0, max([end_s, *(1.02 * (mark.x or 0.0) for mark in column.faults)]))
                 for mark in column.faults:
                     line = cell.axvline(mark.x, linewidth=1.2, gid="fault", **_MARK_STYLES[mark.tone])
-                    line.set_color(adapt_colour(line.get_color()))
+                    line.set_color(adapt_colour(read_colour(line)))
         _label_faults(grid[0], columns, earlier, label)
         for cell, column in zip(grid[0], columns, strict=True):
             title = wrap_text(column.title, 32)
@@ -395,7 +395,7 @@ def _add_legend(row: Any, columns: Sequence[_FigureColumn], entries: _Entries, l
         _DRAWN[artist] = (label or (column.run.id if is_ambiguous else column.title)) + suffix
     users = _list_users_entries(row)
     options |= {"loc": "center left", "bbox_to_anchor": (1, 0.5)}
-    if label or earlier or users:
+    if label or earlier or (users and not all(name for name, _ in entries)):
         entries = [(_DRAWN[artist], artist) for artist in (*earlier, *(artist for _, artist in entries))]
         for text, artist in entries:
             artist.set_label(text)

@@ -50,11 +50,11 @@ def _finish_axes(frame: pd.DataFrame, ax: Axes, label: str) -> Axes:
     ax.set_xlabel("measured time, s")
     ax.set_ylabel(label)
     # The panels share their axes but are drawn one at a time, so the limits must cover the earlier panels' data too.
-    for axis, set_limits, margin in (("x", ax.set_xlim, 1.02), ("y", ax.set_ylim, 1.08)):
+    for axis, margin in (("x", 1.02), ("y", 1.08)):
         siblings = getattr(ax, f"get_shared_{axis}_axes")().get_siblings(ax)
         ends = [end for other in siblings for end in getattr(other.dataLim, f"interval{axis}") if np.isfinite(end)]
         if getattr(ax, f"get_{axis}scale")() != "log":
-            set_limits(margin * min([0, *ends]), margin * (max([0, *ends]) or 1), auto=None)
+            getattr(ax, f"set_{axis}lim")(margin * min([0, *ends]), margin * (max([0, *ends]) or 1), auto=None)
     return ax
 
 
