@@ -6,10 +6,13 @@ and an attached one cannot.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
+
+from labkit.errors import ClusterError
 
 StopMode = Literal["fast", "smart", "immediate"]
 KillScope = Literal["tree", "postmaster"]
@@ -290,3 +293,11 @@ class SupportsReplicaRebuild(Protocol):
     def remove_replicas(self, name: str) -> list[str]:
         """Remove every node except the primary, with its data and replication slot; return their names."""
         ...
+
+
+def list_files_or_none(control: NodeControl, folder: str = ".") -> list[str] | None:
+    """List a folder of a node's data directory; None if the provider has no file access, or the listing fails."""
+    if isinstance(control, SupportsOfflineFileAccess):
+        with contextlib.suppress(ClusterError):
+            return control.list_files(folder)
+    return None

@@ -20,7 +20,7 @@ from labkit._internal.lsn import parse_lsn
 from labkit._internal.number_formatting import join_with_and
 from labkit._internal.sync_replication_setting import SyncReplicationSetting, list_standby_names
 from labkit.clusters import server_log, wal
-from labkit.clusters.capabilities import SupportsOfflineFileAccess
+from labkit.clusters.capabilities import SupportsOfflineFileAccess, list_files_or_none
 from labkit.clusters.node import Node
 from labkit.clusters.server_log import STARTUP_MESSAGE, parse_timestamp
 from labkit.clusters.sync_replication import SYNC_STANDBY_LOG_LINE
@@ -318,41 +318,25 @@ def read_timeline_history(node: Node) -> TimelineHistory | None:
 
 def read_slot_names(node: Node) -> list[str]:
     """Return the names of the node's replication slots, or an empty list if its files cannot be read."""
-    control = node.control
-    if isinstance(control, SupportsOfflineFileAccess):
-        with contextlib.suppress(ClusterError):
-            return control.list_files("pg_replslot")
-    return []
+    return list_files_or_none(node.control, "pg_replslot") or []
 
 
 def read_timeline(node: Node) -> int | None:
     """Return the newest timeline in the node's pg_wal, or None if its files cannot be read."""
-    control = node.control
-    if isinstance(control, SupportsOfflineFileAccess):
-        with contextlib.suppress(ClusterError):
-            return max(
-                (int(name[:8], 16) for name in control.list_files("pg_wal") if is_segment_file_name(name)), default=None
-            )
-    return None
+    names = list_files_or_none(node.control, "pg_wal") or []
+    return max((int(name[:8], 16) for name in names if is_segment_file_name(name)), default=None)
 
 
 def has_standby_signal(node: Node) -> bool | None:
     """Return whether the node has standby.signal, and so runs or would start as a replica; None if unreadable."""
-    control = node.control
-    if isinstance(control, SupportsOfflineFileAccess):
-        with contextlib.suppress(ClusterError):
-            return "standby.signal" in control.list_files(".")
-    return None
+    names = list_files_or_none(node.control)
+    return None if names is None else "standby.signal" in names
 
 
 def has_promote_request(node: Node) -> bool:
     """Return whether an unresponsive replica has a pending promote request, or may be in the middle of a promotion."""
-    control = node.control
-    if isinstance(control, SupportsOfflineFileAccess):
-        with contextlib.suppress(ClusterError):
-            if PROMOTE_FILE in control.list_files("."):
-                return True
-    return control.running() and has_begun_promotion(node)
+    names = list_files_or_none(node.control) or []
+    return PROMOTE_FILE in names or (node.control.running() and has_begun_promotion(node))
 
 
 def has_begun_promotion(node: Node) -> bool:

@@ -26,7 +26,7 @@ from labkit.clusters import (
     timeline_history,
 )
 from labkit.clusters.base_backup_capability import SupportsBaseBackup
-from labkit.clusters.capabilities import Isolatable, SupportsOfflineFileAccess
+from labkit.clusters.capabilities import Isolatable, SupportsOfflineFileAccess, list_files_or_none
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node
 from labkit.errors import ClusterError, WaitTimeout
@@ -435,14 +435,6 @@ def _choose_no_sync_option(new: Node) -> list[str]:
     return ["--no-sync"] if new.settings(["fsync"])["fsync"] == "off" else []
 
 
-def _contains_mount_points(control: SupportsOfflineFileAccess) -> bool:
-    """Return whether folders remain in a deleted data directory. pg_basebackup refuses to write there."""
-    try:
-        return bool(control.list_files("."))
-    except ClusterError:
-        return False
-
-
 def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFileAccess) -> str:
     """Replace the data of `old` with a base backup of `new`, and return the method that was used."""
     old.control.stop("immediate")
@@ -451,8 +443,9 @@ def _replace_with_base_backup(new: Node, old: Node, control: SupportsOfflineFile
         # Recreate the node's slot if it was invalidated. That can happen when the node requests WAL that the primary
         # has already removed, because the request moves the slot back to the removed WAL.
         sql.create_slot(connection, old.name)
+        # Any entry that the deletion has left is a mount point, which pg_basebackup refuses.
         if isinstance(control, SupportsBaseBackup) and (
-            not control.has_program("pg_basebackup") or _contains_mount_points(control)
+            not control.has_program("pg_basebackup") or list_files_or_none(old.control)
         ):
             control.take_base_backup(connection, old.build_replication_settings(new))
             return "a copy"

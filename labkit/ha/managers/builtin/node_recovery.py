@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 from labkit.clusters import timeline_history
-from labkit.clusters.capabilities import SupportsOfflineFileAccess
+from labkit.clusters.capabilities import list_files_or_none
 from labkit.clusters.cluster import Cluster
 from labkit.clusters.node import Node, explain_why_not_following_primary, query_role_or_none
 from labkit.errors import ClusterError, WaitTimeout
@@ -51,7 +51,8 @@ def _try_start_replica(cluster: Cluster, node: Node, primary: Node) -> bool:
 
     Raises ClusterError, WaitTimeout.
     """
-    if not _has_data_directory(node) or _is_detached_from_primary(cluster, node, primary):
+    has_data = "PG_VERSION" in (list_files_or_none(node.control) or ())
+    if not has_data or _is_detached_from_primary(cluster, node, primary):
         return False
     # primary_conninfo can be right although the WAL has diverged: a manual promotion leaves the setting in place, and
     # the upstream of a cascaded replica that missed a failover may have been rewound since.
@@ -74,14 +75,6 @@ def _has_wal_beyond_fork(node: Node, primary: Node) -> bool:
     with primary.own_session() as connection:
         fork_lsn = timeline_history.read_server_history(connection).common_wal_end(history)
     return fork_lsn is not None and (offline_state.read_last_lsn(node) or 0) > fork_lsn
-
-
-def _has_data_directory(node: Node) -> bool:
-    assert isinstance(node.control, SupportsOfflineFileAccess)
-    try:
-        return "PG_VERSION" in node.control.list_files(".")
-    except ClusterError:
-        return False
 
 
 def _is_detached_from_primary(cluster: Cluster, node: Node, primary: Node) -> bool:
