@@ -356,6 +356,11 @@ def read_newest_timeline(connection: Connection) -> int:
     return int(max(list_wal_segments(connection))[:8], 16)
 
 
+def read_primary_timeline(connection: Connection) -> int:
+    """Return a primary's timeline from pg_walfile_name(), which needs no privilege, but fails on a replica."""
+    return int(fetch_row(connection, "SELECT pg_walfile_name(pg_current_wal_lsn())")[0][:8], 16)
+
+
 def read_oldest_wal_lsn(connection: Connection) -> int:
     """Return the LSN at which this server's oldest WAL segment begins."""
     segment = min(name[8:] for name in list_wal_segments(connection))

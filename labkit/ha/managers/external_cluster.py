@@ -30,7 +30,6 @@ SCRATCH_TABLE = "labkit_written"
 # On each server labkit opens four connections besides the writers': to poll the role, to poll the LSN, to test whether
 # commits succeed, and to read the rows back.
 _MONITORING_CONNECTIONS = 4
-_TIMELINE_SQL = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 _READ_MARK_SQL = f"SELECT col_description(to_regclass('{SCRATCH_TABLE}'), 1)"
 _TERMINATE_WRITERS_SQL = f"""
 SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
@@ -104,13 +103,13 @@ def attach_cluster(name: str) -> Cluster:
 
 def find_newest_primary(cluster: Cluster) -> Node | None:
     """Return the primary with the newest timeline; None if there is no primary, or if two share a timeline."""
-    timelines: dict[str, Node] = {}
+    timelines: dict[int, Node] = {}
     for node in [node for node in cluster.nodes if query_role_or_none(node) == "primary"]:
         with contextlib.suppress(ClusterError), node.session() as connection:
-            row = sql.fetch_row(connection, _TIMELINE_SQL)
-            if row[0] in timelines:
+            timeline = sql.read_primary_timeline(connection)
+            if timeline in timelines:
                 return None
-            timelines[row[0]] = node
+            timelines[timeline] = node
     return timelines[max(timelines)] if timelines else None
 
 

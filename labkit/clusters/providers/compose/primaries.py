@@ -22,8 +22,7 @@ def describe_several_primaries(nodes: Iterable[Node]) -> ClusterError | None:
     for node in nodes:
         with contextlib.suppress(ClusterError), node.own_session(connect_timeout=2) as connection:
             if sql.read_role(connection) == "primary":
-                query = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"  # needs no privilege
-                timelines[node.name] = int(sql.fetch_row(connection, query)[0], 16)
+                timelines[node.name] = sql.read_primary_timeline(connection)
     if len(timelines) < 2:
         return None
     listing = join_with_and(f"{name} (timeline {timeline})" for name, timeline in timelines.items())
