@@ -280,7 +280,7 @@ def _inspect_entrypoint(control: ServerControlWithFiles, *, is_replica: bool) ->
     hazard = control.find_start_hazard()
     if hazard and hazard.action == entrypoints.UNJUDGED:
         yield Problem(control.name, str(hazard), hazard.describe_edit())
-    elif hazard and (is_replica or control.find_hazard_to_primary()):
+    elif hazard and (is_replica or control.may_harm_primary(hazard)):
         problem = f"{hazard}, so it must not be restarted as a primary"
         yield Problem(control.name, problem, hazard.describe_edit())
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
-from labkit._internal.progress import log
+from labkit._internal.progress import log_notice
 from labkit._internal.remedies import make_text_remedy
 from labkit.clusters.providers.compose import entrypoints, servers
 from labkit.clusters.providers.compose.containers import ServerControl
@@ -62,16 +62,13 @@ class ServerControlWithFiles(ServerControl):
     def find_start_hazard(self) -> entrypoints.StartHazard | None:
         return entrypoints.find_hazard(self.container(), self.data_directory_path)
 
-    def find_hazard_to_primary(self) -> entrypoints.StartHazard | None:
-        """Return what a start may do to this server as a primary.
+    def may_harm_primary(self, hazard: entrypoints.StartHazard) -> bool:
+        """Return whether a start hazard applies to this server as a primary.
 
         A server that was never promoted has started as a primary before, so it skips a shared script's replica part.
         If such a server's entrypoint cannot be judged, `start` only warns.
         """
-        hazard = self.find_start_hazard()
-        if hazard and (hazard.makes_replica or hazard.action == entrypoints.UNJUDGED) and not self.has_timeline(2):
-            return None
-        return hazard
+        return self.has_timeline(2) if hazard.makes_replica or hazard.action == entrypoints.UNJUDGED else True
 
     def describe_recreation(self) -> str:
         """Return how the user applies an edit of this container's options without losing its data."""
@@ -79,7 +76,7 @@ class ServerControlWithFiles(ServerControl):
         mount, precautions = find_mount(container, self.data_directory_path), []
         if mount is None or mount["Type"] == "tmpfs" or container.attrs["HostConfig"].get("AutoRemove"):
             precautions.append("save its data with pg_dump")
-        if hazard := self.find_start_hazard() if self.has_standby_signal() else self.find_hazard_to_primary():
+        if (hazard := self.find_start_hazard()) and (self.has_standby_signal() or self.may_harm_primary(hazard)):
             precautions.append(hazard.describe_edit())
         if self.cluster == LISTED_PROJECT:
             volume = f" -v {mount['Name']}:{mount['Destination']}" if mount and mount["Type"] == "volume" else ""
@@ -88,19 +85,19 @@ class ServerControlWithFiles(ServerControl):
             action = f"run `docker compose up -d --build --no-deps {container.labels[engine.SERVICE_LABEL]}`"
         return f"{', and '.join(precautions)}; only then {action}" if precautions else action
 
-    def check_may_restart(self) -> None:
-        """Raise Declined if this is a primary that its entrypoint may destroy or demote."""
+    def check_may_restart(self) -> entrypoints.StartHazard | None:
+        """Raise Declined if this is a primary that its entrypoint may destroy or demote. Return any other hazard."""
+        hazard = self.find_start_hazard()
         has_data = servers.read_system_identifier(self.container(), self.data_directory_path)
-        if has_data and not self.has_standby_signal() and (hazard := self.find_hazard_to_primary()):
+        if hazard and has_data and not self.has_standby_signal() and self.may_harm_primary(hazard):
             reason = f"labkit does not restart this primary, because {hazard}"
             raise Declined(reason, node=self.name, remedy=make_text_remedy(hazard.describe_edit()))
+        return hazard
 
     def start(self) -> None:
         """Start or unpause the container. Raises Declined if its entrypoint may harm a primary."""
-        if not self.running():
-            self.check_may_restart()
-            if (hazard := self.find_start_hazard()) and hazard.uncertainty:
-                log.warning("starting %s, although %s", self.name, hazard)
+        if not self.running() and (hazard := self.check_may_restart()) and hazard.uncertainty:
+            log_notice("starting %s, although %s", self.name, hazard)
         super().start()
 
     def find_programs_folder(self) -> str:

@@ -33,11 +33,9 @@ class OperableNode(ComposeNode):
         the container's entrypoint may destroy data that it cannot get back, and ClusterError if it has done so.
         """
         control = replication.get_control(self)
-        if not control.running():
-            self._check_may_restart()
+        hazard = control.find_start_hazard() if control.running() else self._check_may_restart()
         identifier, was_replica = self._read_identifier(), control.has_standby_signal()
-        hazard = control.find_start_hazard() if was_replica else None
-        clones = hazard is not None and hazard.action != entrypoints.UNJUDGED
+        clones = was_replica and hazard is not None and hazard.action != entrypoints.UNJUDGED
         try:
             super().start(deadline_s, **options)
         finally:
@@ -59,13 +57,12 @@ class OperableNode(ComposeNode):
     def _read_identifier(self) -> int:
         return servers.read_system_identifier(self.control.container(), self.control.server.data_directory)
 
-    def _check_may_restart(self) -> None:
-        """Raise Declined if the entrypoint may harm a primary, or empty a replica that it cannot refill."""
+    def _check_may_restart(self) -> entrypoints.StartHazard | None:
+        """Return any start hazard. Raise Declined if it may harm a primary, or empty a replica for good."""
         control = replication.get_control(self)
-        control.check_may_restart()
-        hazard = control.find_start_hazard() if control.has_standby_signal() else None
-        if hazard is None or hazard.action != entrypoints.EMPTIES:
-            return
+        hazard = control.check_may_restart()
+        if hazard is None or hazard.action != entrypoints.EMPTIES or not control.has_standby_signal():
+            return hazard
         sources = [
             replication.get_control(node) for node in self.cluster_nodes if query_role_or_none(node) == "primary"
         ]
@@ -73,6 +70,7 @@ class OperableNode(ComposeNode):
         if not any(not source.has_timeline(2) or hosts & list_host_names(source.container()) for source in sources):
             reason = f"labkit does not restart this replica while the primary that it copies is gone, because {hazard}"
             raise Declined(reason, node=self.name, remedy=make_text_remedy(hazard.describe_edit()))
+        return hazard
 
     def resume(self) -> None:
         """Resume a frozen server, with the warnings of `start`. Raises ClusterError if it is not running."""
